@@ -21,6 +21,15 @@ DEVICES = (
     *("-device", "e1000", "-device", "piix3-usb-uhci", "-device", "usb-tablet"),
 )
 WITHOUT_STATE = ("-blockdev", "null-co,node-name=new,size=1048576", "-device", "nvme,drive=new,serial=1")
+SECTOR = 512  # bytes
+# The ports of the first IDE disk, its command WRITE SECTORS, and two bits of its status (ATA-6, sections 7 and 8.62).
+DATA, COUNT, LBA, DEVICE, COMMAND = 0x1F0, 0x1F2, 0x1F3, 0x1F6, 0x1F7
+BY_LBA, WRITE, BUSY, ERROR = 0xE0, 0x30, 0x80, 0x01
+
+
+def ide_disk(volume: str) -> tuple[str, ...]:
+    """Return the words by which libxl gives a guest an IDE disk."""
+    return ("-drive", f"file={volume},if=ide,index=0,media=disk,format=raw,cache=writeback")
 
 
 def missing() -> str:
@@ -35,10 +44,12 @@ class DeviceModel:
         self.directory = directory
         self._socket = directory / f"qmp-libxl-{DOMID}"
         ours = directory / f"qmp-libxenstat-{DOMID}"
+        self._ports = directory / "ports"
         self.process = subprocess.Popen(
             [
                 *(str(PROGRAM), "-accel", "qtest", "-machine", "pc", "-S", "-nodefaults", "-display", "none", *devices),
                 *(word for path in (self._socket, ours) for word in ("-qmp", f"unix:{path},server=on,wait=off")),
+                *("-qtest", f"unix:{self._ports},server=on,wait=off", "-qtest-log", "none"),
             ],
             stdin=subprocess.DEVNULL,
         )
@@ -58,6 +69,26 @@ class DeviceModel:
                 while not {"return", "error"} & (answer := json.loads(lines.readline())).keys():
                     pass  # an event
         return answer["return"]
+
+    def write_first_sector(self, content: bytes) -> None:
+        """Write to the IDE disk by its ports, as a guest without drivers for Xen does. Returns once the disk has told
+        the guest that the write has ended.
+        """
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("r") as answers:
+            connection.connect(str(self._ports))
+
+            def port(*words: object) -> int:
+                connection.sendall(f"{' '.join(map(str, words))}\n".encode())
+                ok, *value = answers.readline().split()
+                assert ok == "OK"
+                return int(value[0], 0) if value else 0
+
+            for number, value in ((DEVICE, BY_LBA), (COUNT, 1), (LBA, 0), (LBA + 1, 0), (LBA + 2, 0), (COMMAND, WRITE)):
+                port("outb", number, value)
+            for word in memoryview(content).cast("H"):
+                port("outw", DATA, word)
+            until(lambda: not port("inb", COMMAND) & BUSY, "the end of the write")
+            assert not port("inb", COMMAND) & ERROR
 
     @property
     def runs(self) -> bool:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 PACE = 0.2  # s between an answer and the next request
 PROTOCOLS = 5  # of the beacon frames, by number in turn
+UNDER_WAY = 3.0  # s in which a frame that was let out comes to the wire; milliseconds on real hosts
+SILENT = 6.0  # s for which nothing may come; the guest sends 30 frames meanwhile
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,15 @@ def numbers(wire: Wire, host: str, source: str = MAC) -> list[int]:
 
 def _by_protocol(found: list[int]) -> list[list[int]]:
     return [[number for number in found if number % PROTOCOLS == rest] for rest in range(PROTOCOLS)]
+
+
+def nothing_leaves(wire: Wire, source: str = MAC) -> None:
+    """Check that host a sends no frame of any kind from this hardware address, for SILENT seconds."""
+    time.sleep(UNDER_WAY)
+    begin = time.monotonic()
+    time.sleep(SILENT)
+    seen = wire.seen(lambda f: f.at > begin and f.host == "a" and f.source == source)
+    assert not seen, f"{len(seen)} frames left, first {seen[0].data.hex()}"
 
 
 def nothing_taken_back(wire: Wire, source: str = MAC) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 
 import device_model
 import pytest
-from device_model import DeviceModel
+from device_model import SECTOR, DeviceModel
 from fake_dom0 import SUSPEND, Attached, Dom0, info_of
 from fake_pause import Guest, compile_fake_pause
 from fake_xen import DOMID
@@ -121,6 +121,44 @@ def test_a_guest_that_waits_for_its_device_model_is_not_kept_from_running(dom0: 
     assert engine.resume() == 0
     dom0.guest.deferred = False
     assert engine.suspend() == engine.resume() == 0
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Iterator[tuple[str, Path]]:
+    """A block device, and the file behind it. The file gets a write when the recorder would: once the write has left
+    dom0's page cache.
+    """
+    file = tmp_path / "volume"
+    file.write_bytes(bytes(1 << 20))
+    try:
+        device = subprocess.check_output(["losetup", "--find", "--show", file], text=True).strip()
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("no loop device: that needs root")
+    yield device, file
+    subprocess.run(["losetup", "--detach", device], check=True)
+
+
+@pytest.mark.parametrize("planted", [False, True], ids=["as it is", "planted: closed before QEMU has stopped"])
+def test_a_write_that_the_guest_saw_end_is_in_the_disks_epoch(
+    dom0: Dom0, start: Callable[..., DeviceModel], volume: tuple[str, Path], tmp_path: Path, *, planted: bool
+) -> None:
+    """QEMU tells the guest that a write has ended while it is still in dom0's page cache, and flushes that at `stop`.
+    The pause closes the disks' epoch after suspend() (test_native_pause), so suspend() has to wait for that answer.
+    """
+    device, file = volume
+    model = start(*device_model.ide_disk(device))
+    dom0.guest.emulated, dom0.guest.drivers = True, 0
+    written = b"w" * SECTOR
+    with closing(Attached(dom0, tmp_path, info=HVM)) as engine:
+        model.write_first_sector(written)
+        if planted:
+            model.hang()  # so the guest stands still, and `stop` has no answer
+        assert engine.suspend(SHORT if planted else 10**10) == (-errno.ETIMEDOUT if planted else 0)
+        assert dom0.suspended
+        in_the_epoch = file.read_bytes()[:SECTOR]
+        model.go_on()
+        assert engine.resume() == 0
+    assert in_the_epoch == (bytes(SECTOR) if planted else written)
 
 
 @pytest.fixture(scope="session")

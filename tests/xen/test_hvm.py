@@ -1,7 +1,7 @@
 """HVM guests: one with PV drivers, and one without any, which lives by what its device model emulates.
 
 Both write to a disk of their own, and compare it with their memory (guest/store.c). The second one does so by DMA of an
-emulated disk, and speaks by an emulated serial port.
+emulated disk, answers its users by an emulated card, and speaks by an emulated serial port.
 """
 
 from __future__ import annotations
@@ -12,18 +12,23 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import pytest
+from lab.daemons import Daemon
 from lab.guests import Guest
 from lab.image import VENV
 from lab.machine import Machine
 from lab.places import ROOT
+from lab.wire import Wire
 from xen_disks import goes_on
-from xen_failover import lose_host
-from xen_rig import FAILOVER_LIMIT, PROTECT_LIMIT, Living, Rig
+from xen_failover import Failover, lose_host
+from xen_rig import FAILOVER_LIMIT, FIRMWARE_LIMIT, PROTECT_LIMIT, Living, Rig
+from xen_users import User, nothing_leaves, nothing_taken_back
 
 DRIVERS = Guest("drivers", pages=256, rate=50, hvm=True, store=True)
 EMULATED = replace(DRIVERS, name="emulated", pv_drivers=False)
 BOTH = pytest.mark.parametrize("guest", [pytest.param(DRIVERS, id="pv-drivers"), pytest.param(EMULATED, id="emulated")])
+UEFI = replace(DRIVERS, name="uefi", memory=256, uefi=True)  # the firmware keeps a share of the memory
 JUDGED = 3  # power failures of each guest in a campaign
+BOOTING = "5s"  # the interval while a guest boots: an emulated host has little time for both
 FILE = "/root/guest.file"
 THERE = "/root/checkout"
 COMPARE_LIMIT = 1200.0  # s; a dozen epochs, and 160 MiB compared page by page
@@ -37,10 +42,34 @@ def create(rig: Rig, guest: Guest) -> Living:
     return living
 
 
+def served(guest: Guest) -> Guest:
+    return replace(guest, network=True, service=True)
+
+
+def lose_host_a(rig: Rig, wire: Wire, living: Living, primary: Daemon, secondary: Daemon, delay: float) -> Failover:
+    """Check that the guest's output is held, and pull host a's plug; `delay` chooses the moment. On host b the guest
+    goes on with its memory, its disk and its user's connection.
+    """
+    acked = rig.protected(living, primary, epochs=5)["acked_epoch"]
+    with User(wire) as user:
+        user.wait(3)
+        secondary.kill("STOP")
+        nothing_leaves(wire)
+        secondary.kill("CONT")
+        user.wait(3, after=time.monotonic())
+        done = lose_host(rig, living, secondary, acked, delay)
+        lost = time.monotonic()
+        user.wait(3, after=lost)
+    goes_on(rig.console(rig.b, living.guest.name), lost, FAILOVER_LIMIT)
+    nothing_taken_back(wire)
+    return done
+
+
 @pytest.mark.loses_host
 @BOTH
 def test_power_failure(
     hosts: Mapping[str, Machine],
+    wire: Wire,
     power_again: Callable[[], Mapping[str, Machine]],
     rounds: Callable[[int], int],
     pytestconfig: pytest.Config,
@@ -49,19 +78,33 @@ def test_power_failure(
 ) -> None:
     """The guest goes on on host b, with memory, disk and device model of one moment."""
     choose = random.Random(pytestconfig.getoption("--seed"))
+    done = []
     for turn in range(rounds(JUDGED)):
         if turn:
             hosts = power_again()
+            wire.forget()
         with Rig(hosts["a"], hosts["b"]) as rig:
             secondary = rig.secondary()
-            living = create(rig, guest)
+            living = create(rig, served(guest))
             rig.check(living)
-            acked = rig.protected(living, rig.primary(living), epochs=5)["acked_epoch"]
-            pulled = time.monotonic()
-            done = lose_host(rig, living, secondary, acked, choose.uniform(0, 2))
-            goes_on(rig.console(rig.b, guest.name), pulled, FAILOVER_LIMIT)
-        record_property("failovers", turn + 1)
-        record_property("kill_to_tick_s", round(done.kill_to_tick, 1))
+            done.append(lose_host_a(rig, wire, living, rig.primary(living), secondary, choose.uniform(0, 2)))
+    record_property("failovers", len(done))
+    record_property("kill_to_tick_s_at_most", round(max(one.kill_to_tick for one in done), 1))
+
+
+@pytest.mark.loses_host
+def test_a_guest_is_protected_while_it_boots(rig: Rig, wire: Wire) -> None:
+    """Protection begins in the firmware, as after each reboot. Under it the guest loads its drivers, and exchanges its
+    emulated disks and card for those of Xen.
+    """
+    secondary = rig.secondary()
+    rig.make_volumes(served(UEFI))
+    living = rig.create(served(UEFI), ticks=0)
+    primary = rig.primary(living, interval=BOOTING)
+    rig.protected(living, primary, epochs=1)
+    assert not living.console.lines, "the guest has booted before its first epoch"
+    goes_on(living.console, 0.0, 2 * FIRMWARE_LIMIT)
+    lose_host_a(rig, wire, living, primary, secondary, 0.0)
 
 
 @BOTH

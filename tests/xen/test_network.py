@@ -17,12 +17,10 @@ from lab.guests import ADDRESS, MAC, Guest
 from lab.machine import Machine
 from lab.wire import RARP, Wire
 from xen_rig import FAILOVER_LIMIT, PROTECT_LIMIT, Living, Rig
-from xen_users import User, nothing_taken_back, numbers
+from xen_users import User, nothing_leaves, nothing_taken_back, numbers
 
 SERVED = Guest("served", pages=256, rate=50, network=True, service=True)
 JUDGED = 10  # power failures in a campaign
-UNDER_WAY = 3.0  # s in which a frame that was let out comes to the wire; milliseconds on real hosts
-SILENT = 6.0  # s for which nothing may come; the guest sends 30 frames meanwhile
 ANNOUNCED = 10.0  # s; under emulation on a busy machine. The test records the time: on an idle one it is below a second
 LATE_MAC = "00:16:3e:00:00:05"
 CUT = 90.0  # s; after this time either host would have had the other one switched off
@@ -46,15 +44,6 @@ def protect(rig: Rig, *words: str, guest: Guest = SERVED, standby: Sequence[str]
     document = rig.protected(living, primary)
     assert not document["unsafe"], document
     return living, primary, secondary
-
-
-def nothing_leaves(wire: Wire, source: str = MAC) -> None:
-    """Check that host a sends no frame of any kind from this hardware address, for SILENT seconds."""
-    time.sleep(UNDER_WAY)
-    begin = time.monotonic()
-    time.sleep(SILENT)
-    seen = wire.seen(lambda f: f.at > begin and f.host == "a" and f.source == source)
-    assert not seen, f"{len(seen)} frames left, first {seen[0].data.hex()}"
 
 
 @pytest.mark.short

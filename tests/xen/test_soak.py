@@ -1,7 +1,7 @@
 """Half an hour of protection at 100 ms: memory, mappings, descriptors and threads stay flat on both hosts.
 
-Of the daemons, of what they keep beside them (the watcher, and xl with its helper), and of what serves them: xenstored,
-dom0's kernel, and Xen itself.
+The test watches the daemons, what they keep beside them (the watcher, and xl with its helper), and what serves them:
+xenstored, an HVM guest's device model, dom0's kernel, and Xen itself.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import json
 import statistics
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass, fields
+from dataclasses import astuple, dataclass, fields, replace
 from typing import TypeVar
 
 import pytest
@@ -23,6 +23,7 @@ from xen_rig import Living, Rig
 pytestmark = pytest.mark.campaign
 
 STEADY = Guest("steady", pages=1024, rate=200)
+GUESTS = {"pvh": STEADY, "hvm": replace(STEADY, hvm=True, store=True)}
 INTERVAL = "100ms"
 SECONDS = 1800.0
 SAMPLE_EVERY = 30.0  # s; each look costs a dom0 processes, which are slow in software emulation
@@ -87,7 +88,7 @@ def processes(rig: Rig, living: Living, primary: Daemon, secondary: Daemon) -> d
     stores = {
         f"xenstored on {host.name}": Process(host, int(host.ssh("pgrep -o xenstored").out)) for host in (rig.a, rig.b)
     }
-    return {
+    found = {
         "primary": Process(rig.a, primary.pid),
         "its watcher": Process(rig.a, note["watcher_pid"]),
         "secondary": Process(rig.b, secondary.pid),
@@ -95,6 +96,10 @@ def processes(rig: Rig, living: Living, primary: Daemon, secondary: Daemon) -> d
         "xl's helper": Process(rig.b, helper),
         **stores,
     }
+    if living.guest.hvm:
+        pid = rig.a.ssh(f"xenstore-read /local/domain/{living.domid}/image/device-model-pid").out
+        found["device model"] = Process(rig.a, int(pid))
+    return found
 
 
 Sample = TypeVar("Sample", Vitals, Room)
@@ -118,8 +123,10 @@ def growth(samples: Sequence[Sample]) -> Sample:
     )
 
 
-def test_half_an_hour(rig: Rig) -> None:
-    living = rig.create(STEADY)
+@pytest.mark.parametrize("kind", GUESTS)
+def test_half_an_hour(rig: Rig, kind: str) -> None:
+    rig.make_volumes(GUESTS[kind])
+    living = rig.create(GUESTS[kind])
     secondary = rig.secondary()
     primary = rig.primary(living, interval=INTERVAL)
     first = rig.protected(living, primary)["acked_epoch"]
@@ -138,7 +145,7 @@ def test_half_an_hour(rig: Rig) -> None:
     seen = [tick for _, tick in living.console.ticks[ticks:]]
     assert seen
     assert all(tick.ok for tick in seen)
-    write_section("xen soak", report(samples, rooms, last - first, len(seen)))
+    write_section(f"xen soak: {kind}", report(samples, rooms, last - first, len(seen)))
     for name, taken in samples.items():
         grown = growth(taken)
         assert grown.own_kib <= GROWTH_MAX_KIB, f"{name}: {grown}"

@@ -10,16 +10,21 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SIZE: Final = 16  # MiB; kernel and ramdisk take 11
-# The boot loader starts the kernel at once, and waits for no key.
-LOADER: Final = "DEFAULT guest\nPROMPT 0\nLABEL guest\n LINUX vmlinuz\n INITRD initrd.gz\n APPEND {line}\n"
+# Each starts the kernel at once, and waits for no key: the first for syslinux, the second for the shell of UEFI.
+SCRIPTS: Final = {
+    "syslinux.cfg": "DEFAULT guest\nPROMPT 0\nLABEL guest\n LINUX vmlinuz\n INITRD initrd.gz\n APPEND {line}\n",
+    "startup.nsh": "fs0:\\vmlinuz initrd=\\initrd.gz {line}\r\n",
+}
 
 
 def make(path: Path, kernel: Path, ramdisk: Path, line: str) -> None:
-    """Write a disk image with a boot loader, `kernel` and `ramdisk`. `line`: the kernel's command line."""
-    loader = path.with_suffix(".cfg")
-    loader.write_text(LOADER.format(line=line))
+    """Write a disk image from which BIOS and UEFI boot `kernel` and `ramdisk`. `line`: the kernel's command line."""
     run("mformat", "-C", "-i", path, "-T", str(SIZE << 11), "-h", "16", "-s", "63", "::")
-    for source, name in ((kernel, "vmlinuz"), (ramdisk, "initrd.gz"), (loader, "syslinux.cfg")):
-        run("mcopy", "-i", path, source, f"::{name}")
+    run("mcopy", "-i", path, kernel, "::vmlinuz")
+    run("mcopy", "-i", path, ramdisk, "::initrd.gz")
+    for name, text in SCRIPTS.items():
+        script = path.with_name(name)
+        script.write_text(text.format(line=line))
+        run("mcopy", "-i", path, script, "::")
+        script.unlink()
     run("syslinux", "--install", path)
-    loader.unlink()

@@ -97,70 +97,63 @@ class Guest:
     persistent_grants: bool = False  # of the disk: a guest that has them is not protected
     store: bool = False  # a disk of its own that is part of its epochs; the guest writes to it and checks it (store.c)
     shim: bool = False  # a PV guest, in Xen's shim for those
-    hvm: bool = False  # with firmware and emulated devices; it boots from a disk, and has no network yet
-    pv_drivers: bool = True  # of an HVM guest; without them it uses the emulated disks, and a serial port
+    hvm: bool = False  # with firmware and emulated devices; it boots from a disk
+    pv_drivers: bool = True  # of an HVM guest; without them it uses the emulated disks and card, and a serial port
+    uefi: bool = False  # of an HVM guest: its firmware is OVMF, not SeaBIOS
 
     def config(self) -> str:
-        """The guest's configuration file for xl."""
-        if self.hvm:
-            return self._hvm_config()
-        extra = f"console=hvc0 quiet rdinit=/init pages={self.pages} rate={self.rate}"
-        lines = [
-            f'name="{self.name}"',
-            'type="pvh"',
-            'kernel="/root/vmlinuz"',
-            'ramdisk="/root/initrd.gz"',
-            f"memory={self.memory}",
-            f"vcpus={self.vcpus}",
-        ]
-        if self.shim:
-            lines.append("pvshim=1")
+        """Return the guest's configuration file for xl."""
+        lines = [f'name="{self.name}"', f"memory={self.memory}", f"vcpus={self.vcpus}"]
         if self.native_tsc:
             lines.append(TSC)
-        if self.pressure:
-            extra += f" pressure={self.pressure}"
-        if self.spin:
-            extra += " spin=1"
         if self.network:
-            extra += f" address={'dhcp' if self.dhcp else f'{ADDRESS}/24'} echo={ECHO_PORT}"
-            lines.append(f"vif=['bridge=guests,mac={MAC}']")
+            lines.append(f"vif=['bridge=guests,mac={MAC}{',model=e1000' if self.hvm else ''}']")
+        if self.store or self.hvm:
+            lines.append(f"uuid='{STORE_UUID}'")
+        return "\n".join([*lines, *(self._hvm_config() if self.hvm else self._pvh_config()), ""])
+
+    def kernel_line(self) -> str:
+        """Return the guest's kernel line. An HVM guest has it on its boot disk."""
+        line = "console=hvc0" if self.pv_drivers else "console=ttyS0 xen_nopv"
+        line += f" quiet rdinit=/init pages={self.pages} rate={self.rate}"
+        if self.pressure:
+            line += f" pressure={self.pressure}"
+        if self.spin:
+            line += " spin=1"
+        if self.network:
+            line += f" address={'dhcp' if self.dhcp else f'{ADDRESS}/24'} echo={ECHO_PORT}"
         if self.service:
-            extra += f" serve={SERVICE_PORT}"
+            line += f" serve={SERVICE_PORT}"
         if self.disk:
-            extra += f" disk={DISK} persistent={int(self.persistent_grants)}"
+            line += f" disk={DISK} persistent={int(self.persistent_grants)}"
+        if self.store:
+            line += f" store={'xvdb' if self.hvm else DISK}"
+        return line
+
+    def _pvh_config(self) -> list[str]:
+        lines = ['type="pvh"', 'kernel="/root/vmlinuz"', 'ramdisk="/root/initrd.gz"', f'extra="{self.kernel_line()}"']
+        if self.shim:
+            lines.append("pvshim=1")
+        if self.disk:
             access = "rw" if self.writable else "ro"
             lines.append(f"disk=['format=raw,vdev={DISK},access={access},target=/root/disk.img']")
         if self.store:
-            extra += f" store={DISK}"
-            lines.append(f"uuid='{STORE_UUID}'")
             lines.append(f"disk=['format=raw,vdev={DISK},access=rw,script=block-checkpointd,target={STORE}']")
-        return "\n".join([*lines, f'extra="{extra}"', ""])
+        return lines
 
-    def kernel_line(self) -> str:
-        """Return the kernel line of an HVM guest, which its boot disk has."""
-        console, disk = ("hvc0", "xvdb") if self.pv_drivers else ("ttyS0 xen_nopv", "emulated")
-        line = f"console={console} quiet rdinit=/init pages={self.pages} rate={self.rate}"
-        return f"{line} store={disk}" if self.store else line
-
-    def _hvm_config(self) -> str:
+    def _hvm_config(self) -> list[str]:
         way = "format=raw,access=rw"
         if self.store:
             way += ",script=block-checkpointd"
         disks = [f"{way},vdev=hda,target={BOOT}"] + [f"{way},vdev=hdb,target={STORE}"] * self.store
-        lines = [
-            f'name="{self.name}"',
-            f"uuid='{STORE_UUID}'",
-            'type="hvm"',
-            f"memory={self.memory}",
-            f"vcpus={self.vcpus}",
-            TSC,
-            f"disk={disks}",
-        ]
-        if self.pv_drivers:
-            lines.append('hdtype="ahci"')  # which the firmware reads by DMA, and an IDE disk word by word
-        else:
+        lines = ['type="hvm"', f"disk={disks}"]
+        if self.uefi:
+            lines.append('bios="ovmf"')
+        elif self.pv_drivers:
+            lines.append('hdtype="ahci"')  # which SeaBIOS reads by DMA, and an IDE disk word by word
+        if not self.pv_drivers:
             lines.append(f'serial="file:/var/log/xen/console/guest-{self.name}.log"')  # where others have their console
-        return "\n".join([*lines, ""])
+        return lines
 
 
 # Lying in dom0's /root for whoever plays by hand: `xl create pvh.cfg`.

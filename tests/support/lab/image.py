@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 SYSTEM = """
     linux-image-amd64 initramfs-tools systemd-sysv udev kmod busybox-static e2fsprogs procps
-    xen-utils-{xen} xen-hypervisor-{xen}-amd64 xenstore-utils qemu-system-xen
+    xen-utils-{xen} xen-hypervisor-{xen}-amd64 xenstore-utils qemu-system-xen ovmf
     openssh-server iproute2 bridge-utils iputils-ping
 """
 FOR_TESTS = "python3-pytest python3-hypothesis"

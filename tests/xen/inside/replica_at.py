@@ -18,7 +18,7 @@ from bare_engine import Engine, Truth
 
 EPOCHS: Final = 5
 BETWEEN: Final = 1.0  # s between two epochs, in which the guest reads some blocks of its disk
-UNLOGGED: Final = 20.0  # s; of what is read within one second all may be logged for other reasons
+UNLOGGED: Final = 10.0  # s; the guest reads some blocks in each second, also on a slow host
 
 
 def forget_writes(domid: int) -> None:
@@ -42,6 +42,7 @@ def main(domid: int, *, logged: bool) -> None:
             time.sleep(BETWEEN)
         if not logged:
             forget_writes(domid)  # until the next pause, which switches the log on again
+            engine.live_round()  # the guest always reads into the same two pages, and these are still in Xen's log
             time.sleep(UNLOGGED)
         engine.epoch(stay=True)
         sys.stdout.write(f"{len(truth.wrong(engine))}\n")
