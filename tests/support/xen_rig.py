@@ -10,20 +10,20 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
-from lab import daemons
+from lab import daemons, machine
 from lab.console import TICK_LIMIT, Console, Follower
 from lab.daemons import Daemon
 from lab.guests import ADDRESS, ECHO_PORT, STORE, STORED_TO, Guest
 from lab.image import VENV
 from lab.machine import Machine
-from lab.places import LabError
+from lab.places import SUITES, LabError
 from lab.provision import put_boot_disk
 
 from checkpointd.closing import Closing
 
 # s; protection of 160 MiB begins within 20 s on two idle cores. CI has two busy ones.
 PROTECT_LIMIT = 900.0
-# s from `xl create` to the first tick of a guest with firmware, which reads an emulated IDE disk word by word.
+# s from `xl create` to the first tick of a guest with firmware; a third of that on a slow machine.
 FIRMWARE_LIMIT = 900.0
 # s from the loss of the primary to the guest's next tick; 5 s on two idle cores.
 FAILOVER_LIMIT = 300.0
@@ -79,12 +79,23 @@ class Rig(Closing):
         """Make the volumes of a guest with a disk of its own, on both hosts. On host a there is something beyond what
         the guest writes to.
         """
-        for host in (self.a, self.b):
-            host.ssh(f"rm -f {STORE} && truncate -s {STORE_SIZE}M {STORE}")
+        self.make_replica_volumes(guest)
+        self.a.ssh(_EMPTY_STORE)
         rest = f"bs=1M seek={STORED_TO} count={STORE_SIZE - STORED_TO}"
         self.a.ssh(f"dd if=/dev/urandom of={STORE} {rest} conv=notrunc,fsync status=none")
         if guest and guest.hvm:
-            put_boot_disk((self.a, self.b), guest)
+            put_boot_disk(self.a, guest)
+
+    def make_replica_volumes(self, guest: Guest | None = None) -> None:
+        """Make them on host b alone. It gets an HVM guest's boot disk, too, so that little of it has to be copied."""
+        self.b.ssh(_EMPTY_STORE)
+        if guest and guest.hvm:
+            put_boot_disk(self.b, guest)
+
+    def mend_b(self) -> None:
+        """Switch host b on after it was lost, as it was when it was kept, and let it stand by for host a."""
+        machine.boot(self.b.place, {self.b.name: SUITES[machine.suite_of(self.b)]}, print, kept=True)
+        daemons.exchange_keys(self.a, self.b)
 
     def configure(self, guest: Guest, host: Machine) -> str:
         """The path of the guest's configuration on `host`, for xl."""
@@ -257,6 +268,7 @@ class Rig(Closing):
         return lines[1].split() if len(lines) > 1 else []
 
 
+_EMPTY_STORE = f"rm -f {STORE} && truncate -s {STORE_SIZE}M {STORE}"
 # From dom0, whose bridge the guest is on.
 _ASK = (
     "import socket; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(60);"

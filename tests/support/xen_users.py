@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from lab.guests import ADDRESS, MAC, SERVICE_PORT
 from lab.places import LabError
-from xen_rig import FAILOVER_LIMIT
+from xen_rig import FAILOVER_LIMIT, PROTECT_LIMIT
 
 from checkpointd.closing import Closing
 
@@ -36,7 +36,7 @@ class User(Closing):
         self._ended = ""  # why there is no further answer
         self._changed = threading.Condition()
         self._leaving = threading.Event()
-        self._connection = wire.connect(ADDRESS, SERVICE_PORT, FAILOVER_LIMIT)
+        self._connection = wire.connect(ADDRESS, SERVICE_PORT, PROTECT_LIMIT)  # an answer may wait for a new engine
         self._thread = threading.Thread(target=self._ask, name="user", daemon=True)
         self._thread.start()
 
@@ -94,21 +94,23 @@ def _by_protocol(found: list[int]) -> list[list[int]]:
     return [[number for number in found if number % PROTOCOLS == rest] for rest in range(PROTOCOLS)]
 
 
-def nothing_leaves(wire: Wire, source: str = MAC) -> None:
-    """Check that host a sends no frame of any kind from this hardware address, for SILENT seconds."""
+def nothing_leaves(wire: Wire, source: str = MAC, host: str = "a") -> None:
+    """Check that this host sends no frame of any kind from this hardware address, for SILENT seconds."""
     time.sleep(UNDER_WAY)
     begin = time.monotonic()
     time.sleep(SILENT)
-    seen = wire.seen(lambda f: f.at > begin and f.host == "a" and f.source == source)
+    seen = wire.seen(lambda f: f.at > begin and f.host == host and f.source == source)
     assert not seen, f"{len(seen)} frames left, first {seen[0].data.hex()}"
 
 
-def nothing_taken_back(wire: Wire, source: str = MAC) -> None:
-    """Host b started the guest from its last acked epoch. Check that no frame that host a let out was sent after it:
-    the guest counts on from there, and its first number on host b would not be greater than all that were seen.
+def nothing_taken_back(wire: Wire, lost: str = "a", standby: str = "b") -> None:
+    """Check that the lost host let out no frame that the guest sent after its last acked epoch. The guest counts on
+    from that epoch, so its first number on the standby would not be greater than all that were seen.
     """
-    before, after = numbers(wire, "a", source), numbers(wire, "b", source)
-    assert before, "host a never sent a beacon"
-    assert after, "host b never sent a beacon"
+    before, after = numbers(wire, lost), numbers(wire, standby)
+    assert before, f"host {lost} never sent a beacon"
+    assert after, f"host {standby} never sent a beacon"
     for last, first in zip(_by_protocol(before), _by_protocol(after), strict=True):
-        assert not (last and first) or last[-1] < first[0], f"{last[-1]} was seen, and host b began with {first[0]}"
+        assert not (last and first) or last[-1] < first[0], (
+            f"{last[-1]} was seen, and host {standby} began with {first[0]}"
+        )

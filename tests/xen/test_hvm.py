@@ -46,22 +46,23 @@ def served(guest: Guest) -> Guest:
     return replace(guest, network=True, service=True)
 
 
-def lose_host_a(rig: Rig, wire: Wire, living: Living, primary: Daemon, secondary: Daemon, delay: float) -> Failover:
-    """Check that the guest's output is held, and pull host a's plug; `delay` chooses the moment. On host b the guest
-    goes on with its memory, its disk and its user's connection.
+def lose_its_host(rig: Rig, wire: Wire, living: Living, primary: Daemon, secondary: Daemon, delay: float) -> Failover:
+    """Check that the guest's output is held, and pull the plug of its host; `delay` chooses the moment. On the other
+    host the guest goes on with its memory, its disk and its user's connection.
     """
     acked = rig.protected(living, primary, epochs=5)["acked_epoch"]
+    wire.forget()
     with User(wire) as user:
         user.wait(3)
         secondary.kill("STOP")
-        nothing_leaves(wire)
+        nothing_leaves(wire, host=rig.a.name)
         secondary.kill("CONT")
         user.wait(3, after=time.monotonic())
         done = lose_host(rig, living, secondary, acked, delay)
         lost = time.monotonic()
         user.wait(3, after=lost)
     goes_on(rig.console(rig.b, living.guest.name), lost, FAILOVER_LIMIT)
-    nothing_taken_back(wire)
+    nothing_taken_back(wire, rig.a.name, rig.b.name)
     return done
 
 
@@ -70,24 +71,32 @@ def lose_host_a(rig: Rig, wire: Wire, living: Living, primary: Daemon, secondary
 def test_power_failure(
     hosts: Mapping[str, Machine],
     wire: Wire,
-    power_again: Callable[[], Mapping[str, Machine]],
     rounds: Callable[[int], int],
     pytestconfig: pytest.Config,
     record_property: Callable[[str, object], None],
     guest: Guest,
 ) -> None:
-    """The guest goes on on host b, with memory, disk and device model of one moment."""
+    """One guest loses its host again and again, and goes on each time with memory, disk and device model of one moment.
+    So from the second time on, a device model is protected that was itself started from an epoch.
+    """
     choose = random.Random(pytestconfig.getoption("--seed"))
+    guest, here, there = served(guest), hosts["a"], hosts["b"]
+    here.keep()
+    there.keep()
     done = []
     for turn in range(rounds(JUDGED)):
-        if turn:
-            hosts = power_again()
-            wire.forget()
-        with Rig(hosts["a"], hosts["b"]) as rig:
+        with Rig(here, there) as rig:
+            if turn:
+                rig.mend_b()
+                rig.make_replica_volumes(guest)
             secondary = rig.secondary()
-            living = create(rig, served(guest))
-            rig.check(living)
-            done.append(lose_host_a(rig, wire, living, rig.primary(living), secondary, choose.uniform(0, 2)))
+            if turn:
+                living = rig.living(here, guest, rig.console(here, guest.name))
+            else:
+                living = create(rig, guest)
+                rig.check(living)
+            done.append(lose_its_host(rig, wire, living, rig.primary(living), secondary, choose.uniform(0, 2)))
+        here, there = there, here
     record_property("failovers", len(done))
     record_property("kill_to_tick_s_at_most", round(max(one.kill_to_tick for one in done), 1))
 
@@ -104,7 +113,7 @@ def test_a_guest_is_protected_while_it_boots(rig: Rig, wire: Wire) -> None:
     rig.protected(living, primary, epochs=1)
     assert not living.console.lines, "the guest has booted before its first epoch"
     goes_on(living.console, 0.0, 2 * FIRMWARE_LIMIT)
-    lose_host_a(rig, wire, living, primary, secondary, 0.0)
+    lose_its_host(rig, wire, living, primary, secondary, 0.0)
 
 
 @BOTH

@@ -64,7 +64,7 @@ def test_an_hvm_guest_is_not_stranded_either(
 ) -> None:
     """Its device model stands still, too, when an engine dies in a pause."""
     guest, config = Guest("stranded", pages=64, rate=1, hvm=True), "/root/hvm-stranded.cfg"
-    put_boot_disk([hosts["a"]], guest)
+    put_boot_disk(hosts["a"], guest)
     hosts["a"].ssh(f"printf %s {shlex.quote(guest.config())} > {config}")
     path = INSIDE / "test_never_stranded.py"
     run_inside(hosts["a"], record_property, str(path.relative_to(ROOT)), setting=f"STRANDED={config}")

@@ -51,11 +51,9 @@ def test_a_guest_goes_back_to_its_mended_host_and_is_protected_there(rig: Rig) -
 @pytest.mark.loses_host
 def test_a_guest_stays_and_is_protected_the_other_way_round(rig: Rig) -> None:
     """Host a, mended, stands by for host b, which is lost then, too: the guest is home again, by two failovers."""
-    suite = SUITES[machine.suite_of(rig.a)]
     there = fail_over(rig)
-    machine.boot(rig.a.place, {"a": suite}, print, kept=True)
-    daemons.exchange_keys(rig.b, rig.a)
     with Rig(rig.b, rig.a) as reverse:
+        reverse.mend_b()
         reverse.secondary(name="reverse")
         home = reverse.console(rig.a, LOAD.name)  # which still has what the guest said before it left
         reverse.protected(there, reverse.primary(there, name="reverse"))

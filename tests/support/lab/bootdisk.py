@@ -4,27 +4,40 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from lab.needs import run
+from lab.needs import EFI_LOADER, run
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 SIZE: Final = 16  # MiB; kernel and ramdisk take 11
-# Each starts the kernel at once, and waits for no key: the first for syslinux, the second for the shell of UEFI.
-SCRIPTS: Final = {
+# The boot loaders start the kernel at once, and wait for no key: syslinux for BIOS, systemd-boot for UEFI.
+MENUS: Final = {
     "syslinux.cfg": "DEFAULT guest\nPROMPT 0\nLABEL guest\n LINUX vmlinuz\n INITRD initrd.gz\n APPEND {line}\n",
-    "startup.nsh": "fs0:\\vmlinuz initrd=\\initrd.gz {line}\r\n",
+    "loader/entries/guest.conf": "linux /vmlinuz\ninitrd /initrd.gz\noptions {line}\n",
 }
+# A boot sector that loads and starts that of the third disk. It enters the BIOS so that the call returns to 0:7c00.
+CHAIN: Final = bytes.fromhex(
+    "31c0 8ed8 8ec0"  # ds = es = 0
+    "9c 50 bb007c 53"  # push flags, 0 and bx = 0x7c00
+    "b80102 b90100 ba8200"  # read one sector, the first of drive 0x82, to es:bx
+    "ff2e4c00"  # jump by the vector of interrupt 0x13
+)
+
+
+def make_chain(path: Path) -> None:
+    """Write a disk image of 1 MiB that has the BIOS boot from the third disk instead."""
+    path.write_bytes((CHAIN.ljust(510, b"\0") + b"\x55\xaa").ljust(1 << 20, b"\0"))
 
 
 def make(path: Path, kernel: Path, ramdisk: Path, line: str) -> None:
     """Write a disk image from which BIOS and UEFI boot `kernel` and `ramdisk`. `line`: the kernel's command line."""
     run("mformat", "-C", "-i", path, "-T", str(SIZE << 11), "-h", "16", "-s", "63", "::")
-    run("mcopy", "-i", path, kernel, "::vmlinuz")
-    run("mcopy", "-i", path, ramdisk, "::initrd.gz")
-    for name, text in SCRIPTS.items():
-        script = path.with_name(name)
-        script.write_text(text.format(line=line))
-        run("mcopy", "-i", path, script, "::")
-        script.unlink()
+    run("mmd", "-i", path, "::loader", "::loader/entries", "::EFI", "::EFI/BOOT")
+    for source, name in ((kernel, "vmlinuz"), (ramdisk, "initrd.gz"), (EFI_LOADER, "EFI/BOOT/BOOTX64.EFI")):
+        run("mcopy", "-i", path, source, f"::{name}")
+    menu = path.with_suffix(".menu")
+    for name, text in MENUS.items():
+        menu.write_text(text.format(line=line))
+        run("mcopy", "-i", path, menu, f"::{name}")
+    menu.unlink()
     run("syslinux", "--install", path)

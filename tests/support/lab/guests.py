@@ -15,6 +15,7 @@ MAC = "00:16:3e:00:00:02"
 STORE = "/root/store.img"  # the volume of a guest with a disk of its own, on either host
 STORED_TO = 4  # MiB of it that the guest writes to (store.c), from its beginning
 BOOT = "/root/boot.img"  # the volume that an HVM guest boots from, on either host (bootdisk.py)
+KERNEL_DISK = "/root/kernel.img"  # a read-only disk to which the former may lead (Guest.chains)
 STORE_UUID = "7c1b7c0e-52a6-4b1f-9b3a-3d1c5a0e9f42"  # by which the hosts know whose volume that is
 MEMORY = 160  # MiB; the least that Debian's kernel starts in with some room
 
@@ -101,6 +102,13 @@ class Guest:
     pv_drivers: bool = True  # of an HVM guest; without them it uses the emulated disks and card, and a serial port
     uefi: bool = False  # of an HVM guest: its firmware is OVMF, not SeaBIOS
 
+    @property
+    def chains(self) -> bool:
+        """Whether the guest's IDE disk leads on to a SCSI disk with the kernel. SeaBIOS reads a SCSI disk by DMA, and
+        an IDE disk word by word, which takes a quarter of an hour on a slow machine.
+        """
+        return not (self.pv_drivers or self.uefi)
+
     def config(self) -> str:
         """Return the guest's configuration file for xl."""
         lines = [f'name="{self.name}"', f"memory={self.memory}", f"vcpus={self.vcpus}"]
@@ -146,11 +154,12 @@ class Guest:
         if self.store:
             way += ",script=block-checkpointd"
         disks = [f"{way},vdev=hda,target={BOOT}"] + [f"{way},vdev=hdb,target={STORE}"] * self.store
+        disks += [f"format=raw,access=ro,vdev=sdc,target={KERNEL_DISK}"] * self.chains
         lines = ['type="hvm"', f"disk={disks}"]
         if self.uefi:
             lines.append('bios="ovmf"')
         elif self.pv_drivers:
-            lines.append('hdtype="ahci"')  # which SeaBIOS reads by DMA, and an IDE disk word by word
+            lines.append('hdtype="ahci"')  # which SeaBIOS reads by DMA
         if not self.pv_drivers:
             lines.append(f'serial="file:/var/log/xen/console/guest-{self.name}.log"')  # where others have their console
         return lines

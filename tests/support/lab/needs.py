@@ -26,7 +26,9 @@ PROGRAMS = {
     "gcc": "gcc",
     "xz": "xz-utils",
 }
-LIBC = Path("/usr/include/stdio.h")  # libc6-dev: the guest's program is linked statically against it
+EFI_LOADER = Path("/usr/lib/systemd/boot/efi/systemd-bootx64.efi")  # what a guest with UEFI boots by
+# A file that shows the same. The guest's program is linked statically against libc.
+FILES = {Path("/usr/include/stdio.h"): "libc6-dev", EFI_LOADER: "systemd-boot-efi"}
 MEMORY_MIB = 5120  # two hosts, each with the memory of its suite and QEMU itself, and a little
 # Programs of system administrators are not on everybody's path.
 PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
@@ -35,7 +37,7 @@ PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"
 def missing() -> list[str]:
     """Debian packages that a lab needs and the machine has not."""
     packages = [package for program, package in PROGRAMS.items() if not shutil.which(program, path=PATH)]
-    return packages if LIBC.exists() else [*packages, "libc6-dev"]
+    return packages + [package for file, package in FILES.items() if not file.exists()]
 
 
 def install(packages: Sequence[str] | None = None) -> None:

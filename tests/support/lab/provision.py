@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lab import bootdisk, payload
-from lab.guests import BOOT, SAMPLES, Guest
+from lab.guests import BOOT, KERNEL_DISK, SAMPLES, Guest
 from lab.image import VENV
 from lab.places import ROOT, TOOLS, digest
 
@@ -31,14 +31,16 @@ def provision(machines: Sequence[Machine], say: Callable[[str], None]) -> None:
             done.result()
 
 
-def put_boot_disk(machines: Sequence[Machine], guest: Guest) -> None:
-    """Give each host the disk that an HVM guest boots from: the same one, as an administrator would copy it."""
-    image = _image(machines[0])
+def put_boot_disk(machine: Machine, guest: Guest) -> None:
+    """Give a host the disk that an HVM guest boots from."""
+    image = _image(machine)
     with tempfile.TemporaryDirectory() as temporary:
         disk = Path(temporary) / Path(BOOT).name
         bootdisk.make(disk, image / "vmlinuz", payload.guest(image) / "initrd.gz", guest.kernel_line())
-        for machine in machines:
-            machine.put(GUEST_DIR, disk)
+        if guest.chains:
+            disk.rename(disk.with_name(Path(KERNEL_DISK).name))
+            bootdisk.make_chain(disk)
+        machine.put(GUEST_DIR, *Path(temporary).iterdir())
 
 
 def _image(machine: Machine) -> Path:
