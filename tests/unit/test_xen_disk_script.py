@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
+from typing import IO
 
 import pytest
 from fake_xenstore import BACKEND, FakeXenstore
@@ -102,6 +105,29 @@ def test_a_guest_gets_its_raw_file_by_a_device_that_goes_with_it(dom0: Dom0) -> 
     dom0.remove()
     assert not dom0.mapper.devices
     dom0.remove()
+
+
+@pytest.mark.parametrize("waited", [False, True])
+def test_xens_own_script_chooses_no_loop_device_while_ours_takes_one(
+    dom0: Dom0, monkeypatch: pytest.MonkeyPatch, *, waited: bool
+) -> None:
+    """Libxl runs the scripts of all disks at once. In the lab ours took the device that Xen's had just found free for a
+    read-only image, and the guest did not start after a failover, six times of six.
+    """
+    lock = dom0.root / "var/run/xen-hotplug/block"
+    xens = f"flock --nonblock {lock} echo free >>{dom0.loops} || echo locked >>{dom0.loops}"
+    program(dom0.store.programs / "losetup", f'[ "$1" = --detach ] && exit\n{xens}\necho /dev/loop7')
+    left = [lock] * waited
+
+    def flock(file: IO[bytes], how: int) -> None:
+        """Xen's script had the lock, and removes the file as it lets go."""
+        if left:
+            left.pop().unlink()
+        fcntl.flock(file, how)
+
+    monkeypatch.setattr(script, "fcntl", SimpleNamespace(flock=flock, LOCK_EX=fcntl.LOCK_EX))
+    dom0.add()
+    assert dom0.loops.read_text() == "locked\n"
 
 
 def test_a_disk_under_protection_stays_through_a_reboot(dom0: Dom0) -> None:

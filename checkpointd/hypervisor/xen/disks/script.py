@@ -8,6 +8,7 @@ starts few processes.
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import stat
 import subprocess
@@ -29,6 +30,7 @@ _INCOMING: Final = "--incoming"
 # While a backend keeps pages of its guest mapped, the dirty log misses what it reads into them. The kernel looks at
 # this switch when a guest connects to its disk.
 _PERSISTENT_GRANTS: Final = "sys/module/xen_blkback/parameters/feature_persistent"
+_BLOCK_LOCK: Final = "var/run/xen-hotplug/block"  # of Xen's own script for disks (tools/hotplug/Linux/locking.sh)
 
 
 def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) -> None:
@@ -138,14 +140,31 @@ def _as_device(target: str, root: Path) -> Iterator[str]:
         yield target
         return
     file = os.path.realpath(target)
-    try:
-        (loop_device,) = _ask("losetup", "--find", "--show", "--direct-io=on", file)
-    except HypervisorError:  # a file system without direct access, such as tmpfs
-        (loop_device,) = _ask("losetup", "--find", "--show", file)
+    with _loop_devices_locked(root):
+        try:
+            (loop_device,) = _ask("losetup", "--find", "--show", "--direct-io=on", file)
+        except HypervisorError:  # a file system without direct access, such as tmpfs
+            (loop_device,) = _ask("losetup", "--find", "--show", file)
     try:
         yield loop_device
     finally:
         _ask("losetup", "--detach", loop_device)  # takes effect once the last user has closed it
+
+
+@contextmanager
+def _loop_devices_locked(root: Path) -> Iterator[None]:
+    """Keep Xen's own script for disks from choosing a loop device, for a `with` block. That script looks for a free
+    device, and takes it some processes later. If we took it in between, the guest would not start.
+    """
+    path = root / _BLOCK_LOCK
+    path.parent.mkdir(parents=True, exist_ok=True)
+    while True:
+        with path.open("ab") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            # Xen's scripts remove the file before they unlock it, so only a lock on the file that is there counts.
+            if os.fstat(lock.fileno()).st_nlink:
+                yield
+                return
 
 
 def _demand_unused(target: str, root: Path) -> None:
