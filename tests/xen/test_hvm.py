@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import pytest
+from lab.console import CONSOLES
 from lab.daemons import Daemon
 from lab.guests import Guest
 from lab.image import VENV
@@ -131,7 +132,8 @@ def test_xl_restores_what_save_wrote(rig: Rig, guest: Guest) -> None:
 def differing_pages(rig: Rig, living: Living, *words: str) -> int:
     """Replicate the guest for some epochs, and count the pages of the replica that are not what the guest has."""
     rig.a.put(THERE, ROOT / "tests")
-    script = f"{THERE}/tests/xen/inside/replica_at.py {living.domid} {' '.join(words)}"
+    console = f"{CONSOLES}/guest-{living.guest.name}.log"
+    script = f"{THERE}/tests/xen/inside/replica_at.py {living.domid} {console} {' '.join(words)}"
     said = rig.a.ssh(f"PYTHONPATH={THERE}/tests/support {VENV}/bin/python {script}", timeout=COMPARE_LIMIT)
     return int(said.out)
 

@@ -10,7 +10,7 @@ import json
 import statistics
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass, fields, replace
+from dataclasses import astuple, dataclass, fields
 from typing import TypeVar
 
 import pytest
@@ -23,7 +23,9 @@ from xen_rig import Living, Rig
 pytestmark = pytest.mark.campaign
 
 STEADY = Guest("steady", pages=1024, rate=200)
-GUESTS = {"pvh": STEADY, "hvm": replace(STEADY, hvm=True, store=True)}
+# Without drivers for Xen, so that its device model has the most to do.
+EMULATED = Guest("emulated", pages=256, rate=50, hvm=True, pv_drivers=False, store=True, network=True, service=True)
+GUESTS = {"pvh": STEADY, "hvm": EMULATED}
 INTERVAL = "100ms"
 SECONDS = 1800.0
 SAMPLE_EVERY = 30.0  # s; each look costs a dom0 processes, which are slow in software emulation

@@ -97,9 +97,10 @@ static void fail(const char *what) {
 }
 
 static void submit(aio_context_t context, int fd, struct request *request, size_t blocks, uint64_t *random) {
-    do
+    /* Most blocks of a new disk are zero. So one request reads what was written last, which always changes its buffer. */
+    request->block = request == &requests[4] ? latest : mix((*random)++) % blocks;
+    while (busy[request->block])
         request->block = mix((*random)++) % blocks;
-    while (busy[request->block]);
     busy[request->block] = true;
     request->reads = request == &requests[0] || request == &requests[4];
     if (!request->reads) {

@@ -1,24 +1,27 @@
 """Replicates an HVM guest for some epochs, and prints how many pages of the replica differ from the guest's memory.
 
-python replica_at.py DOMID [unlogged]
+python replica_at.py DOMID CONSOLE [unlogged]
 
+CONSOLE is the file with the words of the guest about its disk (guest/store.c).
 With `unlogged` the device model does not tell which pages it writes to, as if nobody had asked it.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import socket
 import sys
 import time
 from contextlib import closing
+from pathlib import Path
 from typing import Final
 
-from bare_engine import Engine, Truth
+from bare_engine import LIMIT, Engine, Truth
 
 EPOCHS: Final = 5
 BETWEEN: Final = 1.0  # s between two epochs, in which the guest reads some blocks of its disk
-UNLOGGED: Final = 10.0  # s; the guest reads some blocks in each second, also on a slow host
+READS: Final = 4  # blocks; two for each of the two buffers that the guest reads into
 
 
 def forget_writes(domid: int) -> None:
@@ -35,7 +38,20 @@ def forget_writes(domid: int) -> None:
                 pass
 
 
-def main(domid: int, *, logged: bool) -> None:
+def wait_for_reads(console: Path) -> None:
+    """Wait until the guest has read some blocks of its disk from now on."""
+
+    def counts() -> list[int]:
+        return [int(count) for count in re.findall(r"^stored .* read (\d+) ", console.read_text(), re.MULTILINE)]
+
+    lines = len(counts())
+    end = time.monotonic() + LIMIT
+    while not (new := counts()[lines + 1 :]) or new[-1] < new[0] + READS:  # the next line may be under way already
+        assert time.monotonic() < end, "the guest does not read its disk"
+        time.sleep(BETWEEN)
+
+
+def main(domid: int, console: Path, *, logged: bool) -> None:
     with closing(Truth(domid)) as truth, closing(Engine(domid)) as engine:
         for _ in range(EPOCHS):
             engine.epoch()
@@ -43,10 +59,10 @@ def main(domid: int, *, logged: bool) -> None:
         if not logged:
             forget_writes(domid)  # until the next pause, which switches the log on again
             engine.live_round()  # the guest always reads into the same two pages, and these are still in Xen's log
-            time.sleep(UNLOGGED)
+            wait_for_reads(console)
         engine.epoch(stay=True)
         sys.stdout.write(f"{len(truth.wrong(engine))}\n")
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), logged="unlogged" not in sys.argv[2:])
+    main(int(sys.argv[1]), Path(sys.argv[2]), logged="unlogged" not in sys.argv[3:])
