@@ -193,5 +193,7 @@ def test_one_host_is_left_after_the_link_between_them_was_cut(rig: Rig, wire: Wi
         rig.a.monitor("set_link link off")
         time.sleep(CUT)
         left = [host.name for host in (rig.a, rig.b) if host.record]
+        if rig.a.record:
+            rig.a.monitor("set_link link on")  # for the tests that follow
         assert len(left) == 1, f"on are {left}"
         user.wait(3, after=time.monotonic())
