@@ -1,5 +1,5 @@
-# Types of the compiled module, whose interface is the cdef of
-# hypervisor/embedded/csrc/build_embedded.py.
+# Types of the compiled module, as far as Python uses it. hypervisor/embedded/csrc/build_embedded.py reads its interface
+# out of the C headers.
 
 from typing import Any, TypeAlias
 

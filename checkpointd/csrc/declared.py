@@ -39,7 +39,7 @@ def types(text: str) -> str:
 
 def functions(text: str) -> str:
     """Return the prototypes of the functions of a header, also of inline ones, or of a C file, except static ones."""
-    found = re.findall(r"^(?:static inline )?(?!static )(\w[^;{}]*\))\s*[;{]", text, re.MULTILINE)
+    found = re.findall(r"^(?:static inline )?(?!static |_Static_assert)(\w[^;{}]*\))\s*[;{]", text, re.MULTILINE)
     return "".join(f"{prototype};\n" for prototype in found)
 
 

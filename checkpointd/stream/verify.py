@@ -317,14 +317,12 @@ class _LibxlOrder:
         self._verifier = verifier
         self.between_epochs = False  # the last record was CHECKPOINT_END, or a CHECKPOINT_STATE that followed it
         self._contexts = 0
-        self._libxc_ended = False
         self._checkpoint_open = False  # CHECKPOINT has come, its CHECKPOINT_END has not
         self._tail: list[int] = []  # types of the emulator records since libxc's last CHECKPOINT or END; at most two
 
     def libxc_record(self, record: Record) -> None:
         self.between_epochs = False
         if record.type in _CLOSING:
-            self._libxc_ended = record.type == RecordType.END
             self._checkpoint_open = record.type == RecordType.CHECKPOINT
             self._tail = []
 
