@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
+import device_model
 import pytest
 from network_rig import lacking
 
@@ -102,6 +103,8 @@ def test_copies_are_of_the_pages_asked_for() -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     if name == "network" and (why := lacking()):
+        pytest.skip(why)
+    if name == "emulator" and (why := device_model.missing()):
         pytest.skip(why)
     assert main(["bench", "--smallest", "--json", name]) == 0
     check_figures(name, capsys.readouterr().out)

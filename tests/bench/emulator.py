@@ -1,0 +1,83 @@
+"""Measures what the device model of an HVM guest adds to a pause, with the real device model and without Xen.
+
+The Xen adapter stops the device model, takes its state and lets it run on, as in any pause, but on a fake Xen. In
+between, while the device model saves, the pages of a stand-in are copied.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from checkpointd.bench.engine import BenchError
+from checkpointd.bench.floors import Evictor, scattered
+from checkpointd.bench.scenarios import Size
+from checkpointd.bench.standin import Standin
+from checkpointd.bench.turns import Figure, compare, in_turns
+
+sys.path.append(str(Path(__file__).parents[1] / "support"))
+import device_model
+from fake_pause import Guest, compile_fake_pause
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from checkpointd.bench.machine import Machine
+
+TEXT = "the pause of an HVM guest, whose device model saves its state beside the copying, against that of a PVH guest"
+
+# (pages of the guest, dirty pages, rounds)
+SIZES: Final = {Size.SMALL: (1 << 12, (200,), 2), Size.FULL: (1 << 17, (200, 2_000, 10_000), 40)}
+MODELS: Final = {"a screen": ("-device", "VGA"), "screen, disk, card and USB": device_model.DEVICES}
+ROOM: Final = 1 << 20  # bytes for a state
+
+
+def run(size: Size, machine: Machine) -> Iterator[Figure]:
+    if reason := device_model.missing():
+        raise BenchError(reason)
+    nr_pfns, counts, rounds = SIZES[size]
+    choose = random.Random(1)
+    evictor = Evictor(machine.eviction)
+    with tempfile.TemporaryDirectory() as directory, Standin(nr_pfns, arena_pages=max(counts)) as memory:
+        memory.map_all()
+        fake = compile_fake_pause(Path(directory))
+        for name, devices in MODELS.items():
+            with ExitStack() as stack:
+                sockets = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+                stack.callback(device_model.DeviceModel(sockets, devices).kill)
+                guest = Guest(fake, sockets)
+                stack.callback(guest.lib.fake_detach)
+                state = guest.ffi.new("uint8_t[]", ROOM)
+                for count in counts:
+                    pfns = scattered(choose, nr_pfns, count)
+                    ways = {"hvm": partial(_with_device_model, memory, guest, state), "pvh": partial(_alone, memory)}
+                    taken = in_turns(ways, rounds, between=partial(_prepare, memory, pfns, evictor))
+                    what = f"{name}; {count:,} pages"
+                    yield compare(what, "ms", taken["hvm"], "no device model", taken["pvh"], scale=1e-6)
+
+
+def _prepare(memory: Standin, pfns: Sequence[int], evictor: Evictor) -> None:
+    memory.dirty(pfns)
+    evictor.evict()
+
+
+def _alone(memory: Standin) -> float:
+    began = time.monotonic_ns()
+    memory.pause()
+    return time.monotonic_ns() - began
+
+
+def _with_device_model(memory: Standin, guest: Guest, state: Any) -> float:
+    began = time.monotonic_ns()
+    stopped = guest.suspend()
+    memory.pause()
+    size = guest.table.devices(guest.domain, state, ROOM)
+    if stopped or size <= 0 or guest.resume():
+        raise BenchError("the device model did not stop, give its state, or run on")
+    return time.monotonic_ns() - began
