@@ -51,7 +51,8 @@ def rows(build: Build) -> tuple[tuple[bool, Unfit], ...]:
                 "type",
                 "a PV guest: its page tables hold addresses of the machine's own memory, and current releases of Xen "
                 "have no dirty log for it",
-                'run it as a PVH guest (type="pvh"): Linux kernels since 4.20 can',
+                'write type="pvh" in its configuration, and create it anew. Linux since 4.20 runs so; for any other '
+                "kernel add pvshim=1, and some 32 MiB of memory",
             ),
         ),
         (
