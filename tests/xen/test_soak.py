@@ -145,9 +145,9 @@ def test_half_an_hour(rig: Rig, kind: str) -> None:
             rooms[host.name].append(look_at_host(host))
     last = rig.protected(living, primary)["acked_epoch"]
     seen = [tick for _, tick in living.console.ticks[ticks:]]
+    write_section(f"xen soak: {kind}", report(samples, rooms, last - first, len(seen)))  # also if the test fails
     assert seen
     assert all(tick.ok for tick in seen)
-    write_section(f"xen soak: {kind}", report(samples, rooms, last - first, len(seen)))
     for name, taken in samples.items():
         grown = growth(taken)
         assert grown.own_kib <= GROWTH_MAX_KIB, f"{name}: {grown}"

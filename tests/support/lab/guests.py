@@ -141,7 +141,8 @@ class Guest:
     def _pvh_config(self) -> list[str]:
         lines = ['type="pvh"', 'kernel="/root/vmlinuz"', 'ramdisk="/root/initrd.gz"', f'extra="{self.kernel_line()}"']
         if self.shim:
-            lines.append("pvshim=1")
+            # QEMU's processor is of family 15, in which the shim sets a bit that Xen does not let a guest set.
+            lines += ["pvshim=1", 'cpuid="host,family=6"']
         if self.disk:
             access = "rw" if self.writable else "ro"
             lines.append(f"disk=['format=raw,vdev={DISK},access={access},target=/root/disk.img']")
