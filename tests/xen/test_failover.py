@@ -20,7 +20,8 @@ INTERVALS = ("500ms", "100ms")
 LOAD = Guest("loaded", pages=2048, rate=500)
 TWO = replace(LOAD, vcpus=2)
 EMULATED_TSC = Guest("emulated-tsc", pages=16, rate=1, native_tsc=False)  # see lab/guests.py: it is to do little
-PV = Guest("in-the-shim", memory=192, pages=256, rate=50, shim=True)  # the shim has a share of the memory
+# The shim takes 23 MiB. It unpacks the kernel at the top of the memory, and needs 128 aligned MiB below that.
+PV = Guest("in-the-shim", memory=400, pages=256, rate=50, shim=True)
 JUDGED = 10  # power failures at each interval in a campaign
 
 
@@ -51,7 +52,7 @@ def moments(config: pytest.Config) -> random.Random:
         pytest.param("500ms", TWO, (), (), id="two-vcpus"),
         pytest.param("500ms", LOAD, ("--image", "disk", "--image-dir", "/var/tmp"), (), id="image-on-disk"),
         pytest.param("500ms", EMULATED_TSC, (), (), id="default-tsc-mode"),
-        pytest.param("500ms", PV, (), (), id="pv-in-the-shim"),
+        pytest.param("500ms", PV, ("--epoch-memory", "128MiB"), (), id="pv-in-the-shim"),
     ],
 )
 def test_power_failure(
