@@ -179,7 +179,9 @@ def test_the_guests_program_finds_a_page_that_was_changed(work: Path) -> None:
             while not ticks(process.stdout.readline()):
                 pass
             change_a_page(process.pid)
-            lines = [process.stdout.readline() for _ in range(4)]
+            lines: list[str] = []  # ticks from before the change may wait in the pipe, many on a busy machine
+            while all(tick.ok for tick in ticks("".join(lines))) and len(lines) < 60:
+                lines.append(process.stdout.readline())
         finally:
             process.kill()
     assert any(line.startswith("CORRUPT worker 0 page 5: its words sum up") for line in lines), lines
