@@ -32,9 +32,11 @@ def end(sequence: int, epoch: int = 1) -> Header:
     return Header(Kind.PART_END, SESSION, TERM, epoch, 0, sequence, length=16)
 
 
-def finish(link: BulkLink, sequence: int, epoch: int = 1) -> bool:
-    """End the part, and wait until all of it has arrived."""
-    return link.send(end(sequence, epoch), bytes(16), timeout_s=LIMIT_S) and link.flush(LIMIT_S)
+def finish(rig: Rig, link: BulkLink, sequence: int, epoch: int = 1) -> None:
+    """End the part, and wait until the secondary has all of it."""
+    assert link.send(end(sequence, epoch), bytes(16), timeout_s=LIMIT_S)
+    assert link.flush(LIMIT_S)
+    rig.secondary.on_its_thread(lambda: None)  # the acceptor confirms a frame before it hands it over
 
 
 def test_memory_may_be_written_as_soon_as_it_is_sent(rig: Rig) -> None:
@@ -43,8 +45,7 @@ def test_memory_may_be_written_as_soon_as_it_is_sent(rig: Rig) -> None:
     for number in range(32):
         memory[:] = bytes([number + 1]) * MIB
         assert link.send(pages(number), memory, timeout_s=LIMIT_S)
-    assert finish(link, 32)
-    until(lambda: len(rig.secondary.bulk) == 33, "all frames")
+    finish(rig, link, 32)
     arrived = [
         (header.sequence, bytes(payload[:1]), len(set(payload))) for _, header, payload in rig.secondary.bulk[:-1]
     ]
@@ -80,14 +81,14 @@ def test_no_more_is_on_its_way_than_the_credit(rig: Rig) -> None:
     assert link.confirmed == MIB + HEADER_BYTES
     assert not link.trouble
     go.set()
-    assert finish(link, sent)
+    finish(rig, link, sent)
     assert link.confirmed == sent * (MIB + HEADER_BYTES) + 16 + HEADER_BYTES
 
 
 def test_a_confirmation_waits_for_room_and_confirms_all_before_it(rig: Rig) -> None:
     secondary = rig.secondary
     link = rig.bulk()
-    assert finish(link, 0)
+    finish(rig, link, 0)
     peer = secondary.bulk[0][0]
     digests = Header(Kind.DIGESTS, SESSION, TERM, length=8 + MIB)
 
@@ -108,17 +109,15 @@ def test_each_large_frame_is_confirmed_by_itself(rig: Rig) -> None:
     size = MIB // 2  # a frame that was reduced
     for sequence in range(4):
         assert link.send(pages(sequence, length=size), bytes(size), timeout_s=LIMIT_S)
-    assert finish(link, 4)
-    until(lambda: len(rig.secondary.bulk) == 5, "all frames")
-    assert all(header.flags for _, header, _ in rig.secondary.bulk)
+    finish(rig, link, 4)
+    assert [bool(header.flags) for _, header, _ in rig.secondary.bulk] == [True] * 5
 
 
 def test_many_small_frames_are_confirmed_together(rig: Rig) -> None:
     link = rig.bulk()
     for sequence in range(50):
         assert link.send(pages(sequence, length=4096), bytes(4096), timeout_s=LIMIT_S)
-    assert finish(link, 50)
-    until(lambda: len(rig.secondary.bulk) == 51, "all frames")
+    finish(rig, link, 50)
     assert [header.sequence for _, header, _ in rig.secondary.bulk if header.flags] == [50]
 
 
@@ -130,8 +129,8 @@ def test_what_was_given_up_does_not_come_later(rig: Rig) -> None:
     assert link.flush(0.0), "nothing is under way any more"
     assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S)
     go.set()
-    assert finish(link, 1, epoch=2)
-    assert finish(link, 0, epoch=3)
+    finish(rig, link, 1, epoch=2)
+    finish(rig, link, 0, epoch=3)
     # Frames of the old connection may be taken after those of the new one; their epochs tell them apart.
     for epoch, most in ((1, sent), (2, 2)):
         taken = [header.sequence for _, header, _ in rig.secondary.bulk if header.epoch == epoch]
@@ -145,13 +144,13 @@ def test_a_connection_that_is_lost_ends_what_was_under_way_and_nothing_else(rig:
     endpoint, _, proxy = rig.proxied()
     link = rig.bulk(endpoint)
     assert link.send(pages(0), bytes(MIB), timeout_s=LIMIT_S)
-    assert finish(link, 1)
+    finish(rig, link, 1)
     proxy.cut()
     proxy.heal()
     assert link._monitor is not None
     assert link._monitor.poll(int(LIMIT_S * 1000)), "the end of the connection"
     assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S), "nobody waited for anything"
-    assert finish(link, 1, epoch=2)
+    finish(rig, link, 1, epoch=2)
     proxy.freeze()
     assert link.send(pages(0, epoch=3), bytes(MIB), timeout_s=LIMIT_S)
     proxy.cut()
@@ -159,7 +158,7 @@ def test_a_connection_that_is_lost_ends_what_was_under_way_and_nothing_else(rig:
     with pytest.raises(WireError, match="lost the connection"):
         link.flush(LIMIT_S)
     assert link.send(pages(0, epoch=3), bytes(MIB), timeout_s=LIMIT_S)
-    assert finish(link, 1, epoch=3)
+    finish(rig, link, 1, epoch=3)
 
 
 def test_the_secondary_is_found_where_the_control_connection_is(rig: Rig) -> None:

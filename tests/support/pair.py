@@ -428,14 +428,16 @@ class Engine:
 
     @contextmanager
     def at_rest(self) -> Iterator[None]:
-        """While the block runs no pause is taken and no epoch is in flight. The acks are awaited before the block: a
-        loop that stands before its next pause takes in none.
+        """While the block runs no pause is taken and no epoch is in flight. The acks are awaited before the block, for
+        a loop that stands before its next pause takes in none. Meanwhile the machine finds no arena for a new epoch.
         """
         deadline = time.monotonic() + LIMIT
+        self.machine._next_arena = lambda: None  # type: ignore[method-assign]  # the tap
         while True:
             with self.no_epochs():
                 time.sleep(POLL)  # an epoch that has just been taken is in flight a moment later
                 if self.machine.in_flight == 0:
+                    del self.machine._next_arena
                     yield
                     return
             assert time.monotonic() < deadline, "always something in flight"
