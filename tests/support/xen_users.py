@@ -14,6 +14,7 @@ from xen_rig import FAILOVER_LIMIT, PROTECT_LIMIT
 from checkpointd.closing import Closing
 
 if TYPE_CHECKING:
+    from lab.daemons import Daemon
     from lab.wire import Wire
 
 PACE = 0.2  # s between an answer and the next request
@@ -101,6 +102,17 @@ def nothing_leaves(wire: Wire, source: str = MAC, host: str = "a") -> None:
     time.sleep(SILENT)
     seen = wire.seen(lambda f: f.at > begin and f.host == host and f.source == source)
     assert not seen, f"{len(seen)} frames left, first {seen[0].data.hex()}"
+
+
+def held_without_acks(wire: Wire, user: User, secondary: Daemon, host: str = "a") -> None:
+    """Check that no frame leaves this host while its secondary is frozen, and that the user is answered before and
+    afterwards.
+    """
+    user.wait(3)
+    secondary.kill("STOP")
+    nothing_leaves(wire, host=host)
+    secondary.kill("CONT")
+    user.wait(3, after=time.monotonic())
 
 
 def nothing_taken_back(wire: Wire, lost: str = "a", standby: str = "b") -> None:

@@ -22,7 +22,7 @@ from lab.wire import Wire
 from xen_disks import goes_on
 from xen_failover import Failover, lose_host
 from xen_rig import FAILOVER_LIMIT, FIRMWARE_LIMIT, PROTECT_LIMIT, Living, Rig
-from xen_users import User, nothing_leaves, nothing_taken_back
+from xen_users import User, held_without_acks, nothing_taken_back
 
 DRIVERS = Guest("drivers", pages=256, rate=50, hvm=True, store=True)
 EMULATED = replace(DRIVERS, name="emulated", pv_drivers=False)
@@ -54,11 +54,7 @@ def lose_its_host(rig: Rig, wire: Wire, living: Living, primary: Daemon, seconda
     acked = rig.protected(living, primary, epochs=5)["acked_epoch"]
     wire.forget()
     with User(wire) as user:
-        user.wait(3)
-        secondary.kill("STOP")
-        nothing_leaves(wire, host=rig.a.name)
-        secondary.kill("CONT")
-        user.wait(3, after=time.monotonic())
+        held_without_acks(wire, user, secondary, rig.a.name)
         done = lose_host(rig, living, secondary, acked, delay)
         lost = time.monotonic()
         user.wait(3, after=lost)

@@ -17,7 +17,7 @@ from lab.guests import ADDRESS, MAC, Guest
 from lab.machine import Machine
 from lab.wire import RARP, Wire
 from xen_rig import FAILOVER_LIMIT, PROTECT_LIMIT, Living, Rig
-from xen_users import User, nothing_leaves, nothing_taken_back, numbers
+from xen_users import User, held_without_acks, nothing_leaves, nothing_taken_back, numbers
 
 SERVED = Guest("served", pages=256, rate=50, network=True, service=True)
 JUDGED = 10  # power failures in a campaign
@@ -84,11 +84,7 @@ def lose_host_a(rig: Rig, wire: Wire, delay: float) -> Moved:
     """Freeze host b's secondary for a while, and then pull host a's plug; `delay` chooses the moment."""
     living, _primary, secondary = protect(rig)
     with User(wire) as user:
-        user.wait(3)
-        secondary.kill("STOP")
-        nothing_leaves(wire)
-        secondary.kill("CONT")
-        user.wait(3, after=time.monotonic())
+        held_without_acks(wire, user, secondary)
         there = rig.console(rig.b, living.guest.name)
         runs = rig.tell_when_it_runs(rig.b)
         time.sleep(delay)

@@ -155,7 +155,8 @@ class Guest:
         if self.store:
             way += ",script=block-checkpointd"
         disks = [f"{way},vdev=hda,target={BOOT}"] + [f"{way},vdev=hdb,target={STORE}"] * self.store
-        disks += [f"format=raw,access=ro,vdev=sdc,target={KERNEL_DISK}"] * self.chains
+        # QEMU as the backend needs no script. On a slow host three scripts take more than the 40 s that xl gives them.
+        disks += [f"format=raw,access=ro,vdev=sdc,backendtype=qdisk,target={KERNEL_DISK}"] * self.chains
         lines = ['type="hvm"', f"disk={disks}"]
         if self.uefi:
             lines.append('bios="ovmf"')
