@@ -24,7 +24,7 @@ from xen_failover import Failover, lose_host
 from xen_rig import FAILOVER_LIMIT, FIRMWARE_LIMIT, PROTECT_LIMIT, Living, Rig
 from xen_users import User, held_without_acks, nothing_taken_back
 
-DRIVERS = Guest("drivers", pages=256, rate=50, hvm=True, store=True)
+DRIVERS = Guest("drivers", pages=256, rate=50, hvm=True, store=True, requests=8)
 EMULATED = replace(DRIVERS, name="emulated", pv_drivers=False)
 BOTH = pytest.mark.parametrize("guest", [pytest.param(DRIVERS, id="pv-drivers"), pytest.param(EMULATED, id="emulated")])
 UEFI = replace(DRIVERS, name="uefi", memory=256, uefi=True)  # the firmware keeps a share of the memory

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.campaign
 STEADY = Guest("steady", pages=1024, rate=200)
 # The HVM guest has PV drivers. Its device model is stopped and saved in each epoch all the same, and a guest without
 # drivers gets too little of an emulated host to tick at this interval.
-GUESTS = {"pvh": STEADY, "hvm": replace(STEADY, pages=256, rate=50, hvm=True, store=True)}
+GUESTS = {"pvh": STEADY, "hvm": replace(STEADY, pages=256, rate=50, hvm=True, store=True, requests=4)}
 INTERVAL = "100ms"
 SECONDS = 1800.0
 SAMPLE_EVERY = 30.0  # s; each look costs a dom0 processes, which are slow in software emulation

@@ -97,6 +97,7 @@ class Guest:
     writable: bool = False  # the disk; the guest does not write to it
     persistent_grants: bool = False  # of the disk: a guest that has them is not protected
     store: bool = False  # a disk of its own that is part of its epochs; the guest writes to it and checks it (store.c)
+    requests: int = 200  # to that disk in a second, at most; on a slow machine these take all of an emulated host
     shim: bool = False  # a PV guest, in Xen's shim for those
     hvm: bool = False  # with firmware and emulated devices; it boots from a disk
     pv_drivers: bool = True  # of an HVM guest; without them it uses the emulated disks and card, and a serial port
@@ -135,7 +136,7 @@ class Guest:
         if self.disk:
             line += f" disk={DISK} persistent={int(self.persistent_grants)}"
         if self.store:
-            line += f" store={'xvdb' if self.hvm else DISK}"
+            line += f" store={'xvdb' if self.hvm else DISK} requests={self.requests}"
         return line
 
     def _pvh_config(self) -> list[str]:

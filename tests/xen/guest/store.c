@@ -17,7 +17,7 @@
  *
  *   store found 803 of 1024 blocks, 0 too old, OK
  *
- *   store DEVICE
+ *   store DEVICE REQUESTS_A_SECOND
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -39,7 +39,6 @@ enum {
     FLUSHED = 3,
     FILLED = 4,         /* the first word of the rest, which are known from block and count */
     AT_ONCE = 8,        /* requests; every fourth one reads */
-    PAUSE_US = 5000,    /* between two requests: some 200 a second, which emulated hosts can bear */
 };
 
 static struct request {
@@ -119,7 +118,8 @@ static void submit(aio_context_t context, int fd, struct request *request, size_
 }
 
 int main(int argc, char **argv) {
-    int fd = argc == 2 ? open(argv[1], O_RDWR | O_DIRECT | O_CLOEXEC) : -1;
+    int rate = argc == 3 ? atoi(argv[2]) : 0;
+    int fd = rate > 0 ? open(argv[1], O_RDWR | O_DIRECT | O_CLOEXEC) : -1;
     off_t size = fd < 0 ? 0 : lseek(fd, 0, SEEK_END);
     size_t blocks = (size_t)size / BYTES < BLOCKS ? (size_t)size / BYTES : BLOCKS, found = 0, old = 0;
     static uint64_t others[BLOCKS][2];  /* what each block says of others */
@@ -170,7 +170,7 @@ int main(int argc, char **argv) {
                 written++;
             }
             busy[request->block] = false;
-            usleep(PAUSE_US);
+            usleep((useconds_t)(1000000 / rate));
             submit(context, fd, request, blocks, &random);
         }
         if (time(NULL) != told) {
