@@ -114,6 +114,13 @@ def test_panels_do_not_overlap() -> None:
     assert len({panel["id"] for panel in DASHBOARD["panels"]}) == len(DASHBOARD["panels"])
 
 
+def test_the_page_of_prometheus_knows_each_unit() -> None:
+    page = (DEPLOY / "prometheus" / "consoles" / "checkpointd.html").read_text()
+    known = {*re.findall(r"^  (\w+): \[\[", page, re.MULTILINE), *re.findall(r'unit === "(\w+)"', page)}
+    with_numbers = [panel for panel in DASHBOARD["panels"] if panel["type"] != "state-timeline"]
+    assert {panel["fieldConfig"]["defaults"]["unit"] for panel in with_numbers} <= known
+
+
 def test_queries_are_about_series_and_states_that_exist() -> None:
     secondary = SecondaryMetrics(list(SecondaryState))
     secondary.domain("uuid")
