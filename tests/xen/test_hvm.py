@@ -29,7 +29,9 @@ EMULATED = replace(DRIVERS, name="emulated", pv_drivers=False)
 BOTH = pytest.mark.parametrize("guest", [pytest.param(DRIVERS, id="pv-drivers"), pytest.param(EMULATED, id="emulated")])
 UEFI = replace(DRIVERS, name="uefi", memory=256, uefi=True)  # the firmware keeps a share of the memory
 JUDGED = 3  # power failures of each guest in a campaign
-BOOTING = "5s"  # the interval while a guest boots: an emulated host has little time for both
+# The interval. On a slow machine a pause takes half a second, and each access to an emulated device 10 ms or more: with
+# less time between two pauses a guest's drivers time out.
+INTERVAL = "3s"
 FILE = "/root/guest.file"
 THERE = "/root/checkout"
 COMPARE_LIMIT = 1200.0  # s; a dozen epochs, and 160 MiB compared page by page
@@ -92,7 +94,8 @@ def test_power_failure(
             else:
                 living = create(rig, guest)
                 rig.check(living)
-            done.append(lose_its_host(rig, wire, living, rig.primary(living), secondary, choose.uniform(0, 2)))
+            primary = rig.primary(living, interval=INTERVAL)
+            done.append(lose_its_host(rig, wire, living, primary, secondary, choose.uniform(0, 2)))
         here, there = there, here
     record_property("failovers", len(done))
     record_property("kill_to_tick_s_at_most", round(max(one.kill_to_tick for one in done), 1))
@@ -106,7 +109,7 @@ def test_a_guest_is_protected_while_it_boots(rig: Rig, wire: Wire) -> None:
     secondary = rig.secondary()
     rig.make_volumes(served(UEFI))
     living = rig.create(served(UEFI), ticks=0)
-    primary = rig.primary(living, interval=BOOTING)
+    primary = rig.primary(living, interval=INTERVAL)
     rig.protected(living, primary, epochs=1)
     assert not living.console.lines, "the guest has booted before its first epoch"
     goes_on(living.console, 0.0, 2 * FIRMWARE_LIMIT)
