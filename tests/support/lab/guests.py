@@ -123,7 +123,8 @@ class Guest:
 
     def kernel_line(self) -> str:
         """Return the guest's kernel line. An HVM guest has it on its boot disk."""
-        line = "console=hvc0" if self.pv_drivers else "console=ttyS0 xen_nopv"
+        # A report of a stall would keep a guest busy with its emulated serial port for minutes.
+        line = "console=hvc0" if self.pv_drivers else "console=ttyS0 xen_nopv rcupdate.rcu_cpu_stall_suppress=1"
         line += f" quiet rdinit=/init pages={self.pages} rate={self.rate}"
         if self.pressure:
             line += f" pressure={self.pressure}"
@@ -156,9 +157,12 @@ class Guest:
         if self.store:
             way += ",script=block-checkpointd"
         disks = [f"{way},vdev=hda,target={BOOT}"] + [f"{way},vdev=hdb,target={STORE}"] * self.store
-        # QEMU as the backend needs no script. On a slow host three scripts take more than the 40 s that xl gives them.
-        disks += [f"format=raw,access=ro,vdev=sdc,backendtype=qdisk,target={KERNEL_DISK}"] * self.chains
         lines = ['type="hvm"', f"disk={disks}"]
+        if self.chains:
+            # Xl does not know of this disk. On a slow host three scripts for disks take more than its 40 s.
+            drive = f"file={KERNEL_DISK},id=kernel,format=raw,if=none,readonly=on"
+            words = ["-device", "lsi53c895a", "-drive", drive, "-device", "scsi-hd,drive=kernel"]
+            lines.append(f"device_model_args={words}")
         if self.uefi:
             lines.append('bios="ovmf"')
         elif self.pv_drivers:
