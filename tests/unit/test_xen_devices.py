@@ -245,6 +245,15 @@ def test_every_reason_is_told_at_once() -> None:
     assert all(name in str(refusal.value) for name in ("xvda", "vif0", "pci 0"))
 
 
+def test_a_disk_whose_backend_qemu_has_removed_is_refused_in_any_case() -> None:
+    """QEMU 7.2 does that to a read-only image of an HVM guest. The guest runs, and its failover fails."""
+    copy = {"dev": "sdc", "type": "qdisk", "params": "aio:/srv/boot.img", "mode": "r"}
+    entry = {f"/libxl/4/device/vbd/2080/{key}": value for key, value in copy.items()}
+    (refused,) = judge(found(device("vbd", "2080", {}), entry), EVERYTHING, {}).refused
+    assert refused.startswith("sdc (qdisk:aio:/srv/boot.img): QEMU could not make a backend")
+    assert not judge(found(device("vbd", "2080", copy), entry), NOTHING, {}).refused
+
+
 def test_the_interfaces_of_a_guest_are_named_as_in_dom0() -> None:
     named = device("vif", "1", {"vifname": "shop0", "mac": "00:16:3e:00:00:02"})
     half_made = device("vif", "2", {})

@@ -71,6 +71,7 @@ class Device:
     writable: bool = False  # for disks: the guest may write to it, or the backend does not say
     ours: bool = False  # for disks: it is served by our script, so that it can be a part of the guest's epochs
     persistent_grants: bool = False  # for disks: backend and guest agreed to keep pages mapped
+    dropped: bool = False  # for disks: QEMU could not serve it, and has removed its backend
     interface: str = ""  # for networks: the name that the vif has in dom0; "": a driver domain has it
     mac: str = ""  # for networks: the guest's address
     remus: bool = False  # for networks: `xl remus` has put a buffer of its own on the vif
@@ -116,6 +117,9 @@ def _read(store: Reader, domid: int, kind: str, ident: str) -> Device:
     def at(node: str, key: str) -> str:
         return (store.read(f"{node}/{key}") or "") if node else ""
 
+    if kind == DISK and at(entry, "type") == "qdisk" and not at(backend, "type"):
+        # Libxl's entry has a copy of what it wrote for the backend.
+        return Device(kind, ident, at(entry, "dev"), f"qdisk:{at(entry, 'params')}", dropped=True)
     if kind == DISK:
         driver, image = at(backend, "type"), at(backend, "params")
         return Device(
@@ -177,6 +181,12 @@ def _problems(device: Device, obstacles: Obstacles | None) -> Iterator[_Problem]
                 "databases may be lost at the next boot",
                 f"{_way_for(device)}make it read-only, or accept that loss with --unsafe-disk",
                 "disk",
+            )
+        if device.dropped:
+            yield _Problem(
+                "QEMU could not make a backend for it, and would not start the guest on another host",
+                "see why in /var/log/xen/qemu-dm-NAME.log, give the disk a raw file without `backendtype=qdisk`, and "
+                "start the guest anew",
             )
         if device.persistent_grants:
             yield _Problem(
