@@ -23,8 +23,8 @@ from xen_rig import Living, Rig
 pytestmark = pytest.mark.campaign
 
 STEADY = Guest("steady", pages=1024, rate=200)
-# The HVM guest has PV drivers. Its device model is stopped and saved in each epoch all the same, and a guest without
-# drivers gets too little of an emulated host to tick at this interval.
+# The HVM guest has PV drivers, because a guest without them gets too little of an emulated host to tick at this
+# interval. The engine still stops and saves its device model in each epoch.
 GUESTS = {"pvh": STEADY, "hvm": replace(STEADY, pages=256, rate=50, hvm=True, store=True, requests=4)}
 INTERVAL = "100ms"
 SECONDS = 1800.0
