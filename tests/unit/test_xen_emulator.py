@@ -7,6 +7,7 @@ from __future__ import annotations
 import errno
 import struct
 import subprocess
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -25,6 +26,7 @@ from checkpointd.errors import HypervisorError, UnfitError
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen import lib as xen
 from checkpointd.hypervisor.xen.guard import release as releases
+from checkpointd.hypervisor.xen.guard import watcher
 from checkpointd.hypervisor.xen.guard.release import XenDomainOps
 
 pytestmark = pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())
@@ -265,7 +267,7 @@ def test_a_guest_waits_for_a_device_model_that_hangs(
     dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise it would lose what it writes to its devices."""
-    monkeypatch.setattr(releases, "EMULATOR_TIMEOUT", SHORT / 1e9)
+    monkeypatch.setattr(ops, "_emulator_timeout", SHORT / 1e9)
     model.hang()
     assert engine.suspend(SHORT) == -errno.ETIMEDOUT
     for _ in range(2):
@@ -273,10 +275,23 @@ def test_a_guest_waits_for_a_device_model_that_hangs(
             ops.resume(DOMID)
         assert dom0.suspended
     model.go_on()
-    monkeypatch.setattr(releases, "EMULATOR_TIMEOUT", 10.0)
+    monkeypatch.setattr(ops, "_emulator_timeout", releases.EMULATOR_TIMEOUT)
     ops.resume(DOMID)
     assert not dom0.suspended
     assert model.runs
+
+
+def test_release_waits_longer_for_a_device_model_than_the_watcher_does(
+    dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, tmp_path: Path
+) -> None:
+    """The watcher asks again and again. `checkpointd release` and a new engine ask only once."""
+    model.hang()
+    assert engine.suspend(SHORT) == -errno.ETIMEDOUT
+    assert engine.state is not None
+    threading.Timer(3 * watcher.EMULATOR_TIMEOUT, model.go_on).start()
+    assert "resumed the guest" in releases.undo(tmp_path, engine.state, ops).done
+    assert model.runs
+    assert not dom0.suspended
 
 
 @pytest.mark.parametrize("when", ["before", "stopped", "saved"])

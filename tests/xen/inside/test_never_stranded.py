@@ -10,13 +10,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from checkpointd.errors import DomainBusyError, HypervisorError
+from checkpointd.errors import DomainBusyError
 from checkpointd.hypervisor.xen.guard import state as states
 from checkpointd.hypervisor.xen.guard.release import XenDomainOps, release
 from checkpointd.hypervisor.xen.lib import Store, open_libs
@@ -103,13 +102,7 @@ class Guest:
             assert told.poll(LIMIT * 1000), "xenstored does not tell of the suspend"
             self.store.fired()
         self.store.unwatch("@releaseDomain", "released")
-        self.eventually(self.is_resumed, "an answer of the device model")
-
-    def is_resumed(self) -> bool:
-        """Try to resume the guest. As the watcher does, the caller tries again if the device model answers late."""
-        with suppress(HypervisorError):
-            self.ops.resume(self.domid)
-        return not self.suspended
+        self.ops.resume(self.domid)
 
     def close(self) -> None:
         subprocess.run(["xl", "destroy", NAME], check=False, timeout=LIMIT)

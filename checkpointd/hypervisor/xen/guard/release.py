@@ -33,8 +33,8 @@ log = logging.getLogger(__name__)
 # as it is less busy. If the engine was prepared to wait for longer, that time counts.
 LATE_SUSPEND: Final = 5.0
 LATE_LOOK: Final = 0.1  # s; between two looks at such a guest
-# s; a device model answers within a millisecond. While the watcher waits, the secondary hears nothing of it.
-EMULATOR_TIMEOUT: Final = 0.3
+# s; a device model answers within a millisecond, and on an overloaded host within seconds. 8 s were seen in the lab.
+EMULATOR_TIMEOUT: Final = 30.0
 # s; a killed process is gone by then, with a large guest unmapped, unless the kernel is in trouble.
 KILL_TIMEOUT: Final = 60.0
 
@@ -99,13 +99,17 @@ class DomainOps(Protocol):
 
 
 class XenDomainOps:
-    """Acts on domains of this Xen host, by Xen's libraries and a connection to xenstored of its own."""
+    """Acts on domains of this Xen host, by Xen's libraries and a connection to xenstored of its own.
 
-    def __init__(self, *, untested: bool = False) -> None:
+    `emulator_timeout`: s for which resume() waits for a device model. Its next call goes on with the same question.
+    """
+
+    def __init__(self, *, untested: bool = False, emulator_timeout: float = EMULATOR_TIMEOUT) -> None:
         from checkpointd.hypervisor.xen import facts
         from checkpointd.hypervisor.xen import lib as xen
 
         self._xen = xen
+        self._emulator_timeout = emulator_timeout
         self._end_of = facts.end_of
         self._watched: int | None = None  # the domain whose control/shutdown is watched
         self._others = False  # others_ask() has seen somebody else ask that domain to suspend
@@ -145,7 +149,7 @@ class XenDomainOps:
         return asked
 
     def resume(self, domid: int) -> None:
-        timeout_ns = int(EMULATOR_TIMEOUT * 1e9)
+        timeout_ns = int(self._emulator_timeout * 1e9)
         rc = self._xen.lib.xen_emulator_release(self._libs, domid, self._xen.EMULATORS, self._monitor, timeout_ns)
         self._xen.check(rc, f"the device model of domain {domid} does not run on, and the guest has to wait for it")
         rc = self._xen.lib.xen_resume(self._libs, self._store.handle, domid)

@@ -57,6 +57,8 @@ TICK: Final = 1.0
 # How often in a tick to look whether the engine was killed. Its pipe stays open until the kernel has unmapped the
 # guest, which takes seconds for a large one, while a secondary that hears nothing has the host switched off after one.
 LOOKS: Final = 5
+# s; the watcher waits so long for a device model, and then asks again. Meanwhile the secondary hears nothing of it.
+EMULATOR_TIMEOUT: Final = 0.3
 SESSIONS_KEPT: Final = 2  # the secondary may not have heard of the latest one yet
 
 STACK: Final = 256 << 10  # bytes for each thread; all of them are locked into memory, so the stack is small
@@ -394,7 +396,7 @@ def main(argv: Sequence[str] | None = None, ops: DomainOps | None = None) -> int
 def _watch(args: argparse.Namespace, ops: DomainOps | None) -> int:
     context = new_context()
     try:
-        ops = ops or releases.XenDomainOps(untested=args.untested)
+        ops = ops or releases.XenDomainOps(untested=args.untested, emulator_timeout=EMULATOR_TIMEOUT)
         engine = HostIdentity(boot_id(), args.engine, args.started)
         watcher = Watcher(
             engine, args.domid, args.uuid, args.run_dir, args.lock, ops, limit=args.limit, dial=dial(context)
