@@ -117,11 +117,10 @@ def _read(store: Reader, domid: int, kind: str, ident: str) -> Device:
     def at(node: str, key: str) -> str:
         return (store.read(f"{node}/{key}") or "") if node else ""
 
-    if kind == DISK and at(entry, "type") == "qdisk" and not at(backend, "type"):
-        # Libxl's entry has a copy of what it wrote for the backend.
-        return Device(kind, ident, at(entry, "dev"), f"qdisk:{at(entry, 'params')}", dropped=True)
     if kind == DISK:
         driver, image = at(backend, "type"), at(backend, "params")
+        if not driver and at(entry, "type") == "qdisk":  # libxl's entry has a copy of what it wrote for the backend
+            return Device(kind, ident, at(entry, "dev"), f"qdisk:{at(entry, 'params')}", dropped=True)
         return Device(
             kind,
             ident,
