@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 PACE = 0.2  # s between an answer and the next request
 PROTOCOLS = 5  # of the beacon frames, by number in turn
 UNDER_WAY = 3.0  # s in which a frame that was let out comes to the wire; milliseconds on real hosts
-SILENT = 6.0  # s for which nothing may come; the guest sends 30 frames meanwhile
+SILENT = 6.0  # s for which nothing may come; the guest sends 30 frames meanwhile, or 6 by an emulated card
 
 
 @dataclass(frozen=True, slots=True)

@@ -116,15 +116,17 @@ class Guest:
         if self.native_tsc:
             lines.append(TSC)
         if self.network:
-            lines.append(f"vif=['bridge=guests,mac={MAC}{',model=e1000' if self.hvm else ''}']")
+            # An HVM guest gets xl's default card, rtl8139. The driver of e1000 reads some 60 registers every 2 s, for
+            # which a guest on a slow machine has no time.
+            lines.append(f"vif=['bridge=guests,mac={MAC}']")
         if self.store or self.hvm:
             lines.append(f"uuid='{STORE_UUID}'")
         return "\n".join([*lines, *(self._hvm_config() if self.hvm else self._pvh_config()), ""])
 
     def kernel_line(self) -> str:
         """Return the guest's kernel line. An HVM guest has it on its boot disk."""
-        # A report of a stall would keep a guest busy with its emulated serial port for minutes.
-        line = "console=hvc0" if self.pv_drivers else "console=ttyS0 xen_nopv rcupdate.rcu_cpu_stall_suppress=1"
+        # By an emulated serial port a tick takes more than a second, and the report of a stall takes minutes.
+        line = "console=hvc0" if self.pv_drivers else "console=ttyS0 xen_nopv tick=5 rcupdate.rcu_cpu_stall_suppress=1"
         line += f" quiet rdinit=/init pages={self.pages} rate={self.rate}"
         if self.pressure:
             line += f" pressure={self.pressure}"

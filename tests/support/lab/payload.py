@@ -23,7 +23,7 @@ SOURCES = (
     *("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"),
     *("checkpointd", "primary", "secondary", "docs/runbook.md"),
 )
-MODULES = ("xen-netfront", "xen-blkfront", "e1000", "ata_piix", "sd_mod")  # the last three for emulated devices
+MODULES = ("xen-netfront", "xen-blkfront", "8139cp", "ata_piix", "sd_mod")  # the last three for emulated devices
 PACKAGES = "lib/python3*/site-packages"  # of VENV
 DISK_BLOCKS = 2048  # of 4 KiB: 8 MiB, which no page cache of the guest holds whole for long
 

@@ -2,11 +2,11 @@
  * The service of a lab's guest, and its beacon: both count, so that whoever looks on from outside sees whether a
  * failover took anything back.
  *
- *   serve PORT
+ *   serve PORT BEACONS
  *
  * Service: answers each line that comes over a TCP connection with the next number, which begins at 1.
  *
- * Beacon: sends STEPS frames a second by each card, of several protocols in turn. Each has the word "beacon" and a
+ * Beacon: sends BEACONS frames a second by each card, of several protocols in turn. Each has the word "beacon" and a
  * number of four bytes, most significant first, that no other frame by the same card has.
  *
  * Both numbers are kept twice. If the two differ, the guest says CORRUPT on its console.
@@ -24,8 +24,6 @@
 #include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <unistd.h>
-
-#define STEPS 5 /* a second; in software emulation each frame costs its host milliseconds */
 
 struct number {
     uint32_t value, inverse;
@@ -111,7 +109,7 @@ static void *beacon(void *argument) {
         uint32_t number = next_number(&beacons);
         send_beacon(fd, "eth0", number);
         send_beacon(fd, "eth1", number);
-        usleep(1000000 / STEPS);
+        usleep(1000000 / (useconds_t)(intptr_t)argument);
     }
 }
 
@@ -125,15 +123,15 @@ static void start(void *(*body)(void *), void *argument) {
 }
 
 int main(int argc, char **argv) {
-    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(argc == 2 ? (uint16_t)atoi(argv[1]) : 0)};
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(argc == 3 ? (uint16_t)atoi(argv[1]) : 0)};
     int listener = socket(AF_INET, SOCK_STREAM, 0), yes = 1;
     signal(SIGPIPE, SIG_IGN);
     setsockopt(listener, SOL_SOCKET, SO_REUSEADDR, &yes, sizeof(yes));
     if (!address.sin_port || bind(listener, (struct sockaddr *)&address, sizeof(address)) || listen(listener, 8)) {
-        perror("serve PORT");
+        perror("serve PORT BEACONS");
         return 1;
     }
-    start(beacon, NULL);
+    start(beacon, (void *)(intptr_t)atoi(argv[2]));
     for (;;) {
         int connection = accept(listener, NULL, NULL);
         if (connection >= 0)

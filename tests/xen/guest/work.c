@@ -14,6 +14,7 @@
  *   spin=1        workers do not sleep between changes, and see every stall of more than 2 ms, at 100 % of each vcpu.
  *                 Once a second they say so, also if they do not come to check all of their pages, as a tick needs:
  *                 felt seconds 1.002 ops 2000 stalls 3 stall_ms 12.5 longest_ms 8.1
+ *   tick=N        s between two ticks, at least (default 1)
  *   pressure=MIB  memory that is taken, filled, checked and given back without pause, as far as there is any
  *   echo=PORT     answers UDP datagrams with "tick N " and what they held
  *   disk=NAME     reads random blocks of /dev/NAME, which `work make-disk` made, and checks them
@@ -375,9 +376,9 @@ static void *tell_stalls(void *argument) {
     return NULL;
 }
 
-static void tick(void) {
+static void tick(uint64_t seconds) {
     static uint64_t swept[MAX_WORKERS];
-    sleep_until(now() + SECOND);
+    sleep_until(now() + seconds * SECOND);
     while (!all_swept(swept))
         sleep_until(now() + SECOND / 50);
     for (unsigned i = 0; i < nr_workers; i++)
@@ -394,7 +395,7 @@ static void tick(void) {
 
 int main(int argc, char **argv) {
     static char line[4096], disk[64];
-    size_t pages = 1024, pressure = 0, port = 0;
+    size_t pages = 1024, pressure = 0, port = 0, seconds = 1;
     double rate = 1000;
     if (argc == 4 && !strcmp(argv[1], "make-disk"))
         return make_disk(argv[2], (size_t)atol(argv[3]));
@@ -417,6 +418,8 @@ int main(int argc, char **argv) {
             rate = (double)number;
         else if (!strcmp(name, "spin"))
             spin = number;
+        else if (!strcmp(name, "tick"))
+            seconds = (size_t)number;
         else if (!strcmp(name, "pressure"))
             pressure = (size_t)number;
         else if (!strcmp(name, "echo"))
@@ -439,5 +442,5 @@ int main(int argc, char **argv) {
     if (*disk)
         start(read_disk, disk);
     for (;;)
-        tick();
+        tick(seconds);
 }
