@@ -36,6 +36,8 @@ EVIDENCE = {
     "xl.log": "xl list -v; xl dmesg | tail -n 200; tail -n 60 /var/log/xen/xl-*.log",
     "system.log": "dmesg | tail -n 100; journalctl -n 200 --no-pager; ps axf; free -m",
 }
+LAST_WORDS = {"serial.log": 4, "consoles.log": 6, "checkpointd.log": 16}  # lines of each that a failure's report shows
+LINE = 240  # characters of such a line
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -149,8 +151,6 @@ def hosts(lab: Place, pytestconfig: pytest.Config, request: pytest.FixtureReques
     loses = request.node.get_closest_marker("loses_host") is not None
     hosts = ready(lab, pytestconfig, keep=loses and request.node is not request.session.items[-1])
     yield hosts
-    if request.node.stash.get(_failed, False):
-        collect(request.node, hosts)
     for host in hosts.values():
         if host.record:
             daemons.clear(host)
@@ -236,16 +236,17 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Result[None], None
         outcome.force_exception(EmulatorFaultError(f"QEMU broke a guest:\n{fault}"))
 
 
-_failed = pytest.StashKey[bool]()
-
-
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, Result[pytest.TestReport], None]:
     outcome = yield
-    if call.when == "call" and outcome.get_result().failed:
-        item.stash[_failed] = True
+    report, fixtures = outcome.get_result(), getattr(item, "funcargs", {})
+    if call.when == "call" and report.failed and "hosts" in fixtures:
+        into = collect(item, fixtures["hosts"])
+        report.sections.append((f"the hosts' last words; more is in {os.path.relpath(into, ROOT)}/", last_words(into)))
+        if "wire" in fixtures:
+            report.sections.append(("the last frames on the wire", fixtures["wire"].last_frames()))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
@@ -298,8 +299,8 @@ def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Conf
     write_section("runs", "\n".join([*head, *kept, ""]))
 
 
-def collect(item: pytest.Item, hosts: dict[str, Machine]) -> None:
-    """Collect files from both hosts that may explain why a test failed. The report names their directory."""
+def collect(item: pytest.Item, hosts: dict[str, Machine]) -> Path:
+    """Collect files from both hosts that may explain why a test failed. Returns their directory."""
     into = FAILURES / re.sub(r"[^\w.-]+", "_", item.name)
     shutil.rmtree(into, ignore_errors=True)
     into.mkdir(parents=True)
@@ -313,4 +314,14 @@ def collect(item: pytest.Item, hosts: dict[str, Machine]) -> None:
                 (into / f"{name}-{file}").write_text(host.ssh(command, check=False, timeout=120).out)
             except (LabError, OSError) as error:
                 (into / f"{name}-{file}").write_text(f"not to be had: {error}\n")
-    item.add_report_section("call", "lab", f"what the hosts say: {os.path.relpath(into, ROOT)}/")
+    return into
+
+
+def last_words(directory: Path) -> str:
+    """Return the ends of the most telling files that collect() has left. Of a run in CI only the report is kept."""
+    said = []
+    for kind, count in LAST_WORDS.items():
+        for file in sorted(directory.glob(f"*-{kind}")):
+            lines = [line for line in file.read_text(errors="replace").splitlines() if line and " xc: info" not in line]
+            said += [f"{file.name}: {line[:LINE]}" for line in lines[-count:]]
+    return "\n".join(said)

@@ -90,8 +90,9 @@ def lose_host_a(rig: Rig, wire: Wire, delay: float) -> Moved:
         time.sleep(delay)
         pulled = time.monotonic()
         rig.a.pull_plug()
-        answered = user.wait(3, after=pulled)[0].at
         assert all(tick.ok for _, tick in there.wait_ticks(3, FAILOVER_LIMIT)), there.text
+        # The user's wait begins only now. Its TCP has backed off meanwhile, and may not try again for 120 s.
+        answered = user.wait(3, after=pulled)[0].at
     nothing_taken_back(wire)
     announced = wire.wait(lambda f: f.host == "b" and f.source == MAC and f.type == RARP, 1, "an announcement")
     began = wire.wait(lambda f: runs in f.data, 1, "the word that the guest runs")

@@ -157,9 +157,14 @@ class Wire:
                 return bool(found)
 
             if not self._changed.wait_for(come, limit):
-                last = "\n".join(f"{frame.host} {frame.data[:60].hex()}" for frame in self.frames[-20:])
-                raise LabError(f"{what}: not on the wire within {limit:.0f} s; the last frames:\n{last}")
+                raise LabError(f"{what}: not on the wire within {limit:.0f} s")
         return found[0]
+
+    def last_frames(self) -> str:
+        """Describe the last frames for the report of a failure: the last beacon, and some of the others."""
+        now, beacons = time.monotonic(), self.seen(lambda frame: frame.number is not None)
+        last = [*beacons[-1:], *self.seen(lambda frame: frame.number is None)[-8:]]
+        return "\n".join(f"{now - frame.at:.1f} s ago from {frame.host}: {frame.data[:54].hex()}" for frame in last)
 
     def close(self) -> None:
         self._open.close()
