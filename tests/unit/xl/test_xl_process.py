@@ -6,6 +6,7 @@ import os
 import signal
 import struct
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -67,6 +68,30 @@ def test_what_is_left_in_the_pipe_tells_that_an_epoch_is_not_applied(xen: FakeDo
             assert domain["epochs"] == epoch
         assert receive.finish() == receive.domid
         assert set(xen.pages(UUID)) == {1, 2}
+    finally:
+        receive.abort()
+
+
+def test_a_stop_of_this_process_is_not_held_against_xl(xen: FakeDomains) -> None:
+    """The secondary is stopped for an hour as it waits, and xl applies the epoch meanwhile."""
+    readings: list[Callable[[], float]] = []
+
+    def after_the_stop() -> float:
+        (xen.folder / "orders" / "gate-open").write_bytes(b"1")
+        until(lambda: not receive.unread, "xl has not applied the epoch")
+        return 3600.0
+
+    receive = XlReceiver(xen, UUID, limits=PATIENT, clock=lambda: readings.pop(0)() if readings else 0.0)
+    os.mkfifo(xen.folder / "orders" / "gate-open")
+    xen.order("gate")
+    try:
+        begin(receive)
+        apply(receive, 1)
+        receive.feed(tail(2))
+        receive.seal(seal(devices(2)), tail(2))
+        readings += [lambda: 0.0, after_the_stop]
+        receive.wait_applied(PATIENCE)
+        assert xen.the(UUID)["epochs"] == 2
     finally:
         receive.abort()
 

@@ -26,7 +26,7 @@ import time
 from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Protocol
+from typing import IO, TYPE_CHECKING, Protocol, TypeVar
 
 from checkpointd.authority.processes import identify
 from checkpointd.errors import HypervisorError
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from checkpointd.stream.records import Octets
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 COMMAND = ("xl", "migrate-receive", "-r")
 BANNER = b"xl migration receiver ready, send binary domain data.\n"
@@ -195,13 +196,11 @@ class XlReceiver:
         """Wait for the domain, which xl makes once the stream's headers are written, and keep it paused. Raises
         HypervisorError.
         """
-        deadline = self._clock() + self._limits.domain
-        # A domain without a name does not count: libxl gives it up for another one if its domid was in use lately.
-        while not (made := [found for found in self._incoming() if found.name]):
-            # No event tells of the domain before it is introduced to xenstored, which libxl does last.
-            self._wait(None, 0, POLL)
-            if self._clock() > deadline:
-                raise self._failed(f"made no domain within {self._limits.domain:g} s")
+        # No event tells of the domain before it is introduced to xenstored, which libxl does last. A domain without a
+        # name does not count: libxl gives it up for another one if its domid was in use lately.
+        made = self._look_for(lambda: [found for found in self._incoming() if found.name], self._limits.domain)
+        if not made:
+            raise self._failed(f"made no domain within {self._limits.domain:g} s")
         self._domains.pause(made[0].domid)
         self.domid = made[0].domid
 
@@ -255,11 +254,8 @@ class XlReceiver:
 
     def wait_applied(self, limit: float) -> None:
         """Wait until xl has applied the epoch that was sealed last, `limit` seconds at most. Raises HypervisorError."""
-        deadline = self._clock() + limit
-        while self.unread:
-            self._wait(None, 0, POLL)
-            if self._clock() > deadline:
-                raise self._failed(f"has not applied an epoch within {limit:g} s")
+        if not self._look_for(lambda: not self.unread, limit):
+            raise self._failed(f"has not applied an epoch within {limit:g} s")
 
     def wait(self, wake: int) -> None:
         """Wait until the descriptor `wake` is readable. Raises HypervisorError if xl dies first."""
@@ -289,6 +285,17 @@ class XlReceiver:
                 left, since = now, self._clock()
             elif self._clock() - since > self._limits.stall:
                 raise self._hangs()
+
+    def _look_for(self, look: Callable[[], T], limit: float) -> T:
+        """Call `look` until it finds something or `limit` seconds are over, and return its last result. The last look
+        comes after the limit, because this process may have been stopped while xl did its work.
+        """
+        deadline = self._clock() + limit
+        while True:
+            last = self._clock() > deadline
+            if (found := look()) or last:
+                return found
+            self._wait(None, 0, POLL)
 
     def _check(self) -> None:
         """Raise HypervisorError if xl has died."""
