@@ -10,6 +10,10 @@ from collections import deque
 
 from checkpointd.daemon.config import HEARTBEATS_MISSED, ROUND_TRIPS_LOST
 
+# A tick may be late by a twentieth of the limit. Otherwise a host that is always late would never give a verdict,
+# however long a limit its operator has set for that reason.
+SLACK_SHARE = 20
+
 
 class Detector:
     """Measures for how long the peer, one guest's primary, has been silent, and for how long it has made no progress.
@@ -29,7 +33,7 @@ class Detector:
         self._stuck_ns = stuck_ns
         self._tick_ns = tick_ns
         # Ticks are late by some milliseconds on a busy machine; one tick more is no stall.
-        self._slack_ns = tick_ns
+        self._slack_ns = max(tick_ns, limit_ns // SLACK_SHARE)
         self._last_tick_ns = now_ns
         self._heard_ns = now_ns
         self._progress: tuple[int, int] | None = None

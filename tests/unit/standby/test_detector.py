@@ -96,6 +96,13 @@ def test_ticks_a_little_late_are_no_stall(listener: Listener) -> None:
     assert verdicts[-1] == 1800 * MS
 
 
+def test_a_busy_host_with_a_long_limit_gives_its_verdict() -> None:
+    """A host that is late for each tick is what a long --silence is set for."""
+    detector = Detector(15 * LIMIT, STUCK, TICK, 0)
+    verdicts = [detector.tick(n * 300 * MS) for n in range(1, 52)]
+    assert verdicts == [0] * 50 + [15_300 * MS]
+
+
 def test_alive_without_progress_is_told_once_and_is_not_silence(listener: Listener) -> None:
     listener.run(100, heartbeats=True, progress=True)
     assert listener.run(5000, heartbeats=True) == 0
