@@ -82,11 +82,14 @@ class Moved:
 
 def lose_host_a(rig: Rig, wire: Wire, delay: float) -> Moved:
     """Freeze host b's secondary for a while, and then pull host a's plug; `delay` chooses the moment."""
-    living, _primary, secondary = protect(rig)
+    living, primary, secondary = protect(rig)
     with User(wire) as user:
         held_without_acks(wire, user, secondary)
         there = rig.console(rig.b, living.guest.name)
         runs = rig.tell_when_it_runs(rig.b)
+        # Answers do not prove protection: if an emulated host stands still, output opens at --hold-limit.
+        rig.protected(living, primary)
+        assert "beginning again" not in primary.said(), "an audit has failed, or the engine has found itself wrong"
         time.sleep(delay)
         pulled = time.monotonic()
         rig.a.pull_plug()
