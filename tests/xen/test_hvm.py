@@ -21,13 +21,12 @@ from lab.places import ROOT
 from lab.wire import Wire
 from xen_disks import goes_on
 from xen_failover import Failover, lose_host
-from xen_rig import FAILOVER_LIMIT, FIRMWARE_LIMIT, PROTECT_LIMIT, Living, Rig
+from xen_rig import FAILOVER_LIMIT, PROTECT_LIMIT, Living, Rig
 from xen_users import User, held_without_acks, nothing_taken_back
 
 DRIVERS = Guest("drivers", pages=256, rate=50, hvm=True, store=True, requests=8)
 EMULATED = replace(DRIVERS, name="emulated", pv_drivers=False)
 BOTH = pytest.mark.parametrize("guest", [pytest.param(DRIVERS, id="pv-drivers"), pytest.param(EMULATED, id="emulated")])
-UEFI = replace(DRIVERS, name="uefi", memory=256, uefi=True)  # the firmware keeps a share of the memory
 JUDGED = 3  # power failures of each guest in a campaign
 # The interval. On a slow machine a pause takes half a second, and each access to an emulated device 10 ms or more: with
 # less time between two pauses a guest's drivers time out.
@@ -101,21 +100,6 @@ def test_power_failure(
     record_property("kill_to_tick_s_at_most", round(max(one.kill_to_tick for one in done), 1))
 
 
-@pytest.mark.loses_host
-def test_a_guest_is_protected_while_it_boots(rig: Rig, wire: Wire) -> None:
-    """Protection begins in the firmware, as after each reboot. Under it the guest loads its drivers, and exchanges its
-    emulated disks and card for those of Xen.
-    """
-    secondary = rig.secondary()
-    rig.make_volumes(served(UEFI))
-    living = rig.create(served(UEFI), ticks=0)
-    primary = rig.primary(living, interval=INTERVAL)
-    rig.protected(living, primary, epochs=1)
-    assert not living.console.lines, "the guest has booted before its first epoch"
-    goes_on(living.console, 0.0, 2 * FIRMWARE_LIMIT)
-    lose_its_host(rig, wire, living, primary, secondary, 0.0)
-
-
 @BOTH
 def test_xl_restores_what_save_wrote(rig: Rig, guest: Guest) -> None:
     """The file has the device model's state. The disks stay where they are, and nobody writes to them meanwhile."""
@@ -144,4 +128,15 @@ def test_what_an_emulated_disk_writes_to_memory_is_replicated(rig: Rig) -> None:
     living = create(rig, EMULATED)
     assert differing_pages(rig, living) == 0
     assert differing_pages(rig, living, "unlogged") > 0
+    rig.runs_on_a(living)
+
+
+def test_the_replica_follows_a_guest_that_loads_its_drivers(rig: Rig) -> None:
+    """Xen stops the guest for its first epochs, and the guest itself for its last ones. In between it unplugs its
+    emulated devices, and maps Xen's own pages into its memory.
+    """
+    guest = Guest("late", pages=256, rate=50, hvm=True, ide=True)
+    rig.make_volumes(guest)
+    living = rig.create(guest, ticks=0)
+    assert differing_pages(rig, living, "booting") == 0
     rig.runs_on_a(living)

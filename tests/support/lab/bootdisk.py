@@ -15,18 +15,19 @@ MENUS: Final = {
     "syslinux.cfg": "DEFAULT guest\nPROMPT 0\nLABEL guest\n LINUX vmlinuz\n INITRD initrd.gz\n APPEND {line}\n",
     "loader/entries/guest.conf": "linux /vmlinuz\ninitrd /initrd.gz\noptions {line}\n",
 }
-# A boot sector that loads and starts that of the third disk. It enters the BIOS so that the call returns to 0:7c00.
-CHAIN: Final = bytes.fromhex(
+# A boot sector that loads and starts that of another disk. It enters the BIOS so that the call returns to 0:7c00.
+CHAIN: Final = (
     "31c0 8ed8 8ec0"  # ds = es = 0
     "9c 50 bb007c 53"  # push flags, 0 and bx = 0x7c00
-    "b80102 b90100 ba8200"  # read one sector, the first of drive 0x82, to es:bx
+    "b80102 b90100 ba{drive:02x}00"  # read one sector, the first of the drive, to es:bx
     "ff2e4c00"  # jump by the vector of interrupt 0x13
 )
 
 
-def make_chain(path: Path) -> None:
-    """Write a disk image of 1 MiB that has the BIOS boot from the third disk instead."""
-    path.write_bytes((CHAIN.ljust(510, b"\0") + b"\x55\xaa").ljust(1 << 20, b"\0"))
+def make_chain(path: Path, disk: int) -> None:
+    """Write a disk image of 1 MiB that has the BIOS boot from another disk instead. `disk`: its number, from 0."""
+    sector = bytes.fromhex(CHAIN.format(drive=0x80 + disk))
+    path.write_bytes((sector.ljust(510, b"\0") + b"\x55\xaa").ljust(1 << 20, b"\0"))
 
 
 def make(path: Path, kernel: Path, ramdisk: Path, line: str) -> None:

@@ -101,6 +101,7 @@ class Guest:
     shim: bool = False  # a PV guest, in Xen's shim for those
     hvm: bool = False  # with firmware and emulated devices; it boots from a disk
     pv_drivers: bool = True  # of an HVM guest; without them it uses the emulated disks and card, and a serial port
+    ide: bool = False  # of one with PV drivers: it boots from IDE, not AHCI, so it can be protected from its start
     uefi: bool = False  # of an HVM guest: its firmware is OVMF, not SeaBIOS
 
     @property
@@ -108,7 +109,7 @@ class Guest:
         """Whether the guest's IDE disk leads on to a SCSI disk with the kernel. SeaBIOS reads a SCSI disk by DMA, and
         an IDE disk word by word, which takes a quarter of an hour on a slow machine.
         """
-        return not (self.pv_drivers or self.uefi)
+        return not self.uefi and (self.ide or not self.pv_drivers)
 
     def config(self) -> str:
         """Return the guest's configuration file for xl."""
@@ -167,7 +168,7 @@ class Guest:
             lines.append(f"device_model_args={words}")
         if self.uefi:
             lines.append('bios="ovmf"')
-        elif self.pv_drivers:
+        elif not self.chains:
             lines.append('hdtype="ahci"')  # which SeaBIOS reads by DMA
         if not self.pv_drivers:
             lines.append(f'serial="file:/var/log/xen/console/guest-{self.name}.log"')  # where others have their console

@@ -39,7 +39,7 @@ def put_boot_disk(machine: Machine, guest: Guest) -> None:
         bootdisk.make(disk, image / "vmlinuz", payload.guest(image) / "initrd.gz", guest.kernel_line())
         if guest.chains:
             disk.rename(disk.with_name(Path(KERNEL_DISK).name))
-            bootdisk.make_chain(disk)
+            bootdisk.make_chain(disk, 2 if guest.store else 1)  # behind the IDE disks
         machine.put(GUEST_DIR, *Path(temporary).iterdir())
 
 

@@ -1,9 +1,10 @@
 """Replicates an HVM guest for some epochs, and prints how many pages of the replica differ from the guest's memory.
 
-python replica_at.py DOMID CONSOLE [unlogged]
+python replica_at.py DOMID CONSOLE [unlogged | booting]
 
 CONSOLE is the file with the words of the guest about its disk (guest/store.c).
 With `unlogged` the device model does not tell which pages it writes to, as if nobody had asked it.
+With `booting` the guest is still in its firmware, and epochs go on until it has loaded its drivers and ticks.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from bare_engine import LIMIT, Engine, Truth
 
 EPOCHS: Final = 5
 BETWEEN: Final = 1.0  # s between two epochs, in which the guest reads some blocks of its disk
+BOOT_STEP: Final = 10.0  # s between two epochs of a guest that boots; it needs most of its host
+BOOT_LIMIT: Final = 900.0  # s; a third of that on a slow machine
 READS: Final = 4  # blocks; two for each of the two buffers that the guest reads into
 
 
@@ -51,8 +54,25 @@ def wait_for_reads(console: Path) -> None:
         time.sleep(BETWEEN)
 
 
-def main(domid: int, console: Path, *, logged: bool) -> None:
+def follow_boot(engine: Engine, console: Path) -> None:
+    """Take epochs from before the guest's first word to its first tick."""
+
+    def said() -> str:
+        return console.read_text() if console.exists() else ""
+
+    engine.epoch()
+    assert not said(), "the guest has booted before its first epoch"
+    end = time.monotonic() + BOOT_LIMIT
+    while "tick 1 " not in said():
+        assert time.monotonic() < end, "the guest does not boot"
+        time.sleep(BOOT_STEP)
+        engine.epoch()
+
+
+def main(domid: int, console: Path, *, logged: bool, booting: bool) -> None:
     with closing(Truth(domid)) as truth, closing(Engine(domid)) as engine:
+        if booting:
+            follow_boot(engine, console)
         for _ in range(EPOCHS):
             engine.epoch()
             time.sleep(BETWEEN)
@@ -65,4 +85,4 @@ def main(domid: int, console: Path, *, logged: bool) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), Path(sys.argv[2]), logged="unlogged" not in sys.argv[3:])
+    main(int(sys.argv[1]), Path(sys.argv[2]), logged="unlogged" not in sys.argv[3:], booting="booting" in sys.argv[3:])
