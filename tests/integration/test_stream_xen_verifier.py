@@ -76,7 +76,7 @@ def unpacked(package: str) -> str | None:
     except subprocess.CalledProcessError as error:
         return f"{package}: {(error.stderr.strip() or str(error)).splitlines()[-1]}"
     except (OSError, subprocess.TimeoutExpired) as error:
-        return f"{package}: {error}"
+        return None if target.exists() else f"{package}: {error}"  # another worker may have been faster
     finally:
         shutil.rmtree(staging)
     return None

@@ -43,6 +43,7 @@ def test_a_vif_is_found_by_either_name_and_so_is_the_emulated_card_beside_it() -
 def net() -> Iterator[Network]:
     """A guest, its host and a client."""
     with network() as made:
+        made.guest.silence()  # the tests count its frames
         yield made
 
 
