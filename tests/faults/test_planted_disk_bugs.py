@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import shutil
 import threading
-import time
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -14,27 +13,35 @@ from typing import Any
 
 import pytest
 from pair import Guest, Pair, Standby
-from processes import PATIENCE, until
+from processes import until
 
 from checkpointd.authority.volumes import journal_of
-from checkpointd.hypervisor.embedded.replay import moment, replay
+from checkpointd.hypervisor.embedded.lib import lib
+from checkpointd.hypervisor.embedded.replay import _newest, moment, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.arrival.assembler import PartBuffer
 from checkpointd.secondary.disks import DirectFile, DiskStore
 from checkpointd.secondary.disks.guest import GuestDisks
+from checkpointd.secondary.disks.writes import WriteSet
 from checkpointd.wire.frames import Header, Kind, Octets
 
 LOAD = "disk:300@1"  # 300 writes a second, all over the disk; a busy machine's standby has to keep up with its copy
 WIDE = "disk:600@1"  # writes to more blocks than there is room for in the record
 SIZE = 4 << 20  # bytes
 JOURNAL = 1 << 20  # bytes; less than a copy of the disk takes, and more than an epoch
-CUT_AFTER = 3  # writes to the volume, of some twenty for an epoch
+STEPS = 200  # steps of the guest, which takes two for a write: several times what it can have in flight
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 
 
 def verdict(found: str, planted: bool) -> None:
     assert bool(found) == planted, found or "the planted bug was not found"
+
+
+def let_write(guest: Guest) -> None:
+    """Wait until the guest has written many blocks. Its steps count, because a busy machine gives it no time."""
+    end = guest.step + STEPS
+    until(lambda: guest.step >= end, "the guest's writes")
 
 
 @planted_or_not
@@ -45,7 +52,7 @@ def test_an_epoch_of_the_disks_that_ends_before_the_guest_stands_still(pair: Pai
     def suspend(original: Any, *arguments: Any) -> int:
         if early:
             early.append(recorder.close_epoch())
-            time.sleep(0.05)  # for some writes
+            let_write(guest)
         return int(original(*arguments))
 
     guest, standby, engine = pair.protected(LOAD, disk=SIZE, tap=lambda table: table.replace("suspend", suspend))
@@ -95,35 +102,37 @@ def test_an_ack_before_the_last_frame_of_writes(pair: Pair, planted: bool, monke
 def test_volumes_written_without_the_journal_when_the_power_goes(
     pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The power goes when half of an epoch is on the volume. What is on the disks by then has to be a whole epoch."""
+    """The power goes when only the newest block of an epoch is on the volume, for a disk writes in any order. The next
+    process has to make a whole epoch of it.
+
+    The epoch has more blocks than the guest can have in flight. A part of a smaller one may be a true disk.
+    """
+    if planted:
+        monkeypatch.setattr(DiskStore, "_write_ahead", lambda self, batch: None)
     guest, standby, engine = pair.protected(LOAD, disk=SIZE)
     journal, volume = journal_of(pair.directory / "state", guest.info.uuid), standby.volume(guest)
     left = tmp_path / "journal-left", tmp_path / "volume-left"
-    write, sync = DirectFile.write, DirectFile.sync
-    written = 0  # since the last sync
+    write_volumes = DiskStore._write_volumes
     gone = threading.Event()
 
-    def cut(self: DirectFile, offset: int, data: Octets) -> None:
-        nonlocal written
-        write(self, offset, data)
-        written += self.name == str(volume)
-        if written == CUT_AFTER and not gone.is_set():
+    def cut(self: DiskStore, writes: WriteSet) -> None:
+        if writes.count > 2 * lib.DISK_SLOTS and not gone.is_set():
+            newest = WriteSet()
+            newest.add(*max(writes, key=lambda write: _newest(write[1].data or b"")))
+            write_volumes(self, newest)
             shutil.copy(journal, left[0])
             shutil.copy(volume, left[1])
             gone.set()
+        write_volumes(self, writes)
 
-    def synced(self: DirectFile) -> None:
-        nonlocal written
-        sync(self)
-        written = 0
-
-    if planted:
-        monkeypatch.setattr(DiskStore, "_write_ahead", lambda self, batch: None)
-        engine.committed()  # the batch before is in the journal
+    def cut_in_a_long_epoch() -> bool:
+        with engine.no_epochs():
+            let_write(guest)
         engine.committed()
-    monkeypatch.setattr(DirectFile, "write", cut)
-    monkeypatch.setattr(DirectFile, "sync", synced)
-    assert gone.wait(PATIENCE)
+        return gone.is_set()
+
+    monkeypatch.setattr(DiskStore, "_write_volumes", cut)
+    until(cut_in_a_long_epoch, "a batch of many blocks")
     with closing(DiskStore(DirectFile(left[0]), {DISK: DirectFile(left[1])}, untouched=True)):
         step = moment(guest.logs[:1], left[1])
         with replay(guest.logs[:1], step) as memory:
