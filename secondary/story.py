@@ -129,7 +129,8 @@ class Story:
             log.warning("%s: %s. It is not protected now%s", self.called, reason, runbook.advice(state))
         else:
             level = logging.DEBUG if again else logging.INFO
-            log.log(level, "%s: %s -> %s: %s%s", self.called, before, state, reason, runbook.advice(state))
+            why = reason and f": {reason}"
+            log.log(level, "%s: %s -> %s%s%s", self.called, before, state, why, runbook.advice(state))
         return Change("secondary", self.name, self.uuid, before, state, reason, self.since, news=not again)
 
     def _fails_again(self, state: State, reason: str) -> bool:
