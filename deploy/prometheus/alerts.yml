@@ -152,7 +152,7 @@ groups:
           summary: "Output of {{ $labels.domain }} was dropped: more than its buffer holds"
           description: >-
             To the guest and its users this is packet loss. Acks were late, or the guest sent more in an interval than the buffer
-            has room for. Shorten --interval, or set a larger output-buffer.
+            has room for. Set a larger output-buffer.
 
       - alert: CheckpointdPauseLong
         # Only while an engine lives: a rate outlasts it by minutes.
