@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from typing import TYPE_CHECKING
+from unittest.mock import patch
 
 import pytest
 
@@ -39,7 +40,8 @@ def net() -> Iterator[Network]:
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
     """An embedded guest, a standby and engines in this process."""
-    from pair import pair_in  # only here, as above
+    from pair import LIMIT, pair_in  # only here, as above
 
-    with pair_in(tmp_path) as made:
+    # A busy machine takes long to start an interpreter, and the standby would say that it is not ready.
+    with patch("checkpointd.hypervisor.embedded.incoming.REHEARSAL_TIMEOUT", LIMIT), pair_in(tmp_path) as made:
         yield made

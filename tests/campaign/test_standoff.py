@@ -60,7 +60,6 @@ def judge(story: str, result: dict[str, Any]) -> None:
     if story in ("plug", "freeze"):
         assert result["left"] == [result["home"]], result
         assert result["same_engine"], "no person and no service manager has started it again"
-        assert result["silence_s"] < STANDBYS_TURN + 1 + OPENING, result
     for (at, whom), (then, other) in pairwise(result["asked"]):
         assert whom == other or then - at > FENCE_TIMEOUT, f"both might have been switched off: {result}"
 
@@ -78,6 +77,8 @@ def test_ten_of_ten(tmp_path_factory: pytest.TempPathFactory) -> None:
     for story, text in STORIES.items():
         results = play(tmp_path_factory.mktemp("s"), story, TIMES)
         silences = sorted(result["silence_s"] for result in results)
+        if story in ("plug", "freeze"):  # only here: the campaign has the machine to itself, unlike a test of the suite
+            assert silences[-1] < STANDBYS_TURN + 1 + OPENING, results
         stayed = sum(result["left"] == [result["home"]] for result in results)
         middle = silences[len(silences) // 2]
         rows.append(f"| {text} | {len(results)} of {TIMES} | {stayed} | {middle} s | {silences[-1]} s |")
