@@ -15,6 +15,7 @@ import pytest
 from embedded_sides import capture, client_of
 from hosts import PATIENCE, wait_exit, wait_step
 from port_adapters import Table
+from processes import until
 from shadow import Shadow
 
 from checkpointd import faults
@@ -64,6 +65,7 @@ def test_a_reboot_finds_what_was_saved_and_engines_go_on_where_they_were(
     after = client_of(info, transports, "after")
     assert (after.request("get", "saved").value, after.request("get", "lost").version) == ("saved", 0)
     after.request("save", "saved")
+    until(primary.hypervisor.domains, "its next domain, which answers before it is listed")
     again = primary.hypervisor.find(uuid=info.uuid)
     assert (again.domid != info.domid, again.disks) == (True, {"disk": SIZE})
     with closing(primary.hypervisor.attach(again.domid)) as domain:

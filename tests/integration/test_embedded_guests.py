@@ -15,6 +15,7 @@ import pytest
 from embedded_sides import capture, client_of
 from hosts import PATIENCE, SECOND, free_port, wait_exit, wait_step
 from plain_bitmap import PlainBitmap
+from processes import until
 
 from checkpointd import faults
 from checkpointd.cli.main import main
@@ -43,6 +44,7 @@ def test_a_reboot_is_a_new_domain_in_the_same_process(primary: Side, transports:
         assert domain.ended() is EndReason.REBOOT
     answer = client_of(info, transports, "d").incr("n")  # retried until it is up again
     assert (answer.step, answer.value) == (1, "1")  # fresh RAM
+    until(lambda: len(primary.hypervisor.domains()) == 2, "its next domain, which answers before it is listed")
     found = primary.hypervisor.find(uuid=info.uuid)
     assert (found.domid, found.name, found.config) == (6, "web", info.config)  # 5 is taken
     assert (found.host.pid, found.host.start_time) == (info.host.pid, info.host.start_time)
@@ -56,6 +58,12 @@ def test_a_reboot_is_a_new_domain_in_the_same_process(primary: Side, transports:
         assert fence.probe(PATIENCE) == view
         assert fence.fence(PATIENCE).fenced
     assert primary.hypervisor.domains() == [heir, other]
+
+
+def test_a_guest_that_appears_between_two_looks_is_found(primary: Side, monkeypatch: pytest.MonkeyPatch) -> None:
+    info = primary.guest(domid=4)
+    monkeypatch.setattr(primary.hypervisor, "domains", list)
+    assert primary.hypervisor.find(uuid=info.uuid) == info
 
 
 def test_a_guest_that_ends_between_two_looks_has_not_lost_its_host(

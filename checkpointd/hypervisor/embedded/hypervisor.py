@@ -50,6 +50,8 @@ class EmbeddedHypervisor:
                 return info
         for namespace, info in read_all(self._run_dir):  # it may live in another namespace
             if domid in (None, info.domid) and uuid in (None, info.uuid):
+                if namespace == self.namespace.name:  # it has appeared since the first look
+                    return info
                 raise NoSuchDomainError(
                     f"domain {info.domid} ({info.name}) lives in the namespace {namespace}, not in "
                     f"{self.namespace.name}: add --namespace {namespace}"
