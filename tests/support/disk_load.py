@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -9,7 +10,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from fake_disks import records
-from processes import command
+from processes import LOOK_EVERY, command
 
 from checkpointd.errors import NativeError
 from checkpointd.native.recorder import RecordsLostError
@@ -37,11 +38,14 @@ def leg_of(word: str) -> tuple[int, int] | None:
 class Load:
     """Threads that write to disks of these sizes, two to each disk, and know what they have written."""
 
-    def __init__(self, sizes: Sequence[int], write: Callable[[int, int, bytes], object]) -> None:
+    def __init__(
+        self, sizes: Sequence[int], write: Callable[[int, int, bytes], object], limit: int = sys.maxsize
+    ) -> None:
         """`write` gets disk, offset and data. It returns once all is written, and raises OSError."""
         self.content = [bytearray(size) for size in sizes]
         self.failed: list[OSError] = []
         self.writes = 0  # that have ended
+        self.limit = limit  # writes; the threads wait when they have made so many
         self._write = write
         self._ended = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(number,)) for number in range(2 * len(sizes))]
@@ -53,6 +57,9 @@ class Load:
         random, disk = Random(number), number // 2
         half = len(self.content[disk]) // 2
         while not self._ended.is_set():
+            if self.writes >= self.limit:
+                self._ended.wait(LOOK_EVERY)
+                continue
             count = random.randrange(1, MOST)
             at = number % 2 * half + random.randrange(half // BLOCK - count) * BLOCK
             data = random.randbytes(BLOCK) * count

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import fake_nbd
 import pytest
-from disk_load import BLOCK, Load, Replica, leg_of
+from disk_load import BLOCK, MOST, Load, Replica, leg_of
 from fake_disks import records
 from fake_nbd import FLUSH, READ, TRIM, WRITE, WRITE_ZEROES, Kernel
 from processes import until
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 DISKS = {"xvda": 8 << 20, "xvdb": 3 << 20}  # bytes
 UUID = "6d1b8a4e-0000-4000-8000-000000000001"
+AHEAD = RING // (MOST * BLOCK) // 2  # writes that fill half of the record at most
 
 
 @pytest.fixture
@@ -112,26 +113,34 @@ def test_a_full_record_asks_for_an_epoch_and_then_does_not_stop_the_guest(
     assert device.reconnects == 0
 
 
-def load_on(kernel: Kernel, disks: dict[str, int]) -> Load:
+def load_on(kernel: Kernel, disks: dict[str, int], limit: int = sys.maxsize) -> Load:
     def write(disk: int, offset: int, data: bytes) -> None:
         error, _ = kernel.devices[disk].ask(WRITE, offset, data)
         if error:
             raise OSError(error, os.strerror(error))
 
-    return Load(list(disks.values()), write)
+    return Load(list(disks.values()), write, limit)
 
 
 @pytest.mark.parametrize("disks", [DISKS, {"xvda": 8 << 20}], ids=["two disks", "one disk"])
 def test_a_leg_that_dies_or_stands_still_is_replaced_and_no_write_is_lost(
     attach: Callable[..., Leg], kernel: Kernel, tmp_path: Path, disks: dict[str, int]
 ) -> None:
-    replica, load = Replica(list(disks.values()), attach(**disks).recorder), load_on(kernel, disks)
+    replica, load = Replica(list(disks.values()), attach(**disks).recorder), load_on(kernel, disks, AHEAD)
+
+    def take() -> bool:
+        """Take an epoch, and let the guest write on. On a busy machine it would outrun this thread otherwise."""
+        written = load.writes
+        if taken := replica.take():
+            load.limit = written + AHEAD
+        return taken
+
     try:
         for number in (signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL):
             before, reconnects = load.writes, kernel.devices[0].reconnects
-            until(lambda: replica.take() and load.writes > before + 100, "writes")  # noqa: B023
+            until(lambda: take() and load.writes > before + 100, "writes")  # noqa: B023
             os.kill(wait_for_leg(tmp_path)[1], number)
-            until(lambda: kernel.devices[0].reconnects > reconnects, "another leg")  # noqa: B023
+            until(lambda: take() and kernel.devices[0].reconnects > reconnects, "another leg")  # noqa: B023
     finally:
         load.end()
     assert replica.take()
