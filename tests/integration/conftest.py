@@ -20,6 +20,7 @@ from checkpointd.hypervisor.embedded.kv import UdpTransport
 
 
 def open_fds() -> int:
+    """Count the open descriptors. Fewer than before are no fault: one of an earlier test may be closed late."""
     return len(os.listdir("/proc/self/fd"))
 
 
@@ -62,7 +63,7 @@ def adapter(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
         yield adapter
     finally:
         adapter.close()
-    assert open_fds() == before
+    assert open_fds() <= before
 
 
 @pytest.fixture
@@ -84,7 +85,7 @@ def sides(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
         primary.close()
         secondary.close()
         faults.arm("")
-    assert open_fds() == before
+    assert open_fds() <= before
 
 
 @pytest.fixture

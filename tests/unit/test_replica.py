@@ -106,7 +106,7 @@ def replica(request: pytest.FixtureRequest, tmp_path: Path, budget: Budget) -> I
     yield replica
     replica.close()
     replica.close()
-    assert len(os.listdir("/proc/self/fd")) == descriptors
+    assert len(os.listdir("/proc/self/fd")) <= descriptors
 
 
 def commit(replica: Replica, part: Part) -> tuple[int, tuple[int, ...]]:
@@ -269,7 +269,7 @@ def test_an_overlay_that_cannot_be_mapped_leaves_no_descriptor(
     monkeypatch.setattr(mmap, "mmap", Mock(side_effect=OSError(errno.ENOMEM, "Cannot allocate memory")))
     with pytest.raises(NoRoomError, match="Cannot allocate memory"):
         replica.admit(load(2, data={1: page(2)}, final=False))
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/proc/self/fd")) <= before
 
 
 def test_what_the_commit_writes_is_reserved_before_the_ack(replica: Replica) -> None:
