@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.authority.processes import boot_id
 from checkpointd.authority.terms import LATER, Role, TermStore
-from checkpointd.authority.volumes import DiskState, Use, Volumes, journal_of, refusal
+from checkpointd.authority.volumes import DiskState, Use, Volumes, refusal
 from checkpointd.daemon.history import utc
 from checkpointd.errors import FenceError, WireError
 from checkpointd.preflight.ask import ask
@@ -69,14 +69,10 @@ def _finish_replica(state_dir: Path, note: Note, files: ExitStack) -> str:
     """Bring all that the standby's journal has to the volumes, and say which epoch they are. `files` closes them: once
     the note says that they are the guest's. Otherwise the secondary might take them back, if the old host speaks again.
     """
-    from checkpointd.secondary.disks import DirectFile, DiskStore
+    from checkpointd.secondary.disks.recovery import recover
 
-    path = journal_of(state_dir, note.uuid)
-    written = path.stat().st_mtime
-    journal = files.enter_context(closing(DirectFile(path)))
-    disks = {disk: files.enter_context(closing(DirectFile(volume))) for disk, volume in note.paths.items()}
-    epoch = DiskStore(journal, disks, untouched=True).hand_over()
-    return f"as they were at epoch {epoch.number}, written by {utc(written)}"
+    found = files.enter_context(recover(state_dir, note.uuid, note.paths))
+    return f"as they were at epoch {found.epoch.number}" + (f", written by {utc(found.time)}" if found.time else "")
 
 
 def require_no_claim(standby: StandbyAddress, note: Note, state_dir: Path) -> None:

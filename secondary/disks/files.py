@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.authority.durable import fsync_directory, make_directory
 from checkpointd.authority.volumes import AREAS, BLOCK, loop_of
+from checkpointd.errors import StateError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -144,3 +145,17 @@ def make_journal(path: Path, area: int) -> None:
         os.close(fd)
     temporary.replace(path)
     fsync_directory(path.parent)
+
+
+def open_exclusively(path: Path, what: str) -> DirectFile:
+    """Open a volume or journal. `what` names its purpose in the error message. Raises StateError."""
+    try:
+        return DirectFile(path)
+    except OSError as error:
+        if error.errno == errno.EBUSY:
+            why = "somebody else uses it: see that it is not mounted, nor a guest's or another device's (`lsblk`)"
+        elif error.errno == errno.ENOENT:
+            why = "it is missing here: make it, as large as on the other host"
+        else:
+            why = f"it cannot be opened ({error.strerror})"
+        raise StateError(f"{path} is for {what}, and {why}") from error

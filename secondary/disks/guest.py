@@ -10,7 +10,6 @@ volumes as it comes. So the old epoch has to be given up first, with the replica
 
 from __future__ import annotations
 
-import errno
 import logging
 import threading
 import time
@@ -24,7 +23,7 @@ from checkpointd.errors import StateError
 from checkpointd.secondary.arrival.budget import Reservation
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
 
-from .files import DirectFile, make_journal
+from .files import make_journal, open_exclusively
 from .left import Left, look
 from .records import split
 from .regions import Regions
@@ -435,7 +434,7 @@ class GuestDisks:
         with ExitStack() as undo:
             volumes = {}
             for disk, size in info.disks.items():
-                volume = undo.enter_context(closing(_opened(paths[disk], f"the guest's disk {disk}")))
+                volume = undo.enter_context(closing(open_exclusively(paths[disk], f"the guest's disk {disk}")))
                 if volume.size < size:
                     raise StateError(
                         f"{volume.name} has {volume.size} bytes, and the guest's disk {disk} {size}: make it as large"
@@ -448,21 +447,7 @@ class GuestDisks:
                     f"{self._journal}, which takes {2 * self._area >> 20} MiB, cannot be made ({error.strerror}): make "
                     "room there, or set a smaller disk-journal"
                 ) from error
-            journal = undo.enter_context(closing(_opened(self._journal, "the journal of the guest's disks")))
+            journal = undo.enter_context(closing(open_exclusively(self._journal, "the journal of the guest's disks")))
             store = DiskStore(journal, volumes, untouched=untouched)
             undo.pop_all()
         return store
-
-
-def _opened(path: Path, what: str) -> DirectFile:
-    """Open a volume or journal. Raises StateError with a text for people."""
-    try:
-        return DirectFile(path)
-    except OSError as error:
-        if error.errno == errno.EBUSY:
-            why = "somebody else uses it: see that it is not mounted, nor a guest's or another device's (`lsblk`)"
-        elif error.errno == errno.ENOENT:
-            why = "it is missing here: make it, as large as on the other host"
-        else:
-            why = f"it cannot be opened ({error.strerror})"
-        raise StateError(f"{path} is for {what}, and {why}") from error
