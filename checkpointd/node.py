@@ -6,7 +6,6 @@ import logging
 import time
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import native
@@ -24,7 +23,7 @@ from checkpointd.authority.terms import (
 from checkpointd.authority.volumes import Use, Volumes
 from checkpointd.daemon import heap, logs, signals, systemd
 from checkpointd.daemon.config import PRIMARY_METRICS_BASE
-from checkpointd.daemon.health import HealthServer
+from checkpointd.daemon.health import HealthServer, ListenError
 from checkpointd.daemon.history import Change, History
 from checkpointd.daemon.orders import OrderServer
 from checkpointd.daemon.roster import Registration
@@ -117,23 +116,22 @@ def _serve(
     metrics: Callable[[], str],
     ready: Callable[[], list[str]],
     orders: dict[str, Callable[..., Any]],
-    any_port: bool = False,
 ) -> None:
-    """Let this daemon take orders and serve HTTP, and list it in the run directory, until `stack` ends. `any_port`: if
-    the port of `address` is in use, take any other.
+    """Accept commands, serve HTTP, and list this daemon in the run directory, until `stack` ends.
+
+    HTTP is optional, and any local user can take its port. If `address` is unavailable, serve on a free port of the
+    same host; if that fails too, run without HTTP. The exporter reads the metrics through the control socket anyway.
     """
     url = None
-    if not options.no_metrics:
-        serve = partial(HealthServer, metrics=metrics, live=list, ready=ready)
+    for port in () if options.no_metrics else dict.fromkeys((address[1], 0)):
         try:
-            server = serve(*address)
-        except UsageError as error:
-            if not any_port:
-                raise
-            log.error("%s. Any other port, for now", error)  # a guest that has rebooted is protected all the same
-            server = serve(address[0], 0)
+            server = HealthServer(address[0], port, metrics=metrics, live=list, ready=ready)
+        except ListenError as error:
+            log.error("%s. Continuing %s", error, "on a free port" if port else "without HTTP")
+            continue
         url = stack.enter_context(server).url
         log.info("metrics at %s", url)
+        break
     orders = {**orders, "metrics": metrics}
     socket = stack.enter_context(OrderServer(options.run_dir, f"{role}-{ident}", orders)).path
     stack.enter_context(Registration(options.run_dir, role, ident, domid=domid, http=url, orders=str(socket)))
@@ -403,7 +401,6 @@ def _run_engine(
         metrics=metrics.text,
         ready=engine.not_ready,
         orders={"status": engine.status, **(orders or {})},
-        any_port=port is None,
     )
     wish.serving(engine.stop)
     systemd.notify(systemd.READY, systemd.status("connecting"))

@@ -187,7 +187,7 @@ class PrimaryService:
         self._looked_after = 0.0  # when the guest was last looked after
         self.on_progress: Callable[[int, int], None] | None = None  # (pages copied, pages of RAM)
         self.on_state: Callable[[Change], object] | None = None
-        self._since = time.time()  # when the state machine's state began
+        self._entered = (self._machine.state, time.time())  # the last state that was announced, and when it began
         self._trail = Trail()
 
     # ------------------------------------------------------------ from other threads
@@ -219,12 +219,13 @@ class PrimaryService:
     def status(self) -> dict[str, Any]:
         """Return the state and the figures of protection, for people and programs. Any thread may call this."""
         machine = self._machine
+        state, since = self._state_and_start()
         return {
             **about(self._options, self._domain),
-            "state": str(machine.state),
-            "since": self._since,
+            "state": str(state),
+            "since": since,
             "reason": machine.reason,
-            "not_ready": self._trouble(),
+            "not_ready": self._trouble(state, since),
             "peer": self._options.secondary.host,
             "term": self._term,
             "epoch": machine.epoch,
@@ -244,13 +245,21 @@ class PrimaryService:
 
     def not_ready(self) -> list[str]:
         """Return why the guest is not protected now, or its users get no answers; empty if all is well."""
-        return [why] if (why := self._trouble()) else []
+        return [why] if (why := self._trouble(*self._state_and_start())) else []
 
-    def _trouble(self) -> str:
+    def _state_and_start(self) -> tuple[State, float]:
+        """Return the state, and when it began (s since 1970). The machine enters a state before the loop has performed
+        its instructions, which may take seconds, and only then is the state announced.
+        """
+        state, (announced, since) = self._machine.state, self._entered
+        return state, since if state is announced else time.time()
+
+    def _trouble(self, state: State, since: float) -> str:
         machine, timeout = self._machine, self._options.standby_timeout
         why = readiness.trouble(
-            machine.state,
+            state,
             machine.reason,
+            since=since,
             waiting_ns=self._figures.output_waiting(),
             interval_ns=machine.pacer.interval.ns,
             limited=self._options.hold_limit > 0,
@@ -366,9 +375,10 @@ class PrimaryService:
         info, state, reason = self._domain.info, self._machine.state, self._machine.reason
         log.info("%s -> %s%s%s", before, state, f": {reason}" * bool(reason), runbook.advice(state))
         self._metrics.state(str(state))
-        self._since = time.time()
+        since = time.time()
+        self._entered = (state, since)
         if self.on_state:
-            self.on_state(Change("primary", info.name, info.uuid, before, state, reason, self._since))
+            self.on_state(Change("primary", info.name, info.uuid, before, state, reason, since))
         if state is State.PROTECTED:
             self._taker.known = None
 

@@ -41,6 +41,7 @@ class Story:
         self.name = name or (last.guest if last else "")
         self.address = left.address if left else ""  # of the last primary
         self.since = time.time()  # s; when the guest came to its state
+        self._announced = machine.state  # the state that `since` is about; set by changed()
         self.acked_ns: int | None = None  # when the last epoch was acked, by the driver's clock
         self.trail = Trail()
         self._machine = machine
@@ -84,15 +85,16 @@ class Story:
         driver's time.
         """
         machine, info = self._machine, hello.info if hello else None
-        over = machine.state in (*ACTIVATED, State.RETIRED)
+        state = machine.state  # read once: another thread changes it
+        over = state in (*ACTIVATED, State.RETIRED)
         idle_ns = detector.idle_for(now) if detector else 0
         idle = f"its primary is heard, and has done nothing for {idle_ns // 1_000_000_000} s" if idle_ns else ""
         return {
             "uuid": self.uuid,
             "domain": self.name or None,
             "domid": info.domid if info else None,
-            "state": str(machine.state),
-            "since": self.since,
+            "state": str(state),
+            "since": self.since if self._announced is state else time.time(),
             "reason": self.reason or idle,
             "peer": self.address or None,
             "epoch_age_ns": now - self.acked_ns if self.acked_ns and machine.committed and not over else None,
@@ -123,6 +125,7 @@ class Story:
             self.since, again = last.time, True
         elif not again:
             self.since = time.time()
+        self._announced = state
         self._activation = ""
         if before is State.ACTIVATING and state is State.ACTIVE:
             self._activation = reason = self._activated(heard)

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from checkpointd.daemon import paths
 from checkpointd.demo.ports import free_port
 
 if TYPE_CHECKING:
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
 def pytest_configure() -> None:
     """Before any test: some compare the open descriptors before and after themselves."""
     os.environ["CHECKPOINTD_STRICT"] = "1"  # a broken invariant ends the process, here and in daemons
+    # The machine's /etc/checkpointd.toml must reach neither subprocesses nor tests that pass their own environment.
+    os.environ[paths.CONFIG_VARIABLE] = os.devnull
+    paths.CONFIG_FILE = paths.CONFIG_FILE.with_name("checkpointd-tests") / "missing.toml"
     free_port()  # reserves this process's block, which takes a descriptor
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):
         for name in ("CHECKPOINTD_STATE_DIR", "CHECKPOINTD_RUN_DIR"):

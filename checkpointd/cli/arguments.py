@@ -1,23 +1,28 @@
-"""Options that several commands have."""
+"""Options that several commands have, and their values from the configuration file."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from checkpointd.cli.streams import complain
 from checkpointd.daemon import paths
+from checkpointd.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
+
+# These commands run with the default directories if the configuration file is invalid. They only report, or resume a
+# guest that a dead engine has left suspended. Any other command could decide from the records of the wrong directory.
+_TOLERANT = ("status", "top", "history", "diagnose", "release")
 
 
 def add_run_dir(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--run-dir",
         type=Path,
-        default=paths.run_dir(),
         metavar="DIR",
-        help="the run directory of the daemons (default: %(default)s)",
+        help=f"the run directory of the daemons (default: as in /etc/checkpointd.toml, or {paths.default_run_dir()})",
     )
 
 
@@ -25,9 +30,9 @@ def add_state_dir(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--state-dir",
         type=Path,
-        default=paths.state_dir(),
         metavar="DIR",
-        help="the state directory of the daemons (default: %(default)s)",
+        help="the state directory of the daemons (default: as in /etc/checkpointd.toml, or "
+        f"{paths.default_state_dir()})",
     )
 
 
@@ -37,3 +42,25 @@ def add_untested_xen(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="run on a version of Xen on which this release was not tested",
     )
+
+
+def apply_configuration(args: argparse.Namespace) -> None:
+    """Set those of the options above that `args` has, and that no flag has set, from the configuration file and the
+    defaults. Raises UsageError if the file is invalid, except for the commands in _TOLERANT, which print a warning.
+    """
+    file = getattr(args, "config", None)
+    unset = [name for name, value in vars(args).items() if value is None]
+    try:
+        if "run_dir" in unset:
+            args.run_dir = paths.run_dir(file)
+        if "state_dir" in unset:
+            args.state_dir = paths.state_dir(file)
+        if getattr(args, "unsafe_untested_xen", None) is False:
+            args.unsafe_untested_xen = True in paths.configured("unsafe-untested-xen", file).values()
+    except UsageError as error:
+        if args.command not in _TOLERANT:
+            raise
+        complain(f"{error}. Continuing with the defaults")
+        for name, default in (("run_dir", paths.default_run_dir), ("state_dir", paths.default_state_dir)):
+            if name in unset and getattr(args, name) is None:
+                setattr(args, name, default())

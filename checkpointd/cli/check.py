@@ -30,8 +30,9 @@ the same file and environment.
   checkpointd check --domid 4 --secondary standby.lan
 
 Each line has a verdict: ok, warning (it works, with this to keep in mind), refused (it does not work; do this) or
-unknown (it could not be seen). The exit code is 0 if nothing is refused: as far as was seen, protection would begin,
-and the secondary would run the guest if this host were lost. Otherwise it is that of the first refusal."""
+unknown (it could not be seen). The exit code is 0 if nothing is refused: as far as was seen, protection would begin
+or is running, and the secondary would run the guest if this host were lost. Otherwise it is that of the first
+refusal."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -132,9 +132,12 @@ def is_called(domain: dict[str, Any], guests: list[str]) -> bool:
 
 
 def all_well(daemons: list[Daemon]) -> bool:
-    """Return whether at least one daemon runs, and all of them answer and are ready."""
+    """Return whether at least one daemon runs, all of them answer and are ready, and each guest that has failed over to
+    this host has a primary again.
+    """
+    active = {guest.get("uuid") for daemon in daemons for guest in daemon["domains"] if guest.get("state") == "active"}
     ready = (not daemon["trouble"] and not any(d.get("not_ready") for d in daemon["domains"]) for daemon in daemons)
-    return bool(daemons) and all(ready)
+    return bool(daemons) and all(ready) and active <= with_engine(daemons)
 
 
 def all_protected(daemons: list[Daemon]) -> bool:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd import __version__
 from checkpointd.cli import arguments
 from checkpointd.cli import daemons as fleet
-from checkpointd.daemon import history, roster
+from checkpointd.daemon import history, paths, roster
 from checkpointd.daemon.units import format_size
 
 if TYPE_CHECKING:
@@ -114,9 +114,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--config",
         type=Path,
-        default=Path("/etc/checkpointd.toml"),
         metavar="FILE",
-        help="the file with the daemons' options (default: %(default)s)",
+        help="the file with the daemons' options (default: /etc/checkpointd.toml)",
     )
     arguments.add_run_dir(parser)
     arguments.add_state_dir(parser)
@@ -125,7 +124,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     name = f"checkpointd-{socket.gethostname()}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
     path = args.output or Path(f"{name}.tar.gz")
-    host = Host(args.run_dir, args.state_dir, args.config, Secrets())
+    host = Host(args.run_dir, args.state_dir, args.config or paths.config_file() or paths.CONFIG_FILE, Secrets())
     learn(host)
     # Only this user may read the archive: it tells much about the host.
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

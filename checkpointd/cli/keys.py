@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.paths import state_dir
+from checkpointd.cli import arguments
 from checkpointd.errors import KeyFileError
 from checkpointd.wire.keys import KeyStore, parse_public, read_public
 
@@ -50,20 +50,13 @@ def _command(
     parser.add_argument(
         "--role", choices=ROLES, default="primary", help="the daemon whose keys are meant (default: primary)"
     )
-    parser.add_argument(
-        "--state-dir",
-        type=Path,
-        default=None,
-        metavar="DIR",
-        help="the state directory, with keys in keys/ROLE (default: $CHECKPOINTD_STATE_DIR, /var/lib/checkpointd for "
-        "root, ~/.local/state/checkpointd for others)",
-    )
+    arguments.add_state_dir(parser)
     return parser
 
 
 def run(args: argparse.Namespace) -> int:
     """Run the command. Raises KeyFileError."""
-    store = KeyStore((args.state_dir or state_dir()) / "keys" / args.role)
+    store = KeyStore(args.state_dir / "keys" / args.role)
     match args.keys_command:
         case "show":
             _show(store, args.role, quiet=args.quiet)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd import __version__, errors
 from checkpointd.cli import streams
+from checkpointd.cli.arguments import apply_configuration
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -122,8 +123,10 @@ def _run(arguments: list[str]) -> int:
     command = next((text for text in arguments if not text.startswith("-")), None)
     parser = build_parser(command)
     args, unknown = parser.parse_known_args(arguments)
-    if unknown and not hasattr(args, "reports_unknown"):
-        parser.error(f"unknown arguments: {' '.join(unknown)}")
+    if not hasattr(args, "reports_unknown"):  # otherwise the command reads all its options with settings.load()
+        if unknown:
+            parser.error(f"unknown arguments: {' '.join(unknown)}")
+        apply_configuration(args)
     args.unknown = unknown
     code: int = importlib.import_module(f"checkpointd.cli.{command}").run(args)
     return code

@@ -63,7 +63,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="with --wait: give up after this time, such as 1m, with exit code 14",
     )
     parser.add_argument(
-        "--exit-code", action="store_true", help="end with exit code 1 if no daemon runs, or one is not ready"
+        "--exit-code",
+        action="store_true",
+        help="end with exit code 1 if no daemon runs, one is not ready, or a guest is unprotected after a failover",
     )
     arguments.add_run_dir(parser)
     arguments.add_state_dir(parser)

@@ -69,13 +69,18 @@ class DaemonOptions:
 
     removed: ClassVar[dict[str, Removed]] = {}
 
-    run_dir: Path = setting(directory(), paths.run_dir, "directory of sockets, and of the list of running daemons")
+    run_dir: Path = setting(
+        directory(), paths.default_run_dir, "directory of sockets, and of the list of running daemons"
+    )
     log_level: str = setting(
         choice("debug", "info", "warning", "error"), "info", "least severe messages that are logged to stderr"
     )
     log_format: str = setting(choice("text", "json"), "text", "log lines for people (text) or for programs (json)")
     config: Path | None = setting(
-        directory(), "", "TOML file with options, in the tables [primary], [secondary] and [exporter]"
+        directory(),
+        "",
+        "TOML file with options, in the tables [primary], [secondary] and [exporter]; by default "
+        "/etc/checkpointd.toml, if it exists",
     )
     # A text for each given option that the next release refuses. load() writes them, and the daemon logs them.
     warnings: tuple[str, ...] = field(default=(), compare=False)
@@ -109,7 +114,9 @@ class CommonOptions(DaemonOptions):
     unsafe_untested_xen: bool = setting(switch(), "no", "run on a version of Xen on which this release was not tested")
     no_metrics: bool = setting(switch(), "no", "serve neither metrics nor health probes by HTTP")
     state_dir: Path = setting(
-        directory(), paths.state_dir, "directory of keys, and of records who may run each guest; must survive a reboot"
+        directory(),
+        paths.default_state_dir,
+        "directory of keys, and of records who may run each guest; must survive a reboot",
     )
 
     @property

@@ -22,7 +22,7 @@ from prometheus_client import CONTENT_TYPE_LATEST
 
 from checkpointd import __version__
 from checkpointd.closing import Closing
-from checkpointd.errors import CheckpointdError, UsageError
+from checkpointd.errors import CheckpointdError, DaemonError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,6 +33,12 @@ CONNECTIONS = 16  # at once; Prometheus, a supervisor and a few people need less
 REQUEST_TIME = 5.0  # s from accept to close; an answer takes milliseconds
 SWEEP = 0.1  # s between two looks for connections that took too long; also what close() waits
 HEAD_LIMIT = 8192  # bytes of request line and header fields
+
+
+class ListenError(DaemonError):
+    """The HTTP address is in use, or is not an address of this host. Both may be temporary, so the exit code is one
+    after which systemd restarts the process.
+    """
 
 
 class HealthServer(Closing):
@@ -54,9 +60,9 @@ class HealthServer(Closing):
         self.metrics, self.live, self.ready = metrics, live, ready
         try:
             self._server = _Server(self, host, port)
-        except OSError as error:
-            raise UsageError(
-                f"--metrics {host}:{port}: cannot listen there: {error.strerror}; "
+        except (OSError, UnicodeError) as error:  # UnicodeError: not a valid host name
+            raise ListenError(
+                f"--metrics {host}:{port}: cannot listen there: {getattr(error, 'strerror', error)}; "
                 "choose another address, or --no-metrics"
             ) from error
         self._thread = threading.Thread(target=self._server.serve_forever, args=(SWEEP,), name="http", daemon=True)

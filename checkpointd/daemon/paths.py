@@ -1,20 +1,97 @@
-"""Finds the default directories: one for what must survive a reboot, one for what ends with its process."""
+"""Finds the configuration file and the two directories: one for what must survive a reboot, one for what ends with
+its process.
+
+The directories belong to the host, not to a role: the hotplug script and `status` must find the records of both
+daemons. A value in any table of the configuration file therefore applies to every command.
+"""
 
 from __future__ import annotations
 
 import os
 import stat
+import tomllib
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from checkpointd.directories import make_private
-from checkpointd.errors import StateError
+from checkpointd.errors import StateError, UsageError
 
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+CONFIG_FILE = Path("/etc/checkpointd.toml")
+CONFIG_VARIABLE = "CHECKPOINTD_CONFIG"
 STATE_VARIABLE = "CHECKPOINTD_STATE_DIR"
 RUN_VARIABLE = "CHECKPOINTD_RUN_DIR"
+HOST_KEYS = ("state-dir", "run-dir")  # the keys of the configuration file that apply to every command
 
 
-def state_dir() -> Path:
-    """Return the directory of keys and terms.
+def config_file(environ: Mapping[str, str] = os.environ) -> Path | None:
+    """Return the configuration file to read if no flag names one: $CHECKPOINTD_CONFIG, otherwise CONFIG_FILE.
+
+    None: CONFIG_FILE does not exist, or this user may not read it. Such a user runs daemons of their own, with their
+    own directories.
+    """
+    if given := environ.get(CONFIG_VARIABLE):
+        return Path(given)
+    # lexists: a dangling link is reported as an error, because the defaults would include running without a fence.
+    if not os.path.lexists(CONFIG_FILE) or (os.geteuid() != 0 and not os.access(CONFIG_FILE, os.R_OK)):
+        return None
+    return CONFIG_FILE
+
+
+def values_of(document: Mapping[str, Any], key: str) -> dict[str, Any]:
+    """Return the value of `key` in each table of a parsed configuration file that has it, by the table's name."""
+    return {name: table[key] for name, table in document.items() if isinstance(table, dict) and key in table}
+
+
+def configured(key: str, file: Path | None = None) -> dict[str, Any]:
+    """Read values_of() `key` from `file`, by default from config_file(). Raises UsageError if it cannot be parsed."""
+    file = file or config_file()
+    if file is None:
+        return {}
+    try:
+        return values_of(tomllib.loads(file.read_text(encoding="utf-8")), key)
+    except OSError as error:
+        raise UsageError(f"{file} cannot be read: {error.strerror}") from error
+    except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        raise UsageError(f"{file} is not valid TOML: {error}. Correct the file") from error
+
+
+def host_directory(key: str, values: Mapping[str, Any]) -> Path | None:
+    """Return the directory that values_of() `key` name; None: there is no value. Raises UsageError if a value is not a
+    path, or if the tables disagree.
+    """
+    if not all(isinstance(value, str) and value and "\0" not in value for value in values.values()):
+        raise UsageError(f"{key} in the configuration file is not a path")
+    found = {Path(value).absolute() for value in values.values()}
+    if len(found) > 1:
+        tables = " and ".join(f"[{name}]" for name in values)
+        raise UsageError(f"{key} differs between {tables} in the configuration file. A host has one: set it once")
+    return next(iter(found), None)
+
+
+def _directory(variable: str, key: str, file: Path | None) -> Path | None:
+    given = os.environ.get(variable)
+    return Path(given).absolute() if given else host_directory(key, configured(key, file))
+
+
+def state_dir(file: Path | None = None) -> Path:
+    """Return the directory of keys and terms: $CHECKPOINTD_STATE_DIR, or state-dir of the configuration `file` (by
+    default config_file()), or default_state_dir(). Raises UsageError if the file is invalid.
+    """
+    return _directory(STATE_VARIABLE, "state-dir", file) or default_state_dir()
+
+
+def run_dir(file: Path | None = None) -> Path:
+    """Return the directory of sockets and of the list of daemons: $CHECKPOINTD_RUN_DIR, or run-dir of the configuration
+    `file` (by default config_file()), or default_run_dir(). Raises UsageError if the file is invalid.
+    """
+    return _directory(RUN_VARIABLE, "run-dir", file) or default_run_dir()
+
+
+def default_state_dir() -> Path:
+    """Return the state directory without reading the configuration file.
 
     $CHECKPOINTD_STATE_DIR names it; otherwise it is /var/lib/checkpointd for root, and below the XDG state directory
     for other users.
@@ -27,8 +104,8 @@ def state_dir() -> Path:
     return (Path(home) if home else Path.home() / ".local" / "state") / "checkpointd"
 
 
-def run_dir() -> Path:
-    """Return the directory of sockets and of the list of daemons.
+def default_run_dir() -> Path:
+    """Return the run directory without reading the configuration file.
 
     $CHECKPOINTD_RUN_DIR names it; otherwise it is /run/checkpointd for root, and below the XDG run directory for other
     users.

@@ -20,6 +20,7 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
+from checkpointd.daemon import paths
 from checkpointd.daemon.units import BadValueError, format_duration, format_size, parse_duration, parse_size
 from checkpointd.errors import UsageError
 
@@ -35,9 +36,9 @@ TABLES = ("primary", "secondary", "exporter")  # of a file: one for each role; a
 PORT_LIMIT = 65535
 # A paragraph in each daemon's --help.
 SOURCES = """\
-Each option may also stand in the file of --config, as `log-level = "debug"` under [{role}], and in
-the environment, as CHECKPOINTD_LOG_LEVEL=debug. A flag wins over the environment, and the
-environment over the file. Some that few people need stand only there: see docs/operating.md.
+Each option may also stand in /etc/checkpointd.toml or the file of --config, as `log-level = "debug"`
+under [{role}], and in the environment, as CHECKPOINTD_LOG_LEVEL=debug. A flag wins over the environment,
+and the environment over the file. Some that few people need stand only there: see docs/operating.md.
 Times need a unit (500us, 100ms, 1m30s), and so do sizes (64KiB, 256MiB)."""
 
 
@@ -408,7 +409,7 @@ def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, st
         if (text := environ.get(variable := ENVIRONMENT_PREFIX + name.upper()))  # empty is unset
     ]
     _find_strange_variables(environ, cls.names_of_all_roles(), faults)
-    file = next((given.text for given in flags + variables if given.field == "config"), "")
+    file = next((given.text for given in flags if given.field == "config"), None) or paths.config_file(environ)
     in_file = _read_file(Path(file), cls, faults) if file else []
 
     values: dict[str, Any] = {}
@@ -450,7 +451,9 @@ def _meant(word: str, known: Iterable[str]) -> str:
 
 
 def _read_file(path: Path, cls: type[Options], faults: Faults) -> list[Given]:
-    """Return the values of a role's table in a TOML file, and add what is wrong with the file to `faults`."""
+    """Return the values of a role's table in a TOML file, and the host's directories from any table. Add what is wrong
+    with the file to `faults`.
+    """
     try:
         text = path.read_text(encoding="utf-8")
         document = tomllib.loads(text)
@@ -483,6 +486,13 @@ def _read_file(path: Path, cls: type[Options], faults: Faults) -> list[Given]:
             faults.add(where, f"{key} must be {_TOML_NAMES[kind.toml]}, not {value!r}", field)
         else:
             given.append(Given(f"{where}: {key}", field, str(value)))
+    for key in paths.HOST_KEYS:
+        if (field := key.replace("-", "_")) in table and field not in faults.fields:
+            try:
+                if shared := paths.host_directory(key, paths.values_of(document, key)):
+                    given.append(Given(f"{path}: {key}", field, str(shared)))
+            except UsageError as error:
+                faults.add(str(path), str(error), field)
     return given
 
 

@@ -137,6 +137,7 @@ class Rig(Closing):
         self.ports = {name: free_port() for name in ("control", "bulk", "metrics")}
         self.environment = {
             **os.environ,
+            "CHECKPOINTD_CONFIG": os.devnull,  # this host's file may name a real secondary and a real fence
             "CHECKPOINTD_STATE_DIR": str(directory / "state"),
             "CHECKPOINTD_RUN_DIR": str(directory / "run"),
             "PYTHONUNBUFFERED": "1",

@@ -23,6 +23,15 @@ class Engine:
 
     pid: int | None  # None: its host does not say
     alive: bool
+    # From the status of a running `checkpointd primary`: its --secondary (None: no primary of this run directory
+    # reports the guest), and why the guest is not protected ("": it is).
+    secondary: str | None = None
+    problem: str = ""
+
+    @property
+    def protects(self) -> bool:
+        """Whether the engine reports that the guest is protected."""
+        return self.alive and self.secondary is not None and not self.problem
 
 
 @dataclass(frozen=True, slots=True)

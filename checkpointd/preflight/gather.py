@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -18,6 +19,7 @@ from checkpointd import native, node
 from checkpointd.authority.command import unusable
 from checkpointd.authority.processes import boot_id
 from checkpointd.authority.terms import identity_of
+from checkpointd.daemon import orders, roster
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.errors import CheckpointdError
 from checkpointd.hypervisor.capacity import measure
@@ -95,11 +97,22 @@ def xen_libraries(maps: Path = Path("/proc/self/maps")) -> tuple[str, ...]:
 def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | CheckpointdError:
     try:
         info = hypervisor.find(domid=options.domid, uuid=options.uuid)
-        if info.hypervisor == "xen":
-            return _xen_domain(info, options.run_dir)
-        return _embedded_domain(info)
+        domain = _xen_domain(info, options.run_dir) if info.hypervisor == "xen" else _embedded_domain(info)
     except CheckpointdError as error:
         return error
+    if domain.engine is None or not domain.engine.alive:
+        return domain
+    return replace(domain, engine=_with_status(domain.engine, info, options.run_dir))
+
+
+def _with_status(engine: Engine, info: DomainInfo, run_dir: Path) -> Engine:
+    """Add what the guest's primary reports. Returns `engine` unchanged if no primary answers."""
+    with suppress(CheckpointdError):
+        for entry in roster.running(run_dir):
+            if (entry.role, entry.id, entry.domid) == ("primary", info.uuid, info.domid):
+                status = orders.ask(entry, "status")
+                return replace(engine, pid=entry.pid, secondary=status.get("secondary"), problem=status["not_ready"])
+    return engine
 
 
 def _embedded_domain(info: DomainInfo) -> DomainFacts:

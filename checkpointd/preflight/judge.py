@@ -154,6 +154,11 @@ def _engine(domain: DomainFacts) -> Item:
     if engine is None:
         return Item("engine", Verdict.OK, "none is attached")
     who = f"process {engine.pid}" if engine.pid is not None else "another process"
+    if engine.protects:
+        return Item("engine", Verdict.OK, f"{who} protects it, with the secondary at {engine.secondary}")
+    if engine.alive and engine.secondary is not None:
+        text = f"{who} is attached, but the guest is not protected: {engine.problem}"
+        return refused("engine", text, "see `checkpointd status`", DomainBusyError)
     if engine.alive:
         return refused("engine", f"{who} protects it already", "one engine at a time: end that first", DomainBusyError)
     return Item(
@@ -260,6 +265,8 @@ def _mappings(domain: DomainFacts, facts: Facts, here: Capacity) -> Iterator[Ite
 
 
 def _memory_here(domain: DomainFacts, facts: Facts, here: Capacity) -> Item:
+    if domain.engine and domain.engine.protects:
+        return Item("memory here", Verdict.OK, f"the engine has its memory, and {mib(here.memory_free)} more are free")
     wanted, info = facts.wanted, domain.info
     arenas = wanted.arenas * min(wanted.arena, info.nr_pfns * PAGE_SIZE)
     ram = info.ram_pages * PAGE_SIZE

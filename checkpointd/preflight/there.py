@@ -35,7 +35,13 @@ def judge_secondary(peer: Peer, facts: Facts) -> Iterator[Item]:
         yield Item("ports", Verdict.OK, f"{facts.wanted.secondary} answers on both")
     yield _release(checked, facts)
     if domain is not None and not isinstance(domain, CheckpointdError):
-        yield _memory_there(domain, checked)
+        if domain.engine and domain.engine.protects and domain.engine.secondary == facts.wanted.secondary:
+            # The free memory there no longer includes the replica and the prepared domain.
+            yield Item(
+                "memory there", Verdict.OK, f"the replica is there, and {mib(checked.memory_free)} more are free"
+            )
+        else:
+            yield _memory_there(domain, checked)
         if facts.hypervisor == "xen":
             yield _cpu(domain.cpu, checked)
             if domain.build and domain.build.kind == "hvm":

@@ -437,14 +437,14 @@ def test_no_fencing_stays_visible(site: Site) -> None:
     assert secondary.process.poll() is None
 
 
-@pytest.mark.parametrize("role", ["primary", "secondary"])
-def test_a_port_in_use_is_told_and_ends_the_daemon(site: Site, role: str) -> None:
-    """The metrics' port is taken, which shows when the wire's sockets are open already."""
+def test_daemons_metrics_port_taken_still_protect_the_guest(site: Site) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         metrics = "--metrics", f"127.0.0.1:{taken.getsockname()[1]}"
-        daemon = site.rig.primary(DOMID, *metrics) if role == "primary" else site.rig.secondary(*metrics)
-        assert daemon.wait() == UsageError.exit_code
-    assert "cannot listen there" in daemon.tail()
+        daemons = site.rig.secondary(*metrics), site.rig.primary(DOMID, *metrics)
+        assert site.checkpointd("status", "--wait", "protected", "--timeout", "1m").returncode == 0
+    for daemon in daemons:
+        until(lambda: "cannot listen there" in daemon.log.read_text(), "the error in the log")  # noqa: B023 - called at once
+        assert daemon.process.poll() is None
 
 
 def test_guests_with_one_domid_in_two_namespaces_are_told_apart(tmp_path: Path) -> None:
@@ -456,3 +456,13 @@ def test_guests_with_one_domid_in_two_namespaces_are_told_apart(tmp_path: Path) 
             rig.primary(DOMID, "--namespace", namespace).state("protected")
         engines = [entry for entry in roster.running(rig.run_dir) if entry.role == "primary"]
         assert {ask(entry, "status")["domain"] for entry in engines} == {"of-primary", "of-secondary"}
+
+
+def test_check_protected_guest_exits_with_zero(site: Site) -> None:
+    site.rig.secondary()
+    site.rig.primary(DOMID)
+    assert site.checkpointd("status", "--wait", "protected", "--timeout", "1m").returncode == 0
+    secondary = f"127.0.0.1:{site.rig.ports['control']}:{site.rig.ports['bulk']}"
+    done = site.checkpointd("check", f"--domid={DOMID}", f"--secondary={secondary}")
+    assert done.returncode == 0, done.stdout
+    assert f"protects it, with the secondary at {secondary}" in done.stdout

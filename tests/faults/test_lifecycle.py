@@ -471,3 +471,20 @@ def test_a_daemon_that_dies_by_a_bug_leaves_a_report(pair: Pair, monkeypatch: py
         report = (pair.directory / "state" / f"failure-{role}.txt").read_text()
         for part in ("ZeroDivisionError: planted", f"last events of {guest.info.name}", event, "Current thread"):
             assert part in report, part
+
+
+def test_status_before_protected_is_announced_shows_no_stale_duration(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The loop performs the instructions of a new state before it announces the state. `status` may run in between."""
+    seen: list[tuple[float, dict[str, Any]]] = []
+    announce = service.PrimaryService._tell_state
+
+    def status_first(engine: service.PrimaryService, before: Any) -> None:
+        seen.append((time.time(), engine.status()))
+        announce(engine, before)
+
+    monkeypatch.setattr(service.PrimaryService, "_tell_state", status_first)
+    pair.engine(pair.guest(), pair.standby())
+    until(lambda: any(status["state"] == "protected" for _, status in seen), "protection")
+    assert all(status["since"] >= now for now, status in seen)

@@ -34,8 +34,12 @@ Made from the code by `deploy/docs`. [Daily work](operating.md) says when to use
 
 OPTIONS = """\
 Each option may stand on the command line (`--log-level=debug`), in the environment (`CHECKPOINTD_LOG_LEVEL=debug`),
-or in the file of `--config` (`log-level = "debug"` in the table of its daemon). A flag wins over the environment, and
+or in the configuration file (`log-level = "debug"` in the table of its daemon). A flag wins over the environment, and
 the environment over the file. **Options without dashes** are no flags: few people need them.
+
+Every command reads `/etc/checkpointd.toml` if it exists. `--config` or `CHECKPOINTD_CONFIG` names another file, and
+`/dev/null` none. `check` uses the table `[primary]`. `state-dir` and `run-dir` belong to the host: a value in any table
+applies to all daemons and commands, and to the hotplug script.
 
 Times need a unit (`500us`, `100ms`, `1m30s`), and so do sizes (`64KiB`, `256MiB`). Options are read when a daemon
 starts.

@@ -280,3 +280,11 @@ def test_a_survivor_is_called_unprotected_until_an_engine_is_there_for_it(daemon
     assert "started here. It is not protected" in run()[1]
     daemon(PROTECTED)
     assert "not protected" not in run()[1]
+
+
+def test_exit_code_failed_over_guest_is_one_until_protected_again(daemon: Start, run: Run) -> None:
+    daemon({"domains": [{**STANDBY, "state": "active"}, {**STANDBY, "uuid": OTHER, "domain": "db"}]}, "secondary")
+    assert run("--exit-code")[0] == 1
+    assert run("--exit-code", "db")[0] == 0
+    daemon(PROTECTED)
+    assert run("--exit-code")[0] == 0

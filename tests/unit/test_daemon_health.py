@@ -13,7 +13,7 @@ import pytest
 from prometheus_client import CollectorRegistry, Counter, generate_latest
 
 from checkpointd.daemon import health
-from checkpointd.daemon.health import HealthServer
+from checkpointd.daemon.health import HealthServer, ListenError
 from checkpointd.errors import DaemonError, UsageError
 
 LONG = 10.0  # s; far beyond anything that works
@@ -233,10 +233,12 @@ def test_a_restart_finds_its_port_again(daemon: Daemon) -> None:
 
 def test_a_taken_address_says_what_to_do(server: HealthServer, daemon: Daemon) -> None:
     port = int(server.url.rsplit(":", 1)[1])
-    with pytest.raises(UsageError, match=f"--metrics 127.0.0.1:{port}: .*--no-metrics"):
+    with pytest.raises(ListenError, match=f"--metrics 127.0.0.1:{port}: .*--no-metrics"):
         daemon.serve(port=port)
-    with pytest.raises(UsageError, match="cannot listen there"):
-        daemon.serve("no such host.invalid")
+    for host in ("no such host.invalid", "a..b"):
+        with pytest.raises(ListenError, match="cannot listen there"):
+            daemon.serve(host)
+    assert ListenError.exit_code != UsageError.exit_code, "systemd restarts an exporter whose port was taken"
 
 
 def test_ipv6(daemon: Daemon) -> None:

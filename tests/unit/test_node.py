@@ -20,7 +20,7 @@ from checkpointd.authority.terms import Role, StandbyAddress, TermRecord, TermSt
 from checkpointd.daemon import roster
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.settings import Endpoint
-from checkpointd.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
+from checkpointd.errors import KeyFileError, NoSuchDomainError, StateError
 from checkpointd.hypervisor.port import DomainInfo, EndReason, HostIdentity
 from checkpointd.wire.keys import KeyStore, loopback_pair
 
@@ -232,10 +232,16 @@ def test_a_metrics_port_that_nobody_asked_for_costs_no_protection(tmp_path: Path
     with socket.create_server(("127.0.0.1", 0)) as taken, ExitStack() as stack:
         address = taken.getsockname()
         about: dict[str, Any] = {"metrics": str, "ready": list, "orders": {"status": dict}}
-        with pytest.raises(UsageError, match="cannot listen there"):
-            node._serve(stack, options, "4", address, role="primary", domid=4, **about)
-        node._serve(stack, options, "4", address, role="primary", domid=4, **about, any_port=True)
+        node._serve(stack, options, "4", address, role="primary", domid=4, **about)
         (daemon,) = roster.running(tmp_path)
         assert daemon.http is not None
         with urlopen(f"{daemon.http}/readyz") as answer:
             assert answer.status == 200
+
+
+def test_serve_metrics_address_of_another_host_runs_without_http(tmp_path: Path) -> None:
+    options = PrimaryOptions(secondary=Endpoint("b", 1, 2), run_dir=tmp_path)
+    with ExitStack() as stack:
+        node._serve(stack, options, "4", ("192.0.2.1", 9), role="primary", domid=4, metrics=str, ready=list, orders={})
+        (daemon,) = roster.running(tmp_path)
+        assert daemon.http is None

@@ -641,3 +641,16 @@ def test_an_embedded_guest_of_another_machine_is_not_stopped_by_its_process(tmp_
         fence = fence_of(options, EmbeddedHypervisor("secondary", tmp_path), info, "192.0.2.1")
         assert isinstance(fence, CommandFence if where == "another" else EmbeddedFence)
         fence.close()
+
+
+def test_judge_protected_guest_passes_although_its_memory_is_taken() -> None:
+    engine = Engine(4711, alive=True, secondary=WANTED.secondary)
+    full = replace(with_peer(memory_free=MIB, guest_memory_free=MIB), here=replace(HERE, memory_free=MIB))
+    assert exit_code(judge(replace(full, domain=replace(GUEST, engine=engine)))) == 0
+    elsewhere = replace(GUEST, engine=replace(engine, secondary="other:10946:10947"))
+    is_refused(replace(full, domain=elsewhere), "memory there", RefusedError)
+
+
+def test_judge_engine_without_protection_is_refused_with_its_reason() -> None:
+    engine = Engine(4711, alive=True, secondary=WANTED.secondary, problem="holding: no heartbeat")
+    assert "no heartbeat" in is_refused(with_guest(engine=engine), "engine", DomainBusyError).text

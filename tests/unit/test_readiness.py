@@ -14,6 +14,7 @@ SECOND = 10**9
 
 def told(state: State, reason: str = "", **more: Any) -> str:
     facts = {"waiting_ns": 0, "interval_ns": SECOND // 10, "limited": True, "heard": True, "fences": False, **more}
+    facts.setdefault("since", 0.0)
     return trouble(state, reason, secondary="standby.lan", guest="shop", now=1_700_000_000.0, **facts)
 
 
@@ -55,3 +56,9 @@ def test_an_operator_learns_that_nobody_need_act_where_a_command_does() -> None:
     text = told(State.HOLDING, "the secondary is silent", heard=False, fences=True)
     assert "--standby-fence-command has switched its host off" in text
     assert text.endswith("say so here: checkpointd confirm shop")
+
+
+def test_trouble_just_protected_ignores_the_delay_of_the_previous_state() -> None:
+    assert told(State.PROTECTED, waiting_ns=20 * SECOND, since=1_699_999_999.0) == ""
+    assert "no answers" in told(State.PROTECTED, waiting_ns=20 * SECOND, since=1_699_999_990.0)
+    assert "no answers" in told(State.HOLDING, waiting_ns=20 * SECOND, since=1_699_999_999.0)

@@ -78,3 +78,12 @@ def test_a_guest_that_has_ended_here_has_its_end_for_a_reason() -> None:
     tell(standby, ev.GuestSeen(False, 1 * SECOND), ev.GuestSeen(False, 9 * SECOND))
     story.changed(State.ACTIVE, None)
     assert "runs here no more" in story.reason
+
+
+def test_status_state_not_yet_announced_has_no_stale_duration() -> None:
+    standby = standing_by()
+    story = Story(UUID, standby, "shop")
+    story.since = 1.0
+    assert story.status(None, None, 0)["since"] == 1.0
+    standby.enter(State.FENCING, "no heartbeat")
+    assert story.status(None, None, 0)["since"] > 1.0
