@@ -24,7 +24,7 @@ LINES = (
     "daemon",
     "output",
     "stream wire authority",
-    "native domain directories netlink turns",
+    "native block domain directories netlink turns",
     "closing",
     "faults interpreter",
     "errors",
