@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 BLOCK: Final = 4096  # bytes; no disk has larger sectors, so whatever begins and ends at a block can be written directly
 SLOTS: Final = 2
 AREAS: Final = SLOTS * BLOCK  # bytes; behind the marks the first area of the journal begins
-_MARK: Final = b"checkpointd volumes 2"  # another one for each format: what has an older one, or none, is no mark
+_MARK: Final = b"checkpointd volumes 3"  # another one for each format: what has an older one, or none, is no mark
 LOOPS: Final = Path("/sys/block")  # has a folder for each loop device
 
 
@@ -67,6 +67,7 @@ class Mark:
     disks: Mapping[str, int]  # the size of each, in bytes
     store: str  # names this journal and what it has seen: 32 random hex digits, made with its first mark
     samples: bytes = b""  # by which the secondary recognizes the volumes (secondary/disks/samples.py)
+    time: float = 0.0  # s since 1970; when the guest's disks were last known to equal `epoch`. 0: never
 
     def render(self) -> bytes:
         """Return the mark as the block that stands in its slot. Raises ValueError if there are too many disks."""
@@ -77,6 +78,7 @@ class Mark:
             "disks": dict(self.disks),
             "store": self.store,
             "samples": self.samples.hex(),
+            "time": self.time,
         }
         body = json.dumps(fields, sort_keys=True).encode()
         text = b"\n".join((_MARK, body, hashlib.sha256(body).hexdigest().encode(), b""))
@@ -99,6 +101,7 @@ class Mark:
             fields["disks"],
             fields["store"],
             bytes.fromhex(fields["samples"]),
+            fields["time"],
         )
 
 

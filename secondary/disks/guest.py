@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any
 
@@ -70,7 +69,6 @@ class GuestDisks:
         self._sizing = threading.Lock()  # held while `_memory` is made to fit what waits
         self._store: DiskStore | None = None  # None: nothing is open
         self._left: Left | None = None  # None: the volumes are open, or never were a replica
-        self._dated, self._time = Epoch(0, 0), 0.0  # the epoch on the volumes, and when it came there, in s since 1970
         self._disks: Mapping[str, int] = {}  # the guest's, with the size of each, as of the last session
         self._paths: Mapping[str, Path] = {}  # of the volumes behind them
         self._exchanged = ""  # what the log was told of volumes that are not the right ones (DiskStore.exchanged)
@@ -105,7 +103,6 @@ class GuestDisks:
             return False
         self.trouble = ""
         self._fit(store)
-        self._note_time(store)
         return True
 
     def digests(self, key: Digester, disk: int, first: int, count: int) -> tuple[int, bytes]:
@@ -165,7 +162,7 @@ class GuestDisks:
             return {
                 "state": str(store.state),
                 "epoch": store.synced.number or None,
-                "time": self._time or None,
+                "time": store.time or None,
                 "bytes": sum(self._disks.values()),
                 "copied_bytes": self._got if copying else None,
                 "journal_used": store.fill,
@@ -177,17 +174,13 @@ class GuestDisks:
         """How many bytes the session's copy has brought, or left out because they are here."""
         return sum(self._disks.values()) - self._regions.lacking if self._from_nothing else self._copied
 
-    def _note_time(self, store: DiskStore) -> None:
-        if store.synced != self._dated:
-            self._dated, self._time = store.synced, time.time()
-
     # ------------------------------------------------------------ a session
 
     def recall(self) -> None:
         """Find out what an earlier process has left, for status()."""
         found = look(self._state_dir, self._uuid)
         if found is not None:
-            self._left, self._dated, self._time = found, found.epoch, found.time
+            self._left = found
             self._tell(found.name, found.exchanged)
 
     def _tell(self, name: str, exchanged: str) -> None:
@@ -390,7 +383,7 @@ class GuestDisks:
                 store.finish(last)
             elif ended and self._owed:
                 store.commit(last)
-            store.sync()
+            store.sync(final=True)
             if self._owed not in (None, EndReason.REBOOT):
                 store.hand_over()
                 self._notes.pass_to(self._uuid, Use.FREE)
@@ -403,8 +396,7 @@ class GuestDisks:
         """Close all files. What is committed and not synced is lost, except what is in the journal."""
         store, self._store = self._store, None
         if store is not None:
-            self._note_time(store)
-            self._left = Left(store.state, store.synced, self._time)
+            self._left = Left(store.state, store.synced, store.time)
             store.close()
         with self._sizing:
             self._memory.release()

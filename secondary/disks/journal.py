@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 
     from checkpointd.wire.frames import Octets
 
-_MAGIC: Final = b"ckptjnl2"  # another one for each format: what has an older one is no batch
+_MAGIC: Final = b"ckptjnl3"  # another one for each format: what has an older one is no batch
 _DIGEST_SIZE: Final = 32
-# Magic, number, term, epoch, extents, bytes in all, samples, digest of all the rest.
-_HEAD: Final = struct.Struct(f"<8sQQQQQ{DISKS_MAX * PACKED}s32s")
+# Magic, number, term, epoch, time, extents, bytes in all, samples, digest of all the rest.
+_HEAD: Final = struct.Struct(f"<8sQQQdQQ{DISKS_MAX * PACKED}s32s")
 _EXTENT: Final = struct.Struct("<HH4xQQ")  # the disk's place among the sorted names, whether it has data, start, end
 
 
@@ -46,6 +46,7 @@ class Batch:
     epoch: Epoch
     writes: WriteSet
     samples: Samples  # true before, while and after the writes go to the volumes
+    time: float = 0.0  # see Mark.time. A batch without writes only advances this
 
     def render(self, disks: Iterable[str]) -> Iterator[bytes]:
         """Yield the batch in pieces that follow each other, in whole blocks. `disks` names all disks of the guest."""
@@ -57,7 +58,7 @@ class Batch:
             if content is not None:
                 data.append(content)
         length = room(self.writes.count, self.writes.size)
-        fields = (_MAGIC, self.number, *self.epoch, self.writes.count, length, self.samples.pack())
+        fields = (_MAGIC, self.number, *self.epoch, self.time, self.writes.count, length, self.samples.pack())
         pieces = [table, *data, bytes(length - _HEAD.size - len(table) - self.writes.size)]
         return _in_steps([_HEAD.pack(*fields, digest([_HEAD.pack(*fields, b""), *pieces])), *pieces])
 
@@ -68,7 +69,7 @@ class Batch:
         blank = _HEAD.pack(*fields, b"")
         if check != digest([blank, memoryview(content)[_HEAD.size :]]):
             return None
-        _, number, term, epoch, count, _, samples = fields
+        _, number, term, epoch, time, count, _, samples = fields
         names = sorted(disks)
         writes = WriteSet()
         at = _HEAD.size + count * _EXTENT.size
@@ -78,7 +79,7 @@ class Batch:
                 data = content[at : at + end - start]
                 at += end - start
             writes.add(names[place], Extent(start, end, data))
-        return cls(number, Epoch(term, epoch), writes, Samples.unpack(samples, names))
+        return cls(number, Epoch(term, epoch), writes, Samples.unpack(samples, names), time)
 
 
 def room(count: int, size: int) -> int:

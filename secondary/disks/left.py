@@ -20,7 +20,7 @@ class Left(NamedTuple):
 
     state: DiskState
     epoch: Epoch
-    time: float  # s since 1970; about when that epoch came here
+    time: float  # s since 1970; when the guest's disks were last known to equal that epoch
     name: str = ""  # the guest's
     exchanged: str = ""  # why the volumes are not those that were closed (DiskStore.exchanged); "": they are
 
@@ -40,7 +40,7 @@ def look(state_dir: Path, uuid: str) -> Left | None:
             found = what_is_left(journal, volumes)
             if found is None:
                 return None
-            return Left(found.state, found.epoch, path.stat().st_mtime, note.name if note else "", found.exchanged)
+            return Left(found.state, found.epoch, found.time, note.name if note else "", found.exchanged)
     except (OSError, StateError):
         return None
 

@@ -40,7 +40,6 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
     path = journal_of(state_dir, uuid)
     with ExitStack() as files:
         journal = files.enter_context(closing(open_exclusively(path, "the journal of the guest's disks")))
-        written = path.stat().st_mtime
         volumes = {
             disk: files.enter_context(closing(open_exclusively(volume, f"the guest's disk {disk}")))
             for disk, volume in paths.items()
@@ -51,4 +50,4 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
                 "the first copy of the guest's disks to this host did not complete, so the guest cannot start from "
                 "them. Start it on the host that has its disks"
             )
-        yield Recovered(store.hand_over(), written, consistent=True)
+        yield Recovered(store.hand_over(), store.time or None, consistent=True)

@@ -16,6 +16,7 @@ from __future__ import annotations
 import errno
 import os
 import threading
+import time
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -29,7 +30,7 @@ from .samples import Samples
 from .writes import Extent, WriteSet
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from .files import File
     from .writes import Write
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
 # Bytes of a copy that wait for the volumes at most, except in one part that has more. The last part of a copy is acked
 # once all are written, and a slow disk takes some seconds for so many.
 COPIED: Final = 32 << 20
+# s; while the guest writes nothing, the journal records this often that the volumes are still current. After a crash
+# the reported age of the data is too high by this much at most.
+REFRESH: Final = 10.0
 _WERE_WHOLE: Final = (DiskState.WHOLE, DiskState.HANDED_OVER)
 
 
@@ -72,12 +76,16 @@ class DiskStore:
     begin with copy() again. The journal or the mark always says truly what the volumes are.
     """
 
-    def __init__(self, journal: File, volumes: Mapping[str, File], *, untouched: bool) -> None:
+    def __init__(
+        self, journal: File, volumes: Mapping[str, File], *, untouched: bool, clock: Callable[[], float] = time.time
+    ) -> None:
         """Take the volumes up as the last process or a power cut left them, and write unfinished batches to them. If
         they were exchanged since, `exchanged` has the reason, and they have to be copied. `volumes` has the guest's
         name for each disk. `untouched`: no guest can have written to them since, also if they were handed over;
-        otherwise they have to be copied, too. close() closes all files. Raises StateError, and closes none.
+        otherwise they have to be copied, too. `clock` returns s since 1970, and dates each committed epoch. close()
+        closes all files. Raises StateError, and closes none.
         """
+        self._clock = clock
         self._journal = journal
         self._volumes = volumes
         self._area = _area_of(journal)
@@ -102,9 +110,11 @@ class DiskStore:
             self.name = mark.store  # the primary notes by this name which epoch the volumes have
             self._number = mark.number  # the last one given to a mark or batch
             self.synced = mark.epoch  # the last epoch that changed a disk and is whole on the volumes
+            self.time = mark.time  # s since 1970; when the guest's disks were last known to equal `synced`
             if mark.state in _WERE_WHOLE:
                 self._take_up(mark, untouched=untouched)
             self.committed = self.synced
+            self._committed_time = self.time  # when `committed` was current
 
     # ------------------------------------------------------------ epochs
 
@@ -154,16 +164,16 @@ class DiskStore:
         with self._memory:
             self._committed.update(self._admitted)
             self._admitted = WriteSet()
-            self.committed = epoch
+            self.committed, self._committed_time = epoch, self._clock()
 
     def forget(self) -> None:
         """Drop what was admitted and not committed, because the primary will send it again."""
         with self._memory:
             self._admitted = WriteSet()
 
-    def sync(self) -> Epoch:
+    def sync(self, *, final: bool = False) -> Epoch:
         """Bring all that was committed to the volumes and to stable storage. In a copy, write what was laid since the
-        last call. Raises DiskFailedError.
+        last call. `final`: record the time of the last commit even if REFRESH has not passed. Raises DiskFailedError.
 
         Returns `synced`, which stays as it is if no disk has changed.
         """
@@ -174,8 +184,11 @@ class DiskStore:
                 return self.synced
             self._finish_batch()  # if an error has left one
             with self._memory:
-                if self._committed.count:
-                    self._batch = Batch(self._next_number(), self.committed, self._committed, self._samples)
+                if self._committed.count or abs(self._committed_time - self.time) > (0 if final else REFRESH):
+                    epoch = self.committed if self._committed.count else self.synced
+                    self._batch = Batch(
+                        self._next_number(), epoch, self._committed, self._samples, self._committed_time
+                    )
                     self._journalled = False
                     self._committed = WriteSet()
             self._finish_batch()
@@ -208,6 +221,7 @@ class DiskStore:
             self.sync()
         faults.point("disk.before-open")
         with self._files:
+            self.time = self._committed_time
             self._put_mark(DiskState.HANDED_OVER, self.synced)
         faults.point("disk.after-open")
         self.forget()
@@ -257,8 +271,10 @@ class DiskStore:
             self.state = DiskState.UNKNOWN  # after an error it is not certain that what was laid is there
             self._sync_volumes()
             self._samples = self._samples.completed(self._volumes)
-            self._put_mark(DiskState.WHOLE, epoch)
+            now = self._clock()
+            self._put_mark(DiskState.WHOLE, epoch, now)
             self.synced = self.committed = epoch
+            self.time = self._committed_time = now
 
     def _write_copied(self) -> None:
         """Write what was laid since the last call to the volumes."""
@@ -297,13 +313,16 @@ class DiskStore:
             )
         return last
 
-    def _put_mark(self, state: DiskState, epoch: Epoch) -> None:
-        """Say on stable storage what the volumes are. The mark before stays, in the other slot."""
+    def _put_mark(self, state: DiskState, epoch: Epoch, when: float | None = None) -> None:
+        """Say on stable storage what the volumes are. The mark before stays, in the other slot. `when`: see Mark.time;
+        None: `epoch` is `synced`.
+        """
         # After an error either of the two marks may count. A guest may be given the volumes in either case.
         self.state = state if state is DiskState.HANDED_OVER else DiskState.UNKNOWN
         slot = 1 - self._slot
         sizes = {disk: volume.size for disk, volume in self._volumes.items()}
-        mark = Mark(self._next_number(), state, epoch, sizes, self.name, self._samples.pack())
+        when = self.time if when is None else when
+        mark = Mark(self._next_number(), state, epoch, sizes, self.name, self._samples.pack(), when)
         with _errors_of(self._journal):
             self._journal.write(slot * BLOCK, mark.render())
             self._journal.sync()
@@ -348,7 +367,7 @@ class DiskStore:
         self._write_volumes(self._batch.writes)
         self._sync_volumes()
         self._samples = self._batch.samples.after(self._batch.writes)
-        self.synced = self._batch.epoch
+        self.synced, self.time = self._batch.epoch, self._batch.time
         self._batch = None
 
     def _write_ahead(self, batch: Batch) -> None:
@@ -403,6 +422,7 @@ class Found(NamedTuple):
     state: DiskState
     epoch: Epoch
     exchanged: str  # see DiskStore
+    time: float  # see Mark.time
 
 
 def what_is_left(journal: File, volumes: Mapping[str, File]) -> Found | None:
@@ -415,7 +435,8 @@ def what_is_left(journal: File, volumes: Mapping[str, File]) -> Found | None:
     mark = max(marks, key=lambda mark: mark.number)
     last = _last_batch(journal, mark) if mark.state is DiskState.WHOLE else None
     exchanged = _exchanged(mark, last, volumes) if mark.state in _WERE_WHOLE else ""
-    return Found(DiskState.UNKNOWN if exchanged else mark.state, last.epoch if last else mark.epoch, exchanged)
+    newest = last or mark
+    return Found(DiskState.UNKNOWN if exchanged else mark.state, newest.epoch, exchanged, newest.time)
 
 
 def _samples_of(mark: Mark, last: Batch | None) -> Samples:

@@ -269,8 +269,8 @@ def test_a_journal_of_another_release_leads_to_a_copy(
         store.admit([write()])
         store.commit(Epoch(1, number))
         store.sync()
-    monkeypatch.setattr(volumes, "_MARK", b"checkpointd volumes 3")
-    monkeypatch.setattr(journal, "_MAGIC", b"ckptjnl3")
+    monkeypatch.setattr(volumes, "_MARK", b"checkpointd volumes 0")
+    monkeypatch.setattr(journal, "_MAGIC", b"ckptjnl0")
     store = taken_up(files)
     assert store.state is DiskState.UNKNOWN
     store.copy()
@@ -283,7 +283,7 @@ def test_a_journal_of_another_release_leads_to_a_copy(
 def test_a_mark_has_room_for_all_disks_that_a_guest_may_have() -> None:
     disks = {f"{place:064}": 1 << 50 for place in range(DISKS_MAX)}
     most = (1 << 63) - 1
-    mark = Mark(most, DiskState.HANDED_OVER, Epoch(most, most), disks, "f" * 32, b"?" * PACKED * DISKS_MAX)
+    mark = Mark(most, DiskState.HANDED_OVER, Epoch(most, most), disks, "f" * 32, b"?" * PACKED * DISKS_MAX, 2e9 / 1.1)
     assert Mark.parse(mark.render()) == mark
 
 
