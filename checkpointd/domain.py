@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+MAX_PAGES: Final = "max_pages"  # key in DomainInfo.config: the memory limit that the administrator has configured
+# Frames (8 GiB) that a p2m may span in addition to twice the guest's memory limit. PVH and HVM guests have special
+# pages just below 4 GiB, continue their RAM above the MMIO hole, and map grant tables and video RAM behind it.
+P2M_SLACK: Final = 1 << 21
+_FRAMES_PER_MIB: Final = 256
 
 
 class EndReason(StrEnum):
@@ -76,6 +82,31 @@ class DomainInfo:
     config: Mapping[str, str | int | bool] = field(default_factory=dict)
     # The disks that are part of its epochs: name, such as xvda, and size in bytes. Records have a disk's place here.
     disks: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def max_pages(self) -> int:
+        """The most pages of memory that the guest can have. Unlike `nr_pfns`, the guest cannot raise this number."""
+        configured = self.config.get(MAX_PAGES)
+        return max(self.ram_pages, configured if isinstance(configured, int) else 0)
+
+    @property
+    def max_pfns(self) -> int:
+        """The largest `nr_pfns` that is accepted for this guest."""
+        return 2 * self.max_pages + P2M_SLACK
+
+    @property
+    def p2m_problem(self) -> str:
+        """Why the p2m is too large to allocate bitmaps and images for; "" if it is acceptable.
+
+        A guest can map a page at any frame number with one hypercall (XENMEM_add_to_physmap), and Xen never lowers the
+        highest frame number again. Check this before anything is sized by `nr_pfns`.
+        """
+        if self.nr_pfns <= self.max_pfns:
+            return ""
+        return (
+            f"its physical address space extends to {self.nr_pfns // _FRAMES_PER_MIB} MiB, and the limit for a guest "
+            f"with {self.max_pages // _FRAMES_PER_MIB} MiB of memory is {self.max_pfns // _FRAMES_PER_MIB} MiB"
+        )
 
     @property
     def activated_in(self) -> int:

@@ -39,6 +39,8 @@ class Admission:
                 f"{info.name} lives on the machine of this secondary, which cannot stand by for itself: name a "
                 "secondary on another host (--secondary)"
             )
+        if info.p2m_problem:
+            raise CheckpointdError(f"{info.name} is refused: {info.p2m_problem}. Restart the guest")
         too_many = self._most_pages is not None and others + info.ram_pages > self._most_pages
         if info.nr_pfns > self._most_pfns or too_many:
             raise CheckpointdError(

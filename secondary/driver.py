@@ -195,7 +195,7 @@ class Driver:
         if silent_ns > LONG_SILENCE_NS and self._worker.in_memory:  # other guests may need its memory
             self._give_up("nobody has spoken for it since")
         others_ns = None
-        if silent_ns and self.machine.state in (State.ENGINE_LOST, State.FAILED):
+        if self.machine.state in (State.ENGINE_LOST, State.FAILED):
             others_ns = self.signs.others_ns()
         self.handle(ev.Tick(now_ns, silent_ns, others_ns))
 

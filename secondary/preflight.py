@@ -14,6 +14,7 @@ from checkpointd.daemon.background import BackgroundCall
 from checkpointd.domain import DomainInfo, HostIdentity
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
+from checkpointd.output import shared_link
 from checkpointd.wire.checks import UNSAFE, UNUSABLE, Checked, hex_words
 
 from .fences import Way, way_to_fence
@@ -111,6 +112,7 @@ def answer(
         protected_from=protected_from,
         claim=claim or _disks_in_use(check.uuid, options.state_dir),
         emulator=capacity.emulator,
+        shared_link=shared_link.describe(address),
     )
 
 

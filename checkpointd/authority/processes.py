@@ -70,6 +70,18 @@ def start_time(pid: int) -> int | None:
     return None if fields[0] in (b"Z", b"X") else int(fields[19])
 
 
+def is_trusted(process: Path) -> bool:
+    """Return whether root or the caller's own user runs the process whose directory in /proc is `process`.
+
+    The command line of any other process proves nothing. The real, effective, saved and file system user IDs must all
+    qualify, so a set-user-ID program does not. Raises OSError if the process has ended.
+    """
+    for line in (process / "status").read_bytes().split(b"\n"):
+        if line.startswith(b"Uid:"):
+            return {int(uid) for uid in line.split()[1:]} <= {0, os.geteuid()}
+    return False
+
+
 def processor_time(pid: int) -> float:
     """Return the seconds of processor time that process `pid` has used, also after its end until somebody waits for it.
     Raises ProcessLookupError if there is no such process.

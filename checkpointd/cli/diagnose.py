@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd import __version__
+from checkpointd.authority.processes import is_trusted
 from checkpointd.cli import arguments
 from checkpointd.cli import daemons as fleet
 from checkpointd.daemon import history, paths, roster
@@ -234,6 +235,8 @@ def _ours() -> Iterator[str]:
     """Yield the pids of all processes of checkpointd, such as watchers, and of the xl that look after guests."""
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
+            if not is_trusted(process):
+                continue
             words = process.joinpath("cmdline").read_bytes().split(b"\0")
             if any(b"checkpointd" in word for word in words[:4]) or words[0].endswith(b"xl"):
                 yield process.name

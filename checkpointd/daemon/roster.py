@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from checkpointd.authority.processes import start_time
+from checkpointd.authority.processes import is_trusted, start_time
 from checkpointd.closing import Closing
 from checkpointd.daemon import paths
 from checkpointd.directories import is_served
@@ -99,12 +99,14 @@ class Process:
 
 
 def elsewhere(proc: Path = Path("/proc")) -> list[Process]:
-    """Return all primaries and secondaries that /proc shows, whoever runs them and whatever run directory they use."""
+    """Return the primaries and secondaries in /proc that root or this user runs, whatever run directory they use."""
     found = []
     for entry in proc.iterdir():
         if not entry.name.isdecimal():
             continue
         with suppress(OSError):  # it has just ended
+            if not is_trusted(entry):
+                continue
             role = _role_of((entry / "cmdline").read_bytes().decode(errors="replace").split("\0"))
             if role is not None:
                 found.append(Process(role, int(entry.name), _user(entry.stat().st_uid)))

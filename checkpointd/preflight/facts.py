@@ -62,6 +62,7 @@ class Peer:
     checked: Checked
     clock_ahead_ns: int  # how far its wall clock is ahead of ours
     bulk_trouble: str = ""  # why the bulk port does not answer; "": it does
+    shared_link: str = ""  # how guests of this host share its link to the secondary; "": they do not
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.port import EndReason
 from checkpointd.hypervisor.xen import survey, versions
 from checkpointd.hypervisor.xen.devices import Allowances, devices_of
+from checkpointd.output import shared_link
 from checkpointd.preflight.ask import TIMEOUT, ask
 from checkpointd.preflight.facts import DomainFacts, Engine, Facts, Wanted
 from checkpointd.wire.checks import Check
@@ -197,7 +198,8 @@ def _other_side(facts: Facts, options: PrimaryOptions, timeout: float) -> Facts:
         check = replace(check, uuid=info.uuid, name=info.name, config=config, domain=identity_of(info), volumes=volumes)
     context = new_context()
     try:
-        peer: Peer | CheckpointdError = ask(context, endpoint, keys, check, timeout)
+        answered = ask(context, endpoint, keys, check, timeout)
+        peer: Peer | CheckpointdError = replace(answered, shared_link=shared_link.describe(endpoint.host))
     except CheckpointdError as error:
         peer = error
     finally:

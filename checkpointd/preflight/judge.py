@@ -14,7 +14,7 @@ from checkpointd.hypervisor.port import EXTENT_PAGES, PAGE_SIZE
 from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH, Allowances
 from checkpointd.hypervisor.xen.devices import judge as judge_devices
 from checkpointd.hypervisor.xen.disks.keeper import RING
-from checkpointd.hypervisor.xen.fitness import reasons, reconnects
+from checkpointd.hypervisor.xen.fitness import SMALLER_P2M, reasons, reconnects
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.preflight.items import MIB, PER_PFN, Item, Verdict, failed, mib, refused, version_item
 from checkpointd.preflight.there import judge_secondary
@@ -91,6 +91,8 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
     if not any(reason.item == "type" for reason in unfit):
         yield Item("type", Verdict.OK, domain.build.kind.upper() if domain.build else "embedded")
     yield from (refused(reason.item, reason.why, reason.remedy, UnfitError) for reason in unfit)
+    if info.p2m_problem:
+        yield refused("address space", info.p2m_problem, SMALLER_P2M, UnfitError)
     yield _state(domain)
     yield _engine(domain)
     # Xen itself stops an HVM guest that has no drivers for it.

@@ -33,6 +33,15 @@ def judge_secondary(peer: Peer, facts: Facts) -> Iterator[Item]:
         yield refused("ports", peer.bulk_trouble, "open both ports, control and bulk, for this machine", WireError)
     else:
         yield Item("ports", Verdict.OK, f"{facts.wanted.secondary} answers on both")
+    for name, shared in (("link", peer.shared_link), ("link there", checked.shared_link)):
+        if shared:
+            yield Item(
+                name,
+                Verdict.WARNING,
+                f"{shared}. A guest that floods this link can get the primary's host fenced",
+                "replicate over a dedicated link, or use a qdisc and switches that honour the heartbeats' priority "
+                "(docs/network.md, A shared link)",
+            )
     yield _release(checked, facts)
     if domain is not None and not isinstance(domain, CheckpointdError):
         if domain.engine and domain.engine.protects and domain.engine.secondary == facts.wanted.secondary:

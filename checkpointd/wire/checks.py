@@ -66,6 +66,7 @@ class Checked:
     # be started here. "": nothing speaks against it.
     claim: str = ""
     emulator: str = ""  # version of the device model (QEMU) that HVM guests get there, such as "7.2.22"; "": none
+    shared_link: str = ""  # how guests of this host share its link to the host that asks; "": they do not
 
 
 def hex_words(words: Iterable[int]) -> str:
@@ -109,6 +110,7 @@ def as_sent(checked: Checked) -> Checked:
         unannounced=fields.one_line(checked.unannounced, LACKING_MAX),
         protected_from=fields.one_line(checked.protected_from, LACKING_MAX),
         claim=fields.one_line(checked.claim, LACKING_MAX),
+        shared_link=fields.one_line(checked.shared_link, LACKING_MAX),
     )
 
 
@@ -133,6 +135,7 @@ def decode_checked(document: Fields) -> Checked:
         protected_from=document.text("protected_from", LACKING_MAX),
         claim=document.text("claim", LACKING_MAX),
         emulator=document.text("emulator", WORD_MAX),
+        shared_link=document.text("shared_link", LACKING_MAX),
     )
     document.done()
     return checked

@@ -10,6 +10,7 @@ import ipaddress
 import itertools
 import os
 import resource
+import socket as net
 import sys
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -61,12 +62,18 @@ class Traffic:
     # Two times in s. Once nothing has come for the first, the kernel sends a probe each second. It ends the connection
     # if no probe is answered for the second, or if data stay unacknowledged for both together.
     keepalive: tuple[int, int]
+    tos: int = 0  # the TOS byte (IPv6: traffic class) of its packets
 
+
+# Heartbeats and their acknowledgements must overtake guest traffic, or a guest that floods a shared link gets its host
+# fenced. Switches read the precedence (6, internetwork control; DSCP 52). Linux derives the socket's queueing priority
+# from the low-delay bit alone: TC_PRIO_INTERACTIVE, the first band of pfifo_fast and prio.
+CONTROL_TOS: Final = 0xC0 | 0x10
 
 # Each kind has an I/O thread of its own, because encrypting pages takes one up, and heartbeats must not wait for that.
 # Control: more messages than are ever open at once; heartbeats are due far more often than the probes. Bulk: 16
 # messages of 1 MiB, as many as a primary may send before they are confirmed (bulk.CREDIT).
-CONTROL: Final = Traffic(io_thread=1, waiting=64, payload_max=CONTROL_PAYLOAD_MAX, keepalive=(1, 2))
+CONTROL: Final = Traffic(io_thread=1, waiting=64, payload_max=CONTROL_PAYLOAD_MAX, keepalive=(1, 2), tos=CONTROL_TOS)
 BULK: Final = Traffic(io_thread=2, waiting=16, payload_max=BULK_PAYLOAD_MAX, keepalive=(5, 5))
 
 
@@ -171,19 +178,33 @@ def router(context: Context, address: str, port: int, keys: KeyPair, traffic: Tr
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # no authenticator, no connection: fail closed
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # say EHOSTUNREACH instead of dropping unseen
         socket.setsockopt(zmq.ROUTER_HANDOVER, 0)  # nobody takes over another's route
-        socket.setsockopt(zmq.BACKLOG, BACKLOG)
+        socket.setsockopt(zmq.USE_FD, _listen(address, port))
         socket.bind(f"tcp://{_bracketed(address)}:{port}")
-    except zmq.ZMQError as error:
+    except (zmq.ZMQError, OSError) as error:
         socket.close()
-        raise _cannot_listen(address, port, error.errno) from error
+        code = errno.EADDRNOTAVAIL if isinstance(error, net.gaierror) else error.errno
+        raise _cannot_listen(address, port, code) from error
     return socket
+
+
+def _listen(address: str, port: int) -> int:
+    """Return the descriptor of a listening TCP socket, for libzmq to own. Raises OSError.
+
+    A listener of libzmq's own would have the TOS byte set. Accepted connections inherit that byte but not the queueing
+    priority, and Linux derives the priority only when the byte changes: the secondary's replies would have none.
+    """
+    family = net.AF_INET6 if ":" in address else net.AF_INET
+    where = net.getaddrinfo(None if address == "*" else address, port, family, net.SOCK_STREAM, flags=net.AI_PASSIVE)
+    with net.create_server(where[0][4], family=family, backlog=BACKLOG, dualstack_ipv6=":" in address) as listener:
+        listener.setblocking(False)
+        return listener.detach()
 
 
 def _cannot_listen(address: str, port: int, code: int | None) -> WireError:
     match code:
         case errno.EADDRINUSE:
             why = "the port is in use. Is another secondary running? Stop it, or choose other ports"
-        case errno.EADDRNOTAVAIL | errno.ENODEV:  # the latter is libzmq's for a name that means nothing
+        case errno.EADDRNOTAVAIL:
             why = "this machine has no such address. `ip address` lists those that it has"
         case errno.EACCES:
             why = "only root may use this port. Choose one above 1023"
@@ -207,6 +228,7 @@ def next_event(monitor: Socket) -> zmq.Event:
 
 def _common(socket: Socket, host: str, keys: KeyPair, traffic: Traffic, handshake_ms: int) -> None:
     socket.setsockopt(zmq.AFFINITY, traffic.io_thread)
+    socket.setsockopt(zmq.TOS, traffic.tos)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
     socket.setsockopt(zmq.LINGER, 0)  # closing frees what waits now, not when the peer reads

@@ -32,6 +32,9 @@ log = logging.getLogger(__name__)
 EXTENT_BYTES = EXTENT_PAGES * PAGE_SIZE
 # Bytes of a disk that no image takes: the notes of activations must find room there, this guest's and all others'.
 DISK_LEFT = 64 << 20
+# Extents (128 MiB) that an image in memory may have in addition to twice the guest's memory limit: for special pages,
+# grant tables and video RAM, which lie outside the guest's RAM.
+SPARE_EXTENTS = 64
 
 
 class NoRoomError(StateError):
@@ -94,6 +97,7 @@ class Image:
         taken up, but only for the digests of its pages. Raises NoRoomError.
         """
         self.nr_pfns = nr_pfns
+        self.max_pages = nr_pfns  # the guest's memory limit (DomainInfo.max_pages); the owner of the image sets it
         self.files = None if directory is None else ImageFiles(directory, uuid)
         self._uuid = uuid
         self._syncing = BackgroundCall("image-sync")
@@ -153,9 +157,16 @@ class Image:
 
     def reserve(self, lists: Iterable[Octets]) -> None:
         """Allocate memory for the pages that these lists of pfn words name, before a commit writes them. Raises
-        NoRoomError.
+        NoRoomError, also if the guest has scattered its pages: each page could then cost an entire extent.
         """
-        for extent, offset, length in self._missing(self._reserved, lists):
+        missing = list(self._missing(self._reserved, lists))
+        limit = 2 * self.max_pages // EXTENT_PAGES + SPARE_EXTENTS
+        if missing and self._reserved.count() + len(missing) > limit:
+            raise NoRoomError(
+                f"the guest has scattered its {self.max_pages * PAGE_SIZE >> 20} MiB of memory over its address space, "
+                f"and its replica would exceed {limit * EXTENT_BYTES >> 20} MiB. Restart the guest, or use --image disk"
+            )
+        for extent, offset, length in missing:
             try:
                 self._memory.reserve(offset, length)
             except OSError as error:

@@ -126,6 +126,7 @@ class ReplicaWorker:
         self._key = DigestKey(hello.digest_seed)
         if self._replica is not None:
             self._replica.forget_live()
+            self._replica.max_pages = hello.info.max_pages
             if self._replica.nr_pfns != hello.info.nr_pfns:
                 self._restorer.discard()
                 self._forget(remove=True)
@@ -336,6 +337,7 @@ class ReplicaWorker:
         if self._replica is None:
             assert self._described is not None, "a session has begun"
             self._replica = Replica(self._uuid, self._described.info.nr_pfns, self._budget, directory=self._image_dir)
+            self._replica.max_pages = self._described.info.max_pages
         return self._replica
 
     def _keep(self) -> None:

@@ -143,7 +143,8 @@ class Standby:
     @property
     def confirmable(self) -> bool:
         """Whether the guest would be started here if an operator confirmed that the old guest does not run."""
-        unheard = self.state is State.ENGINE_LOST and self.old.silent_ns > 0 and self.old.guest is Guest.GOES_ON
+        spared = self.old.guest is Guest.GOES_ON or self.takeover.fence_withheld
+        unheard = self.state is State.ENGINE_LOST and self.old.silent_ns > 0 and spared
         return self.unproved or unheard
 
     @property

@@ -14,6 +14,11 @@ if TYPE_CHECKING:
     from .machine import Standby
     from .states import Policy
 
+FENCE_WITHHELD = (
+    "the guest has no engine and does not run. Its host is not fenced, because other protected guests run there. "
+    "Run `checkpointd release --domid N --force` on that host, and start the guest's primary"
+)
+
 
 class Takeover:
     """Leads one Standby from its primary's silence to a guest that runs here. Only this class changes `step`."""
@@ -21,6 +26,8 @@ class Takeover:
     def __init__(self, standby: Standby, policy: Policy) -> None:
         self.step = Step.NONE
         self.attempt = 0  # number of the last Probe or Fence. enter() raises it
+        # The guest has stalled beyond --engine-restart, and its host is spared for other guests. Each tick sets it.
+        self.fence_withheld = False
         self._standby = standby
         self._fence_timeout_ns = policy.fence_timeout_ns
         self._retry_ns = 0  # in FAILED: when the step that failed is tried again. _fail() sets it
@@ -67,15 +74,21 @@ class Takeover:
     def tick(self, event: ev.Tick) -> None:
         """Do what is due by now: look at the host of a silent primary, fence the old guest, or retry what failed."""
         standby, old, silent = self._standby, self._standby.old, event.silent_ns > 0
-        if silent and event.others_ns is not None and not old.deaf and old.guest is not Guest.STANDS_STILL:
-            self._others_heard(event.others_ns)
         alone = silent or old.engine is Engine.TOLD_LOST
+        # The state of one guest never justifies fencing a host from which other guests' heartbeats arrive.
+        others_ns = event.others_ns if alone and not old.deaf else None
+        if others_ns is not None:
+            self._others_heard(others_ns, silent=silent)
+        withheld = others_ns is not None and standby.state is State.ENGINE_LOST and old.stood_still(event.now_ns)
+        if withheld and not self.fence_withheld:
+            standby.order(ev.Alarm(FENCE_WITHHELD))
+        self.fence_withheld = withheld
         match standby.state:
             case State.STANDBY if silent:
                 standby.enter(State.PROBING, "the primary is silent")
                 self._probe()
             case State.ENGINE_LOST if alone:
-                if old.stood_still(event.now_ns):
+                if old.stood_still(event.now_ns) and not withheld:
                     standby.enter(State.PROBING, "the engine was not started again within its limit")
                     self.fence()
                 elif silent and self.step is not Step.PROBING:
@@ -90,10 +103,10 @@ class Takeover:
                 elif not standby.adopting:
                     self.go_on()
 
-    def _others_heard(self, spoke_ns: int) -> None:
-        """Wait instead of fencing: nobody speaks for this guest, but engines of other guests on its host do. The guest
-        may go on there, and to fence the host would end the others. What a fence that failed has done to the guest is
-        not known.
+    def _others_heard(self, spoke_ns: int, *, silent: bool) -> None:
+        """Wait instead of fencing: this guest has no engine, but other guests on its host do, and a fence would end
+        them. If its watcher is `silent` too and has not reported a stalled guest, the guest may be running. What a
+        fence that failed has done to the guest is not known.
         """
         standby = self._standby
         if standby.state is State.FAILED and not self.is_fenced:
@@ -101,7 +114,7 @@ class Takeover:
             text = f"engine lost, host alive: {OTHERS_HEARD}"
             standby.call_off(State.ENGINE_LOST, text)
             standby.order(ev.Alarm(text))
-        if standby.state is State.ENGINE_LOST:
+        if standby.state is State.ENGINE_LOST and silent and standby.old.guest is not Guest.STANDS_STILL:
             standby.old.may_go_on(spoke_ns)
 
     def engine_lost(self, event: ev.EngineLostHeard) -> None:

@@ -426,3 +426,14 @@ def test_a_guest_that_could_hardly_be_activated_is_not_ready_though_acks_go_on(
     engine.protect(2)
     monkeypatch.undo()
     assert lab.secondary.service.not_ready() == []
+
+
+def test_hello_with_page_at_high_frame_is_refused(lab: Lab) -> None:
+    assert "address space" in lab.engine(info=replace(INFO, nr_pfns=1 << 22)).wait(m.Refused).text
+
+
+def test_replica_of_sparse_guest_is_bounded_by_its_memory_limit(lab: Lab) -> None:
+    lab.engine(info=replace(INFO, nr_pfns=1_044_480, config={**INFO.config, "max_pages": 40_960})).protect()
+    replica = lab.secondary.service._drivers[INFO.uuid]._worker._replica
+    assert replica is not None
+    assert replica.max_pages == 40_960

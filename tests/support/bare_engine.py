@@ -34,7 +34,7 @@ class Engine:
     def __init__(self, domid: int, *, deaf: bool = False) -> None:
         self.domid = domid
         out, server = ffi.new("struct xen_domain **"), ffi.new("uint16_t *")
-        check(lib.xen_domain_new(open_libs(), domid, EMULATORS, out), "attach")
+        check(lib.xen_domain_new(open_libs(), domid, 1 << 36, EMULATORS, out), "attach")
         self.domain = out[0]
         self.memory: mmap.mmap | None = None
         try:

@@ -59,7 +59,7 @@ void *fake_attach(uint64_t nr_pfns, const char *emulators)
     fake_reset(nr_pfns, 2 * nr_pfns);
     requests = 0;
     guest.emulated = emulators != NULL;
-    return xen_domain_new(&libs, DOMID, emulators, &attached) ? NULL : attached;
+    return xen_domain_new(&libs, DOMID, UINT64_MAX, emulators, &attached) ? NULL : attached;
 }
 
 void fake_detach(void)

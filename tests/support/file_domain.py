@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from checkpointd.authority.processes import identify
+from checkpointd.authority.processes import identify, start_time
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.port import Contact, EndReason
 from checkpointd.hypervisor.xen.guard import state as states
@@ -114,7 +114,7 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
     with states.DomainLock(run_dir, DOMID) as lock:
         handle = WatcherHandle(DOMID, UUID, run_dir, lock, limit=limit, command=(sys.executable, __file__, str(place)))
         pid = handle.start()
-        states.store(run_dir, states.EngineState(UUID, DOMID, identify(), SERVER, pid))
+        states.store(run_dir, states.EngineState(UUID, DOMID, identify(), SERVER, pid, start_time(pid)))
         for name in (f"ioreq-{SERVER}", "log", "suspended"):
             ops.set(name)
         say(str(pid))

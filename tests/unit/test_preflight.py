@@ -654,3 +654,15 @@ def test_judge_protected_guest_passes_although_its_memory_is_taken() -> None:
 def test_judge_engine_without_protection_is_refused_with_its_reason() -> None:
     engine = Engine(4711, alive=True, secondary=WANTED.secondary, problem="holding: no heartbeat")
     assert "no heartbeat" in is_refused(with_guest(engine=engine), "engine", DomainBusyError).text
+
+
+def test_check_with_page_at_high_frame_refuses_the_guest() -> None:
+    is_refused(with_guest(info=replace(INFO, nr_pfns=1 << 24)), "address space", UnfitError)
+
+
+def test_check_with_shared_link_warns_for_each_host() -> None:
+    here = the(replace(GOOD, peer=replace(PEER, shared_link="heartbeats share eth0")), "link")
+    there = the(with_peer(shared_link="heartbeats share eth1"), "link there")
+    assert here.verdict is there.verdict is Verdict.WARNING
+    assert "eth0" in here.text
+    assert "eth1" in there.text

@@ -8,6 +8,7 @@ import os
 import random
 import struct
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -435,3 +436,19 @@ def test_a_disk_that_loses_what_was_written_is_told(
         assert look() == "its image could not be written to disk: No space left on device"
     replica.close()
     assert list(tmp_path.iterdir()) == [], "nor does another life trust it"
+
+
+def test_replica_with_scattered_pages_is_bounded_by_guest_memory(
+    budget: Budget, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A guest of 4 MiB moves one page after the other into a separate extent."""
+    reserve = Mock()
+    monkeypatch.setattr(os, "posix_fallocate", reserve)
+    with closing(Replica(UUID, 1 << 21, budget)) as replica:
+        replica.max_pages = 1024
+        for extent in range(68):
+            replica.admit(load(extent + 1, zero=[extent * 512]))
+        with pytest.raises(NoRoomError, match=r"scattered its 4 MiB.*exceed 136 MiB"):
+            replica.admit(load(69, zero=[68 * 512]))
+        replica.admit(load(70, zero=[1]))
+    assert reserve.call_count == 68

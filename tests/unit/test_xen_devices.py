@@ -141,18 +141,55 @@ def test_a_disk_of_our_script_is_no_problem_unless_the_guest_is_only_saved() -> 
         refuse_or_list(found(served_by_us()), NOTHING, None)
 
 
+COPY = "shut the guest down, copy the disk's contents to a local volume or raw file VOLUME, "
+
+
+# `type`, `params` and `script` as libxl writes them (libxl_disk.c, device_disk_add). A raw image for QEMU is "aio:".
 @pytest.mark.parametrize(
-    ("driver", "image", "way"),
+    ("driver", "params", "script", "preparation", "target"),
     [
-        ("phy", "/dev/vg/web", "write it .* script=block-checkpointd, target=/dev/vg/web'"),
-        ("qdisk", "raw:/srv/web.img", "write it .* target=/srv/web.img'"),
-        ("qdisk", "qcow2:/srv/web.qcow2", "convert -O raw /srv/web.qcow2 .* target=/srv/web.qcow2.raw'"),
+        ("phy", "/dev/vg/web", "block", "", "/dev/vg/web"),
+        ("phy", "/srv/web.img", "block", "", "/srv/web.img"),
+        ("qdisk", "aio:/srv/web.raw", "", "", "/srv/web.raw"),
+        ("qdisk", "aio:/dev/vg/web", "", "", "/dev/vg/web"),
+        (
+            "qdisk",
+            "qcow2:/srv/web.qcow2",
+            "",
+            ".*-f qcow2 -O raw /srv/web.qcow2 /srv/web.qcow2.raw`.*",
+            "/srv/web.qcow2.raw",
+        ),
+        ("qdisk", "vhd:/srv/a b.vhd", "", ".*-f vpc -O raw '/srv/a b.vhd' '/srv/a b.vhd.raw'`.*", "/srv/a b.vhd.raw"),
+        ("qdisk", "qcow2:/dev/vg/web", "", ".*a new volume VOLUME.*-O raw /dev/vg/web VOLUME`.*", "VOLUME"),
+        ("qdisk", "aio:rbd:pool/web", "", COPY, "VOLUME"),
+        ("phy", "web", "block-drbd", COPY, "VOLUME"),
+        ("phy", "/dev/drbd0", "block", COPY, "VOLUME"),
+        ("phy", "iqn=iqn.2020-01.x:web,portal=10.0.0.5", "block-iscsi", COPY, "VOLUME"),
+        ("phy", "/srv/encrypted.img", "block-site", COPY, "VOLUME"),
     ],
 )
-def test_who_has_another_disk_gets_the_line_to_write(driver: str, image: str, way: str) -> None:
-    backend = {"dev": "xvda", "type": driver, "params": image, "mode": "w"}
+def test_hint_for_unreplicated_disk_is_usable(
+    driver: str, params: str, script: str, preparation: str, target: str
+) -> None:
+    backend = {"dev": "xvda", "type": driver, "params": params, "mode": "w"}
+    if script:
+        backend["script"] = f"/etc/xen/scripts/{script}"
     (text,) = judge(found(device("vbd", "51712", backend)), NOTHING, {}).refused
-    assert re.search(way, text)
+    assert re.match(f"{preparation}write it .* script=block-checkpointd, target={target}'", text.partition("; ")[2])
+
+
+def test_device_scan_with_guest_toggling_a_node_terminates() -> None:
+    class Toggling(Store):
+        toggles = 0
+
+        def read(self, path: str) -> str | None:
+            if path != "/local/domain/4/device/vbd/51712/feature-persistent":
+                return super().read(path)
+            self.toggles += 1
+            assert self.toggles < 10, "the guest keeps the scan running"
+            return str(self.toggles % 2)
+
+    assert len(devices_of(Toggling(disk("r", ours="1")), 4)) == 1
 
 
 def test_a_writable_disk_that_is_allowed_is_shown_with_what_will_happen() -> None:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import errno
+import os
 import re
 import select
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -16,7 +18,7 @@ from fake_dom0 import NOTHING, NR_PFNS, RAM, SUSPEND, UUID, VERSION, Attached, D
 from fake_xen import ANSWERS_ONLY, DOMID, NODE
 from processes import PATIENCE, until
 
-from checkpointd.authority.processes import HostIdentity
+from checkpointd.authority.processes import HostIdentity, identify
 from checkpointd.domain import CpuPolicy
 from checkpointd.errors import HypervisorError, NoSuchDomainError, UnfitError
 from checkpointd.hypervisor.port import EXTENT_PAGES, PAGE_SIZE, EndReason
@@ -27,6 +29,7 @@ from checkpointd.hypervisor.xen import lib as xen
 from checkpointd.hypervisor.xen.guard import release as releases
 from checkpointd.hypervisor.xen.guard import state as states
 from checkpointd.hypervisor.xen.guard.release import XenDomainOps
+from checkpointd.hypervisor.xen.throttle import Throttle
 from checkpointd.hypervisor.xen.toolstack import commands, savers
 from checkpointd.native import Mappings
 from checkpointd.wire.messages import End
@@ -119,6 +122,7 @@ UNFIT = (
     ('{"c_info": {"type": "pvh"}, "b_info": {"altp2m": "external"}}', "several maps"),
     ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_stubdomain": "True"}}', "device model"),
     ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_version": "qemu_xen_traditional"}}', "device model"),
+    ('{"c_info": {"type": "pvh"}, "b_info": {"irqs": [3]}}', "has irqs"),
 )
 
 
@@ -155,6 +159,31 @@ def test_a_guest_populated_on_demand_is_not_attached_to(
 def test_a_domain_is_not_attached_to_as_it_was_once(attach: Callable[..., Attached]) -> None:
     with pytest.raises(HypervisorError, match="memory map of domain 4 has 1000 pages now and had 10"):
         attach(info=info_of(nr_pfns=10))
+
+
+def test_attach_with_page_at_high_frame_is_refused(dom0: Dom0, hypervisor: hypervisors.XenHypervisor) -> None:
+    dom0.guest.nr_pfns = 1 << 29
+    with pytest.raises(UnfitError, match="address space extends to 2097152 MiB"):
+        hypervisor.attach(DOMID)
+
+
+def test_attach_with_frame_mapped_after_description_allocates_nothing(
+    dom0: Dom0, attach: Callable[..., Attached]
+) -> None:
+    """The native half reads the size again, and allocates the buffer of the dirty log by it."""
+    dom0.guest.nr_pfns = 1 << 29
+    with pytest.raises(HypervisorError, match=f"cannot attach.*{os.strerror(errno.ERANGE)}"):
+        attach()
+
+
+def test_p2m_limit_of_ballooned_guest_follows_maxmem(
+    dom0: Dom0, hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    known = commands.Configuration.of('{"c_info": {"type": "pvh"}, "b_info": {"max_memkb": 67108864}}')
+    monkeypatch.setattr(commands, "configuration", lambda domid: known)
+    dom0.guest.nr_pfns = (64 + 4) << 18  # 64 GiB and the largest MMIO hole
+    info = hypervisor.find(domid=DOMID)
+    assert (info.ram_pages, info.max_pages, info.p2m_problem) == (RAM, 64 << 18, "")
 
 
 def test_what_other_guests_do_is_not_kept_while_no_epoch_is_taken(dom0: Dom0, attach: Callable[..., Attached]) -> None:
@@ -197,9 +226,52 @@ def test_persistent_grants_of_a_disk_that_connects_later_are_refused(
     plug(dom0)
     attached = attach()
     dom0.put(f"{FRONTEND}/feature-persistent", "1")
-    dom0.put(f"{BACKEND}/feature-persistent", "1")  # of which no watch of ours tells
+    dom0.put(f"{BACKEND}/feature-persistent", "1")
     dom0.put(f"{FRONTEND}/state", "4")
     assert "persistent grants" in (trouble(attached) or "")
+
+
+def test_xenstore_writes_of_guest_reach_no_watch(
+    dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paths: list[str] = []
+    fired = xen.Store.fired
+
+    def record(store: xen.Store) -> xen.Fired:
+        events = fired(store)
+        paths.extend(path for path, _ in events)
+        return events
+
+    monkeypatch.setattr(xen.Store, "fired", record)
+    plug(dom0)
+    attached = attach()
+    for node in (f"{FRONTEND}/state", f"{FRONTEND}/feature-persistent", f"/local/domain/{DOMID}/device/junk"):
+        dom0.put(node, "1")
+    dom0.put(f"{BACKEND}/feature-persistent", "1")  # events arrive in order, so this one is the last
+    assert trouble(attached)
+    assert [path for path in paths if path.startswith(f"/local/domain/{DOMID}/")] == []
+
+
+def test_device_scan_without_token_waits_and_close_still_returns(
+    dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    acquire, scan = Mock(return_value=3600.0), Mock(return_value=False)
+    monkeypatch.setattr(Throttle, "acquire", acquire)
+    monkeypatch.setattr(domains.XenDomain, "_look_at_devices", scan)
+    plug(dom0)
+    attached = attach()
+    dom0.put(f"{BACKEND}/feature-persistent", "0")
+    until(lambda: acquire.called, "a request for a token")
+    attached.close()
+    scan.assert_not_called()
+
+
+def test_throttle_under_flood_admits_burst_and_then_fixed_rate() -> None:
+    throttle = Throttle(interval=1.0, burst=4)
+    for start in (0, 1000):  # an idle period restores the burst, and no more than that
+        admitted = [tick / 8 for tick in range(32) if throttle.acquire(start + tick / 8) == 0]
+        assert admitted == [0, 0.125, 0.25, 0.375, 1, 2, 3]
+    assert throttle.acquire(1003.75) == 0.25
 
 
 @pytest.mark.parametrize(("kind", "ident"), [("vbd", "51728"), ("vif", "0")])
@@ -467,3 +539,33 @@ def test_a_guest_that_others_save_is_not_attached_to(
     monkeypatch.setattr(savers, "helper_of", lambda domid: 4711)
     with pytest.raises(HypervisorError, match=r"being saved or migrated \(process 4711\)"):
         hypervisor.attach(DOMID)
+
+
+def test_suspend_with_endless_transaction_conflicts_returns_busy(dom0: Dom0, attached: Attached) -> None:
+    dom0.guest.broken_in = 1000
+    assert attached.suspend() == -errno.EBUSY
+    assert dom0.guest.broken_in > 900
+
+
+def test_withdrawal_with_endless_transaction_conflicts_returns(dom0: Dom0, ops: XenDomainOps) -> None:
+    dom0.put(NODE, "suspend")
+    dom0.guest.broken_in = 1000
+    assert not ops.withdraw_suspend(DOMID)
+    assert dom0.guest.broken_in > 900
+
+
+def test_watcher_poll_drains_watch_events_and_keeps_their_count(dom0: Dom0, ops: XenDomainOps) -> None:
+    assert not ops.others_ask(DOMID)
+    dom0.guest.prompt = 50
+    for _ in range(20):
+        dom0.put(NODE, "")
+    ops.look(DOMID)
+    assert dom0.lib.fake_unheard() == 0
+    assert ops.others_ask(DOMID)
+
+
+def test_watcher_pid_reused_by_another_process_is_not_the_watcher() -> None:
+    own = identify()
+    state = states.EngineState(UUID, DOMID, own, watcher_pid=own.pid, watcher_started=own.start_time)
+    assert state.watcher_lives
+    assert not replace(state, watcher_started=own.start_time - 1).watcher_lives

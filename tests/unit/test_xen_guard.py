@@ -201,6 +201,19 @@ def test_what_cannot_be_undone_is_tried_again_and_told(frozen: bool, stands: boo
     assert released(machine, 2)[0].guest is LeftGuest.RELEASED
 
 
+@pytest.mark.parametrize("late", [0.0, 5.0])
+def test_watcher_with_self_suspended_guest_does_not_report_it_stranded(late: float) -> None:
+    """STRANDED would get the host fenced, with every unprotected guest on it."""
+    machine = releasing()
+    machine.handle(m.Round(), 0)
+    machine.handle(m.Released([], late), 0)
+    for now in range(1, 60):
+        machine.handle(m.Round(), now)
+        (message,) = said(machine.handle(m.Looked(None, stands=True), now))
+        assert message.guest is (LeftGuest.STRANDED if now < late else LeftGuest.RELEASED)
+    assert m.SELF_SUSPENDED in message.detail
+
+
 def test_a_guest_that_may_suspend_late_is_looked_for_as_long_as_it_may() -> None:
     machine = releasing()
     released(machine, 0, late=5)

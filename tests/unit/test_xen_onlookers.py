@@ -92,6 +92,9 @@ def test_a_request_of_somebody_else_is_seen_whatever_the_guest_did_with_it(dom0:
 
 def process(proc: Path, pid: int, *words: str) -> None:
     (proc / str(pid)).mkdir()
+    (proc / str(pid) / "status").write_bytes(Path("/proc/self/status").read_bytes())
+    if words:
+        (proc / str(pid) / "exe").symlink_to(words[0])
     (proc / str(pid) / "cmdline").write_bytes(b"".join(word.encode() + b"\0" for word in words))
 
 

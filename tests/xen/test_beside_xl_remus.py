@@ -58,7 +58,7 @@ stop = []
 signal.signal(signal.SIGTERM, lambda *_: stop.append(True))
 made = ffi.new("struct xen_domain **")
 libs = open_libs(untested=False)
-check(lib.xen_domain_new(libs, domid, b"", made), "cannot attach")
+check(lib.xen_domain_new(libs, domid, 1 << 36, b"", made), "cannot attach")
 table = ffi.cast("struct ck_hypervisor *", lib.xen_domain_table(made[0]))
 nr_pfns = lib.xen_domain_nr_pfns(made[0])
 bitmap = Bitmap(nr_pfns)

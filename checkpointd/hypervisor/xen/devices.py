@@ -13,7 +13,10 @@ backend writes into the guest's memory through a grant that it keeps mapped is i
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+import os
+import re
+import shlex
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.errors import UnfitError
@@ -32,6 +35,10 @@ PASSTHROUGH: Final = ("pci", "dtdev", "vusb")
 HARMLESS: Final = ("console", "vkbd", "vfb")
 # Beside each vif of an HVM guest its device model may have an interface for the emulated card. Libxl names it so.
 EMULATED: Final = "-emu"
+# QEMU's name for each image format that libxl names differently in a backend's `params` (libxl_device.c).
+_QEMU_FORMATS: Final = {"aio": "raw", "vhd": "vpc"}
+# Block devices whose names show that their data is on the network.
+_NETWORK_DEVICE: Final = re.compile(r"/dev/(drbd|rbd|nbd|disk/by-path/.*(iscsi|fc)-)")
 
 NO_PERSISTENT_GRANTS: Final = (
     "start the guest with xen_blkfront.feature_persistent=0 on its kernel's command line, or load dom0's xen_blkback "
@@ -70,6 +77,8 @@ class Device:
     target: str = ""  # what is behind it: "phy:/dev/vg/web", "bridge xenbr0"
     writable: bool = False  # for disks: the guest may write to it, or the backend does not say
     ours: bool = False  # for disks: it is served by our script, so that it can be a part of the guest's epochs
+    script: str = field(default="", compare=False)  # for disks: the file name of its hotplug script
+    backend: str = field(default="", compare=False)  # for disks: the backend's node in xenstore
     persistent_grants: bool = False  # for disks: backend and guest agreed to keep pages mapped
     dropped: bool = False  # for disks: QEMU could not serve it, and has removed its backend
     interface: str = ""  # for networks: the name that the vif has in dom0; "": a driver domain has it
@@ -92,12 +101,13 @@ def devices_of(store: Reader, domid: int) -> tuple[Device, ...]:
     """List every device of a domain, in the order of class and number.
 
     Xenstore is read node by node, and the toolstack may remove a device meanwhile. So it is read until two readings in
-    a row agree.
+    a row agree, except in what the guest writes: a guest could otherwise keep this loop running.
     """
-    before, now = None, _read_all(store, domid)
-    while now != before:
+    now = _read_all(store, domid)
+    while True:
         before, now = now, _read_all(store, domid)
-    return now
+        if not changed(before, now):
+            return now
 
 
 def _read_all(store: Reader, domid: int) -> tuple[Device, ...]:
@@ -127,7 +137,9 @@ def _read(store: Reader, domid: int, kind: str, ident: str) -> Device:
             at(backend, "dev") or f"disk {ident}",
             f"{driver}:{image}" if image else "empty",
             writable=at(backend, "mode") != "r",
-            ours=is_ours(at(backend, "script")),
+            ours=is_ours(script := at(backend, "script")),
+            script=os.path.basename(script),
+            backend=backend,
             # Pages stay mapped only if both ends say so (Linux, xen-blkback). They agree on it when they connect.
             persistent_grants=at(backend, "feature-persistent") == "1" and at(frontend, "feature-persistent") == "1",
         )
@@ -218,17 +230,25 @@ def _way_for(disk: Device) -> str:
     """
     if disk.ours:
         return ""
-    driver, _, volume = disk.target.partition(":")
-    format_, _, file = volume.partition(":")
-    convert = ""
+    driver, _, source = disk.target.partition(":")
+    format_ = "raw"
     if driver == "qdisk":
-        volume = file
-        if format_ != "raw":
-            volume = f"{file}.raw"
-            convert = f"make a raw file of it (`qemu-img convert -O raw {file} {volume}`), "
+        prefix, _, source = source.partition(":")
+        format_ = _QEMU_FORMATS.get(prefix, prefix)
+    volume, prepare = source, ""
+    if not source.startswith("/") or _NETWORK_DEVICE.match(source) or disk.script not in ("", "block"):
+        # The target means something only to its script or to QEMU (DRBD, iSCSI, RBD), and both hosts would share it.
+        volume = "VOLUME"
+        prepare = "shut the guest down, copy the disk's contents to a local volume or raw file VOLUME, "
+    elif format_ != "raw":
+        on_device = source.startswith("/dev/")
+        volume = "VOLUME" if on_device else f"{source}.raw"
+        command = shlex.join(("qemu-img", "convert", "-f", format_, "-O", "raw", source, volume))
+        into = "a new volume VOLUME of the disk's virtual size" if on_device else "a raw file"
+        prepare = f"shut the guest down, convert the image to {into} (`{command}`), "
     return (
-        f"{convert}write it in the guest's configuration, on both hosts, as 'format=raw, vdev={disk.name}, access=rw, "
-        f"script={SCRIPT}, target={volume or 'VOLUME'}', and start the guest anew (docs/disks.md); or "
+        f"{prepare}write it in the guest's configuration, on both hosts, as 'format=raw, vdev={disk.name}, access=rw, "
+        f"script={SCRIPT}, target={volume}', and restart the guest (docs/disks.md); or "
     )
 
 

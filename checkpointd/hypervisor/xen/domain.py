@@ -8,19 +8,22 @@ import logging
 import os
 import select
 import threading
+import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd import faults
-from checkpointd.authority.processes import identify
+from checkpointd.authority.processes import identify, start_time
 from checkpointd.errors import HypervisorError, UnfitError
 from checkpointd.hypervisor.port import Configuration, DomainInfo, EndReason
 from checkpointd.hypervisor.xen.devices import Allowances, changed, devices_of, refuse_or_list, unheld
 from checkpointd.hypervisor.xen.disks.disks import XenDisks
 from checkpointd.hypervisor.xen.facts import end_of
+from checkpointd.hypervisor.xen.fitness import SMALLER_P2M
 from checkpointd.hypervisor.xen.guard import state as states
 from checkpointd.hypervisor.xen.guard.handle import WatcherHandle
 from checkpointd.hypervisor.xen.lib import EMULATORS, Store, check, ffi, lib
+from checkpointd.hypervisor.xen.throttle import Throttle
 from checkpointd.hypervisor.xen.toolstack import savers
 from checkpointd.hypervisor.xen.toolstack.room import room, with_room
 from checkpointd.hypervisor.xen.vifs import GuestNetwork, obstacles_for
@@ -39,6 +42,10 @@ STATIC_ROOM: Final = 1 << 20
 # Bytes for what a device model says that it cannot save.
 ANSWER_ROOM: Final = 1 << 13
 PAUSED_LOOK: Final = 0.5  # s; between two looks at a paused domain, because no event tells when it runs again
+# Any guest can trigger scans of the devices, by reconnecting a disk or toggling the carrier of a vif. The burst covers
+# the events of a hotplug; a flood gets one scan per interval, and delays the repair of a filter by no more than that.
+SCAN_BURST: Final = 32
+SCAN_INTERVAL: Final = 0.05  # s
 # For tests: a fault point that no code passes. While it is armed, the engine answers the guest's changes of its memory
 # map, but ignores them.
 DEAF: Final = "xen.invalidate"
@@ -107,12 +114,20 @@ class XenDomain:
 
     def _attach(self) -> None:
         domid = self._info.domid
+        if problem := self._info.p2m_problem:
+            raise UnfitError(
+                f"domain {domid} ({self._info.name}) cannot be protected: {problem}. To protect it, {SMALLER_P2M}"
+            )
         self._store.watch("@releaseDomain", "released")
         self._store.watch(f"/libxl/{domid}/device", "devices")
-        # Both ends of a disk write here what they agree on, once they have connected.
-        self._store.watch(f"/local/domain/{domid}/device", "devices")
+        # A disk's backend writes this node when it connects, after the guest has written its own. No node that the
+        # guest can write is watched: each write would cost the engine a scan of all devices.
+        for device in self._devices:
+            if device.backend:
+                self._store.watch(f"{device.backend}/feature-persistent", "devices")
         domain = ffi.new("struct xen_domain **")
-        check(lib.xen_domain_new(self._libs, domid, EMULATORS, domain), f"cannot attach to domain {domid}")
+        rc = lib.xen_domain_new(self._libs, domid, self._info.max_pfns, EMULATORS, domain)
+        check(rc, f"cannot attach to domain {domid}")
         self._domain = domain[0]
         now = int(lib.xen_domain_nr_pfns(self._domain))
         if now != self._info.nr_pfns:
@@ -175,7 +190,7 @@ class XenDomain:
         self._network = GuestNetwork(self._info, self._run_dir, limit, self._devices, left_alone)
 
     def _watched_by(self, pid: int) -> None:
-        self._write_state(watcher_pid=pid)
+        self._write_state(watcher_pid=pid, watcher_started=start_time(pid))
 
     def _write_state(self, **news: Any) -> None:
         with self._state_lock:
@@ -357,7 +372,9 @@ class XenDomain:
         """Watch for the guest's end and for changed devices until close(). Runs on a thread of its own, because a
         domain that reboots shows the reason of its end only for a moment, and a new vif has to be held at once.
         """
-        poll = select.poll()
+        poll, stop = select.poll(), select.poll()
+        stop.register(self._stop, select.POLLIN)
+        throttle = Throttle(SCAN_INTERVAL, SCAN_BURST)
         links = self._network.fileno() if self._network is not None else -1
         for fd in (self._stop, self._store.fileno(), links):
             if fd >= 0:
@@ -369,6 +386,9 @@ class XenDomain:
                 if self.ended() is not None:
                     return
                 if again or links in ready or "devices" in fired:
+                    while wait := throttle.acquire(time.monotonic()):
+                        if stop.poll(wait * 1000):
+                            return
                     again = self._look_at_devices()
         except HypervisorError as error:
             self._blind = error

@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 _XENBUS: Final = re.compile(r"\bXENBUS (\d+)\.(\d+)\.")
 _KNOWS_CANCELLED: Final = (8, 2)  # the first release of that driver that knows a suspend that was cancelled
 
+# The remedy for DomainInfo.p2m_problem.
+SMALLER_P2M: Final = "restart the guest, and find out which driver or firmware in it maps a page at such a high address"
+
 
 @dataclass(frozen=True, slots=True)
 class Build:
@@ -27,6 +30,7 @@ class Build:
     altp2m: bool = False  # the guest may have several maps of its memory
     stubdomain: bool = False  # the device model of an HVM guest runs in a domain of its own
     traditional: bool = False  # the device model of an HVM guest is the old one of Xen's own, before QEMU 1.0
+    unsupported: tuple[str, ...] = ()  # devices and settings that are not on the allow-list (settings.py)
 
 
 class Unfit(NamedTuple):
@@ -96,7 +100,16 @@ def rows(build: Build) -> tuple[tuple[bool, Unfit], ...]:
             Unfit(
                 "altp2m",
                 "it may have several maps of its memory, and the stream has one",
-                "take `altp2m` out of the guest's configuration",
+                "take `altp2m` and `altp2mhvm` out of the guest's configuration",
+            ),
+        ),
+        (
+            bool(build.unsupported),
+            Unfit(
+                "settings",
+                f"its configuration has {', '.join(build.unsupported)}: their I/O or state would bypass the "
+                "checkpoints, or their behaviour in a failover is unknown",
+                "remove these settings from the guest's configuration, and restart the guest",
             ),
         ),
     )
@@ -109,5 +122,5 @@ def reconnects(drivers: Iterable[str]) -> str:
     for driver in drivers:
         found = _XENBUS.search(driver)
         if found and (int(found[1]), int(found[2])) < _KNOWS_CANCELLED:
-            return driver.strip()
+            return "".join(filter(str.isprintable, driver)).strip()  # the guest wrote it, and it goes to a terminal
     return ""

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.authority.processes import HostIdentity, machine_boot
+from checkpointd.domain import MAX_PAGES
 from checkpointd.errors import HypervisorError, NoSuchDomainError, UnfitError
 from checkpointd.hypervisor.port import DomainInfo, EndReason
 from checkpointd.hypervisor.xen import fitness, survey, versions
@@ -181,7 +182,7 @@ class XenHypervisor:
 
     @staticmethod
     def _with_config(info: DomainInfo, known: commands.Configuration) -> DomainInfo:
-        config = {**info.config, "xl": known.text}
+        config = {**info.config, "xl": known.text, MAX_PAGES: known.max_pages}
         volumes = specs.measure_all(known.text)
         if volumes:
             config[VOLUMES] = specs.render(volumes)

@@ -48,7 +48,7 @@ struct guest {
 
     /* xenstore */
     unsigned prompt; /* watch events that still come at once; later ones come with the next answer */
-    bool broken_in;  /* somebody comes in between: the next transaction fails */
+    unsigned broken_in; /* a concurrent write makes this many of the next transactions fail */
     uint64_t waited; /* reads that the test's own thread waited for, outside of a transaction */
     uint64_t told;   /* times that xenstored was told of a resume */
     bool no_store;   /* xenstored is dead */

@@ -238,7 +238,7 @@ bool xs_transaction_end(struct xen_store *store, uint32_t t, bool give_up)
     if (give_up)
         return true;
     if (guest.broken_in) {
-        guest.broken_in = false;
+        guest.broken_in--;
         errno = EAGAIN;
         return false;
     }

@@ -23,6 +23,7 @@ from checkpointd.authority.terms import Role
 from checkpointd.hypervisor.port import EndReason
 from checkpointd.secondary.standby import RETRY_NS, Standby, State
 from checkpointd.secondary.standby import events as ev
+from checkpointd.secondary.standby.takeover import FENCE_WITHHELD
 
 UNSEEN = HostView(None, None, "it cannot be looked at")
 HEARD = ev.SendEngineLostHeard()
@@ -365,9 +366,26 @@ def test_nor_is_it_once_a_fence_has_failed_and_others_are_heard_again() -> None:
     assert host_dies(standby, late + SECOND).outrun_ns == late, "since it was heard last"
 
 
-def test_a_guest_that_was_said_to_stand_still_is_not_left_alone_for_the_others() -> None:
+def test_stalled_guest_with_live_neighbours_raises_one_alarm_and_no_fence() -> None:
+    standby, steps = lost(), []
+    for now in range(0, 5 * RESTART, SECOND):
+        steps += tell(standby, word(now), ev.Tick(now, 0, now))
+    assert [step for step in steps if step != HEARD] == [ev.Alarm(FENCE_WITHHELD)]
+    assert tell(standby, quiet(5 * RESTART)) == [ev.Fence(1)], "the neighbours are gone, and the replica is current"
+
+
+def test_stalled_guest_with_dead_watcher_and_live_neighbours_is_left_to_the_operator() -> None:
     standby = lost()
-    assert tell(standby, others(RESTART)) == [ev.Fence(1)]
+    assert tell(standby, others(RESTART)) == [ev.Alarm(FENCE_WITHHELD), ev.Probe(1)]
+    assert standby.confirmable
+
+
+def test_failed_fence_for_stalled_guest_is_not_retried_with_live_neighbours() -> None:
+    standby = fencing_after_the_limit()
+    tell(standby, ev.FenceDone(1, NOT_FENCED, RESTART), word(RESTART))
+    now = RESTART + RETRY_NS
+    assert {type(step) for step in tell(standby, ev.Tick(now, 0, now))} == {ev.Alarm}
+    assert state(standby) is State.ENGINE_LOST
 
 
 def test_an_engine_that_was_unheard_for_long_is_back_with_its_next_epoch() -> None:

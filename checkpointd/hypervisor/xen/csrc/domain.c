@@ -24,12 +24,14 @@ static int log_pages(const struct xen_domain *d)
     return (int)((d->nr_pfns + 8 * CK_PAGE_SIZE - 1) / (8 * CK_PAGE_SIZE));
 }
 
-static int prepare(struct xen_domain *d)
+static int prepare(struct xen_domain *d, uint64_t max_pfns)
 {
     int rc = xen_nr_pfns(d->libs, d->domid, &d->nr_pfns);
 
     if (rc)
         return rc;
+    if (d->nr_pfns > max_pfns)
+        return -ERANGE;
     d->store = d->libs->xs_open(0);
     if (!d->store)
         return -errno;
@@ -45,7 +47,8 @@ static int prepare(struct xen_domain *d)
     return xen_context_prepare(d);
 }
 
-int xen_domain_new(struct xen_libs *libs, uint32_t domid, const char *emulators, struct xen_domain **out)
+int xen_domain_new(struct xen_libs *libs, uint32_t domid, uint64_t max_pfns, const char *emulators,
+                   struct xen_domain **out)
 {
     struct xen_domain *d = calloc(1, sizeof *d);
     int rc;
@@ -57,7 +60,7 @@ int xen_domain_new(struct xen_libs *libs, uint32_t domid, const char *emulators,
     };
     d->table.domain = d;
     d->asked_ns = &d->own_asked_ns;
-    rc = prepare(d);
+    rc = prepare(d, max_pfns);
     if (rc == 0)
         rc = xen_emulator_begin(d, emulators);
     if (rc) {

@@ -66,8 +66,10 @@ struct xen_domain {
 
 
 /* Attach to `domid`: memory, watches, the table, and the guest's device model if it has one, by its socket in the directory
- * `emulators`. 0 or a negative errno. Changes nothing in the hypervisor. */
-int xen_domain_new(struct xen_libs *libs, uint32_t domid, const char *emulators, struct xen_domain **out);
+ * `emulators`. 0 or a negative errno. Changes nothing in the hypervisor. -ERANGE: the p2m, whose size the guest
+ * controls, has more than `max_pfns` frames; nothing was allocated for it. */
+int xen_domain_new(struct xen_libs *libs, uint32_t domid, uint64_t max_pfns, const char *emulators,
+                   struct xen_domain **out);
 
 /* Free memory and handles. The caller has undone before what was done in the hypervisor. NULL is allowed. */
 void xen_domain_free(struct xen_domain *domain);

@@ -3,11 +3,13 @@
 
 #include <dirent.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
+#define HELPER "/libxl-save-helper"
 #define MOST_NEW 4096 /* processes; to look for more by their numbers takes longer than to read the directory */
 
 /* Read the beginning of a file of /proc, and end it with a 0. Returns its length; 0: it cannot be read. */
@@ -33,12 +35,47 @@ static long last_process(void)
     return last ? strtol(last, NULL, 10) : 0;
 }
 
+/* Does the process run libxl's helper? The kernel appends " (deleted)" after an upgrade of Xen's packages. */
+static bool runs_helper(long pid)
+{
+    char path[32], target[PATH_MAX];
+    const char *name;
+    ssize_t n;
+
+    snprintf(path, sizeof path, "/proc/%ld/exe", pid);
+    n = readlink(path, target, sizeof target - 1);
+    target[n > 0 ? n : 0] = '\0';
+    name = strrchr(target, '/');
+    return name && (strcmp(name, HELPER) == 0 || strcmp(name, HELPER " (deleted)") == 0);
+}
+
+/* Is each of the four user IDs of the process root's or ours? The kernel escapes newlines in the process name. */
+static bool is_trusted(long pid)
+{
+    char path[32], text[512];
+    const char *line;
+    unsigned uids[4];
+
+    snprintf(path, sizeof path, "/proc/%ld/status", pid);
+    read_file(path, text, sizeof text);
+    line = strstr(text, "\nUid:");
+    if (!line || sscanf(line, " Uid: %u %u %u %u", &uids[0], &uids[1], &uids[2], &uids[3]) != 4)
+        return false;
+    for (unsigned i = 0; i < 4; i++)
+        if (uids[i] != 0 && uids[i] != geteuid())
+            return false;
+    return true;
+}
+
 static bool is_saver(long pid, uint32_t domid)
 {
     char path[32], text[512], number[16];
     const char *word = text;
     size_t n;
 
+    /* First: any user can choose these arguments, and can make a read of the command line block. */
+    if (!runs_helper(pid) || !is_trusted(pid))
+        return false;
     snprintf(path, sizeof path, "/proc/%ld/cmdline", pid);
     snprintf(number, sizeof number, "%u", domid);
     n = read_file(path, text, sizeof text);

@@ -36,6 +36,8 @@
 
 #define RELEASED "released"
 #define SHUTDOWN "shutdown"
+/* Attempts at one transaction. Only a write to control/shutdown makes it fail, and the guest can write without end. */
+#define MAX_ATTEMPTS 16
 
 void xen_look_at_watches(struct xen_domain *d)
 {
@@ -92,7 +94,7 @@ static int exchange(struct xen_domain *d, const char *from, const char *to, uint
 {
     char word[32];
 
-    for (;;) {
+    for (unsigned attempt = 0; attempt < MAX_ATTEMPTS; attempt++) {
         uint32_t transaction = d->libs->xs_transaction_start(d->store);
         int rc;
 
@@ -108,6 +110,7 @@ static int exchange(struct xen_domain *d, const char *from, const char *to, uint
         if (errno != EAGAIN)
             return rc < 0 ? rc : -errno;
     }
+    return 0; /* as if the node held something else */
 }
 
 enum { RUNNING, SUSPENDED };

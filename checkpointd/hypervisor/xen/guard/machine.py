@@ -45,6 +45,7 @@ END_FOR: Final = 5.0  # s; how long to say that the guest has ended, which an en
 # a person.
 LAST_WORD_FOR: Final = 600.0
 LAST_WORD_EVERY: Final = 1.0  # s
+SELF_SUSPENDED: Final = "the guest is suspended, but not by the engine (`checkpointd release --force` resumes it)"
 
 
 class State(Enum):
@@ -395,8 +396,12 @@ class Machine:
             out += [Log(logging.INFO, f"the guest has ended: {ended}"), SettleOutput()]
         if self._ended:
             return [*out, Say(End(self._ended[0]))]
-        guest = LeftGuest.STRANDED if self._frozen or stands else LeftGuest.RELEASED
-        return [Say(EngineLost(self._uuid, guest, ", ".join([self._why, *self._done])))]
+        # STRANDED leads to a fence, and a guest can suspend itself at any time. So a suspend counts only while the dead
+        # engine may be its cause.
+        by_engine = not self._released or self._late_until is not None
+        guest = LeftGuest.STRANDED if self._frozen or (stands and by_engine) else LeftGuest.RELEASED
+        remarks = [SELF_SUSPENDED] if stands and not by_engine else []
+        return [Say(EngineLost(self._uuid, guest, ", ".join([self._why, *self._done, *remarks])))]
 
     def _answer(self, message: Message) -> list[Instruction]:
         """End once the secondary knows that the guest has ended. Pause the guest if the secondary's host runs it."""

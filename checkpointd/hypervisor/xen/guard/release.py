@@ -14,7 +14,6 @@ import time
 import uuid
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from checkpointd.authority.processes import HostIdentity, ProcessWatch, identify, kill
@@ -24,6 +23,7 @@ from checkpointd.hypervisor.xen.toolstack import savers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from checkpointd.hypervisor.port import EndReason
 
@@ -37,6 +37,8 @@ LATE_LOOK: Final = 0.1  # s; between two looks at such a guest
 EMULATOR_TIMEOUT: Final = 30.0
 # s; a killed process is gone by then, with a large guest unmapped, unless the kernel is in trouble.
 KILL_TIMEOUT: Final = 60.0
+# Attempts at one xenstore transaction. A write to control/shutdown makes it fail, and the guest can write without end.
+MAX_ATTEMPTS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,12 +114,15 @@ class XenDomainOps:
         self._emulator_timeout = emulator_timeout
         self._end_of = facts.end_of
         self._watched: int | None = None  # the domain whose control/shutdown is watched
+        self._writes = 0  # watch events that look() has read and _written() has not counted yet
         self._others = False  # others_ask() has seen somebody else ask that domain to suspend
         self._monitor = xen.ffi.new("struct xen_qmp *", {"fd": -1})  # of a device model that has to run on
         self._libs: Any = xen.open_libs(untested=untested)
         self._store = xen.Store(self._libs)
 
     def look(self, domid: int) -> Seen | None:
+        # libxenstore queues watch events until they are read, and the guest can write the watched node without end.
+        self._writes += len(self._store.fired())
         lib, info = self._xen.lib, self._xen.ffi.new("struct xen_dominfo *")
         rc = lib.xen_domain_state(self._libs, domid, info)
         if rc == -errno.ESRCH:
@@ -137,13 +142,15 @@ class XenDomainOps:
     def withdraw_suspend(self, domid: int) -> bool:
         self._watch(domid)
         path = _node(domid)
-        while True:  # until nobody else wrote meanwhile
+        for _ in range(MAX_ATTEMPTS):
             with self._store.transaction() as transaction:
                 asked = self._store.read(path, transaction.number) == "suspend"
                 if asked:
                     self._store.write(path, "", transaction.number)
             if transaction.done:
                 break
+        else:
+            asked = False
         self._written(domid)  # drops the event of our own write
         self._others = False
         return asked
@@ -209,7 +216,8 @@ class XenDomainOps:
         order, so every write before its answer is counted.
         """
         word = self._store.read(_node(domid)) or ""
-        return word, len(self._store.fired())
+        writes, self._writes = self._writes + len(self._store.fired()), 0
+        return word, writes
 
     def close(self) -> None:
         self._store.close()
@@ -394,12 +402,9 @@ def _lock(run_dir: Path, domid: int, *, force: bool) -> states.DomainLock:
         return states.DomainLock(run_dir, domid)
     except DomainBusyError:
         state = states.load(run_dir, domid)
-        if not force or state is None or state.engine_lives or state.watcher_pid is None:
+        if not force or state is None or state.engine_lives or state.watcher is None:
             raise
-        with suppress(ProcessLookupError):
-            watcher = identify(state.watcher_pid)
-            if b"--domid\0%d\0" % domid in Path(f"/proc/{watcher.pid}/cmdline").read_bytes():
-                _kill(watcher)
+        _kill(state.watcher)
         return states.DomainLock(run_dir, domid)
 
 

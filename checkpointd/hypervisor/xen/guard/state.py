@@ -40,13 +40,21 @@ class EngineState:
     engine: HostIdentity  # the engine's process
     ioreq_server: int | None = None  # id of the engine's ioreq server in Xen, while there is one
     watcher_pid: int | None = None
+    watcher_started: int | None = None  # its start time, as in HostIdentity: any user's process may get the pid later
     # The engine died with a request to suspend under way, while somebody else was saving the guest. If the guest is
     # found suspended once that save has ended, nobody can tell for whom.
     contested: bool = False
 
     @property
+    def watcher(self) -> HostIdentity | None:
+        """The watcher's process; None if none was started."""
+        if self.watcher_pid is None or self.watcher_started is None:
+            return None
+        return HostIdentity(self.engine.boot_id, self.watcher_pid, self.watcher_started)
+
+    @property
     def watcher_lives(self) -> bool:
-        return self.watcher_pid is not None and start_time(self.watcher_pid) is not None
+        return self.watcher is not None and start_time(self.watcher.pid) == self.watcher.start_time
 
     @property
     def engine_lives(self) -> bool:

@@ -10,7 +10,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.errors import HypervisorError, NoSuchDomainError
+from checkpointd.hypervisor.port import PAGE_SIZE
 from checkpointd.hypervisor.xen.fitness import Build
+from checkpointd.hypervisor.xen.settings import unsupported
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,6 +33,7 @@ class Configuration(Build):
     """A domain's configuration, as `xl list -l` gives it under "config"."""
 
     text: str = ""  # JSON
+    max_pages: int = 0  # `maxmem`, in pages; 0: not given
 
     @classmethod
     def of(cls, text: str) -> Configuration:
@@ -39,14 +42,17 @@ class Configuration(Build):
         """
         config = json.loads(text)
         build = config.get("b_info", {})
+        hvm = build.get("type.hvm", {})  # has the older spellings of two settings
         return cls(
             kind=str(config["c_info"]["type"]),
             vnuma_nodes=len(build.get("vnuma_nodes", ())),
-            nested=_is_on(build.get("nested_hvm")),
-            altp2m=build.get("altp2m", "disabled") != "disabled",
+            nested=_is_on(build.get("nested_hvm")) or _is_on(hvm.get("nested_hvm")),
+            altp2m=build.get("altp2m", "disabled") != "disabled" or _is_on(hvm.get("altp2m")),
             stubdomain=_is_on(build.get("device_model_stubdomain")),
             traditional=build.get("device_model_version") == "qemu_xen_traditional",
+            unsupported=unsupported(config),
             text=text,
+            max_pages=int(build.get("max_memkb", 0)) * 1024 // PAGE_SIZE,
         )
 
     @classmethod

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Final
 
+from checkpointd.authority.processes import is_trusted
 from checkpointd.errors import HypervisorError
 
 PROC: Final = Path("/proc")
+# The file name of libxl's helper, as /proc/PID/exe shows it before and after an upgrade of Xen's packages.
+_HELPER: Final = ("libxl-save-helper", "libxl-save-helper (deleted)")
 # Xl ends the name of a domain in this way if the domain is not the guest (xl_migrate.c): INCOMING while xl still builds
 # it, AWAY if its copy may run elsewhere by now and xl destroys it next.
 INCOMING: Final = "--incoming"
@@ -33,14 +37,19 @@ def helper_of(domid: int, proc: Path = PROC) -> int | None:
 
     That process is started with "--save-domain STREAM BACK-CHANNEL DOMID ..." (libxl_save_callout.c of Xen 4.17 to
     4.20), and lives from before the dirty log begins until all memory has left.
+
+    Any user can start a process with these arguments, so the executable and the user are checked too. They are checked
+    first, because a hostile process can make a read of its command line block. csrc/savers.c applies the same rule.
     """
     for entry in proc.iterdir():
         if not entry.name.isdecimal():
             continue
         try:
+            if os.path.basename(os.readlink(entry / "exe")) not in _HELPER or not is_trusted(entry):
+                continue
             words = (entry / "cmdline").read_bytes().split(b"\0")
         except OSError:
-            continue  # the process has just ended
+            continue  # the process has just ended, or is a kernel thread
         if words[1:2] == [b"--save-domain"] and words[4:5] == [b"%d" % domid]:
             return int(entry.name)
     return None
