@@ -480,7 +480,9 @@ def run_secondary(options: SecondaryOptions) -> int:
         native.self_test()
         heap.keep()
         raise_file_limit()
-        allow = Allowances(disk=False, output=False, untested=options.unsafe_untested_xen)
+        allow = Allowances(
+            disk=False, output=False, untested=options.unsafe_untested_xen, settings=options.allow_guest_settings or ()
+        )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         if not Activations(options.state_dir / "activations").left():  # else a guest may run nowhere until we start it
             hypervisor.require_standby()

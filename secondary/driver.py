@@ -465,6 +465,10 @@ class Driver:
             return False
         return machine.owes_guest or not self.signs.spoke_since(since_ns)
 
+    def replica_problem(self) -> str:
+        """Return why a failover from the present replica is likely to fail; "": there is no replica or no reason."""
+        return self._worker.trouble() if self.machine.state is State.STANDBY else ""
+
     def not_ready(self) -> str:
         """Return why a guest that ought to be protected could not be activated now; "": it could, or need not."""
         machine = self.machine
@@ -503,9 +507,11 @@ class Driver:
 
     def status(self) -> dict[str, Any]:
         """Return a snapshot of this guest, for people and programs. From any thread."""
+        hello = self.callers.hello
         return {
-            **self.story.status(self.callers.hello, self.signs.detector, self._around.clock()),
+            **self.story.status(hello, self.signs.detector, self._around.clock()),
             "not_ready": self.not_ready(),
+            "unverified": self._worker.unverified(hello.info) if hello and self.machine.state in LOOKED_AT else [],
             "replica_bytes": self._worker.octets,
             "disks": self._worker.disks.status(),
             "confirmable": self.machine.confirmable or self.last_disks.are_all_there_is,

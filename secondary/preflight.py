@@ -15,7 +15,7 @@ from checkpointd.domain import DomainInfo, HostIdentity
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
 from checkpointd.output import shared_link
-from checkpointd.wire.checks import UNSAFE, UNUSABLE, Checked, hex_words
+from checkpointd.wire.checks import UNSAFE, UNTESTED, UNUSABLE, Checked, hex_words
 
 from .fences import Way, way_to_fence
 from .replica import DISK_LEFT
@@ -46,7 +46,15 @@ class Preflights:
         self._call = BackgroundCall("preflight")
 
     def take(
-        self, peer: Peer, header: Header, check: Check, *, guest_here: bool, protected_from: str, claim: str
+        self,
+        peer: Peer,
+        header: Header,
+        check: Check,
+        *,
+        guest_here: bool,
+        protected_from: str,
+        claim: str,
+        replica_problem: str,
     ) -> None:
         """Begin to answer `check`, unless another one is being answered. For the other arguments see answer()."""
         if self._call.under_way:
@@ -61,6 +69,7 @@ class Preflights:
                 guest_here=guest_here,
                 protected_from=protected_from,
                 claim=claim,
+                replica_problem=replica_problem,
             )
             self._link.post(lambda: send(checked))
 
@@ -80,12 +89,14 @@ def answer(
     guest_here: bool,
     protected_from: str = "",
     claim: str = "",
+    replica_problem: str = "",
 ) -> Checked:
     """Try what a failover would need, with --fence-check, and return what was found. This takes seconds, and longer if
     something hangs.
 
     `address`: of the primary's machine. `guest_here`: a domain of this guest runs on this host already.
     `protected_from`: where another domain with the guest's UUID is protected from; "": nowhere. `claim`: see Story.
+    `replica_problem`: see Driver.replica_problem().
     """
     try:
         capacity = measure(hypervisor.name)
@@ -106,7 +117,8 @@ def answer(
         fence=_fence(check, options, hypervisor, address),
         guest_here=guest_here,
         starts_at_boot=hypervisor.starts_at_boot(check.uuid, check.name),
-        lacking=hypervisor.lacks(check.config) or _without_disks(check, options, hypervisor),
+        lacking=hypervisor.lacks(check.config) or _without_disks(check, options, hypervisor) or replica_problem,
+        unverified="; ".join(hypervisor.unverified(check.config)),
         clock_ns=time.time_ns(),
         unannounced=hypervisor.unannounced(check.config),
         protected_from=protected_from,
@@ -164,7 +176,7 @@ def _fence(check: Check, options: SecondaryOptions, hypervisor: Hypervisor, addr
             if trouble := unusable("--fence-command", options.fence_command):
                 return f"{UNUSABLE}: {trouble}"
             if options.fence_check is None:
-                return f"the command {name}, not tried: there is no --fence-check"
+                return f"the command {name}, {UNTESTED}"
             environment = whom(check.uuid, check.name, None, address, check.boot_id)
             if trouble := FenceCheck(options.fence_check, environment).run():
                 return f"{UNUSABLE}: {trouble}"

@@ -273,6 +273,7 @@ class SecondaryService:
             guest_here=self._lives_beside(check.uuid, check.domain) is not False,
             protected_from=driver.callers.protected_from(check.domain) if driver else "",
             claim=driver.story.claim if driver else "",
+            replica_problem=driver.replica_problem() if driver else "",
         )
 
     def _refuse_watcher(self, peer: Peer, header: Header, message: messages.EngineLost) -> None:

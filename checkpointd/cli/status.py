@@ -142,6 +142,8 @@ def page(daemons: list[Daemon], held: list[Guest], now: float) -> list[str]:
                     said += ". It is not protected" + runbook.advice("active")
                 notes.append(f"{called(domain)}, {role}: {said}")
             notes += [f"{called(domain)}, {role}: {text}" for text in (*of_output(domain), *of_disks(domain))]
+            if unverified := domain.get("unverified"):
+                notes.append(f"{called(domain)}, {role}: unknown until a failover: {'; '.join(unverified)}")
         if not daemon["domains"]:
             rows.append(("-", role, *"-" * (len(HEADS) - 2)))
         if daemon["trouble"]:

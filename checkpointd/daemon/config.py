@@ -8,7 +8,7 @@ outage; not every value between them is wise.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar
 
 from checkpointd.daemon import paths
@@ -391,6 +391,12 @@ class SecondaryOptions(CommonOptions):
     )
     unsafe_no_fencing: bool = setting(
         switch(), "no", "take guests over without proof that the old ones are stopped: BOTH MAY RUN"
+    )
+    allow_guest_settings: tuple[str, ...] | None = setting(
+        replace(command(), metavar="PATTERNS"),
+        "",
+        "settings of a Xen guest that make this host execute or write something as root, and that a primary may use: "
+        "shell patterns separated by spaces, such as 'script=/opt/xen/* serial=file:/var/log/xen/*'",
     )
     activate_paused: bool = setting(
         switch(), "no", "leave a guest that was taken over paused, for an operator to start", file_only=FILE_ONLY

@@ -29,8 +29,8 @@ HOST_KEYS = ("state-dir", "run-dir")  # the keys of the configuration file that 
 def config_file(environ: Mapping[str, str] = os.environ) -> Path | None:
     """Return the configuration file to read if no flag names one: $CHECKPOINTD_CONFIG, otherwise CONFIG_FILE.
 
-    None: CONFIG_FILE does not exist, or this user may not read it. Such a user runs daemons of their own, with their
-    own directories.
+    None: CONFIG_FILE does not exist, or this user may not read it. Such a user runs separate daemons, with
+    separate directories.
     """
     if given := environ.get(CONFIG_VARIABLE):
         return Path(given)

@@ -284,6 +284,16 @@ class Hypervisor(Protocol):
         """
         ...
 
+    def unverified(self, config: str) -> list[str]:
+        """Name what a start of the guest needs and lacks() cannot test. Performs no I/O."""
+        ...
+
+    def require_allowed(self, info: DomainInfo) -> None:
+        """Raise HypervisorError if starting this guest would make this host execute or write something that its
+        administrator has not allowed. Performs no I/O.
+        """
+        ...
+
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         """Return where this host has the guest's disks, by the names in `info.disks`: block devices or raw files. While
         this host stands by for the guest, nobody else may write to them. Raises HypervisorError, which says what to do,
@@ -395,6 +405,10 @@ class Restorer(Protocol):
         """Try whether this host could run the guest, and say why not; "": it could. `in_memory`: bytes of this host's
         memory that the replica takes; 0: none, or not known. Hangs as long as the host's file systems hang.
         """
+        ...
+
+    def unverified(self, info: DomainInfo) -> list[str]:
+        """Name what start() needs and cannot be tested in advance. Performs no I/O; any thread may call this."""
         ...
 
     def trouble(self) -> str:

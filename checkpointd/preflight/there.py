@@ -8,7 +8,7 @@ from checkpointd.daemon.units import format_duration
 from checkpointd.errors import CheckpointdError, FenceError, RefusedError, WireError
 from checkpointd.hypervisor.port import PAGE_SIZE
 from checkpointd.preflight.items import MIB, PER_PFN, Item, Verdict, mib, refused, version_item
-from checkpointd.wire.checks import UNSAFE, UNUSABLE, Checked, parse_words
+from checkpointd.wire.checks import UNSAFE, UNTESTED, UNUSABLE, Checked, parse_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,6 +62,13 @@ def judge_secondary(peer: Peer, facts: Facts) -> Iterator[Item]:
             f"the other host could not start the guest: {checked.lacking}",
             "mend it there: until then a failover would fail",
             RefusedError,
+        )
+    if checked.unverified:
+        yield Item(
+            "failover there",
+            Verdict.UNKNOWN,
+            f"cannot be tested before a failover: {checked.unverified}",
+            "test it: create a scratch guest with the same settings on the other host",
         )
     if checked.starts_at_boot:
         yield Item(
@@ -228,6 +235,8 @@ def _fence(checked: Checked) -> Item:
         return refused(
             "fence", checked.fence, "mend it on the other host: until then it never activates the guest", FenceError
         )
+    if checked.fence.endswith(UNTESTED):
+        return Item("fence", Verdict.UNKNOWN, checked.fence, "give the secondary a --fence-check")
     if checked.fence:
         return Item("fence", Verdict.OK, checked.fence)
     return refused(

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 # UNUSABLE if the fence would fail, so that the guest is never activated.
 UNSAFE: Final = "UNSAFE"
 UNUSABLE: Final = "UNUSABLE"
+UNTESTED: Final = "not tried: there is no --fence-check"  # Checked.fence ends with this if the fence may not work
 NAME_MAX: Final = 256
 WORD_MAX: Final = 64
 LACKING_MAX: Final = 1024  # characters; more than a person reads
@@ -67,6 +68,7 @@ class Checked:
     claim: str = ""
     emulator: str = ""  # version of the device model (QEMU) that HVM guests get there, such as "7.2.22"; "": none
     shared_link: str = ""  # how guests of this host share its link to the host that asks; "": they do not
+    unverified: str = ""  # what a failover needs on that host and cannot be tested in advance; "": nothing
 
 
 def hex_words(words: Iterable[int]) -> str:
@@ -107,6 +109,7 @@ def as_sent(checked: Checked) -> Checked:
         checked,
         fence=fields.one_line(checked.fence, NAME_MAX),
         lacking=fields.one_line(checked.lacking, LACKING_MAX),
+        unverified=fields.one_line(checked.unverified, LACKING_MAX),
         unannounced=fields.one_line(checked.unannounced, LACKING_MAX),
         protected_from=fields.one_line(checked.protected_from, LACKING_MAX),
         claim=fields.one_line(checked.claim, LACKING_MAX),
@@ -131,6 +134,7 @@ def decode_checked(document: Fields) -> Checked:
         starts_at_boot=document.boolean("starts_at_boot"),
         lacking=document.text("lacking", LACKING_MAX),
         clock_ns=document.integer("clock_ns"),
+        unverified=document.text("unverified", LACKING_MAX),
         unannounced=document.text("unannounced", LACKING_MAX),
         protected_from=document.text("protected_from", LACKING_MAX),
         claim=document.text("claim", LACKING_MAX),

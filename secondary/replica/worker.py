@@ -96,6 +96,10 @@ class ReplicaWorker:
         """Try whether this host could run the guest. Return why not; "": it could. May hang with the host's files."""
         return self._restorer.look(info, self.octets if self.in_memory else 0) or self._lacks_disk(info)
 
+    def unverified(self, info: DomainInfo) -> list[str]:
+        """Name what a failover needs and cannot be tested in advance."""
+        return self._restorer.unverified(info)
+
     def _lacks_disk(self, info: DomainInfo) -> str:
         """Return why there is no room for the manifest that a failover writes beside an image on disk; "": there is."""
         if self._image_dir is None:

@@ -122,6 +122,7 @@ STANDBY = {
     "silent_ns": "for how long the primary has been silent",
     "stalls": "how often this process itself stood still, so that it could not tell whether the primary was silent",
     "replica_bytes": "how much memory or disk the replica takes",
+    "unverified": "a list of what a failover needs here and cannot be tested in advance",
     "no_fence": "why a fence would fail",
     "alarm": "the last alarm of this guest",
     "warm": "whether the guest's domain is kept ready, so that a failover takes no time for that",

@@ -115,6 +115,9 @@ class FakeHypervisor:
     def lacks(self, config: str) -> str:
         return self.lack
 
+    def require_allowed(self, info: DomainInfo) -> None:
+        pass
+
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         return {disk: self.disks / disk for disk in info.disks}
 

@@ -145,6 +145,8 @@ class Rig(Closing):
             "60s",
             "--epoch-memory",
             EPOCH_MEMORY,
+            "--allow-guest-settings",  # what lab.guests uses for consoles and for disks that are not replicated
+            "serial=file:/var/log/xen/console/* disk=* device_model_args=*",
             *(["--fence-command", "lab-fence"] if fence else []),
             *words,
             environment=environment,

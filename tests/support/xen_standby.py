@@ -21,7 +21,7 @@ from checkpointd.hypervisor.port import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.restore.receiver import Limits
 from checkpointd.hypervisor.xen.restore.recovery import IncomingNotes
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
-from checkpointd.hypervisor.xen.toolstack import savers
+from checkpointd.hypervisor.xen.toolstack import permissions, savers
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.secondary.standby import State
 from checkpointd.wire.keys import loopback_pair
@@ -50,6 +50,9 @@ class FakeXen:
         notes = IncomingNotes(self._folder / "notes")
         left = not activated and notes.has_left(FakeDomains(self._folder), info)
         return savers.is_guest(info.name, activated=activated) and not left
+
+    def require_allowed(self, info: DomainInfo) -> None:
+        permissions.require_allowed(str(info.config["xl"]), (), info.disks)
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         return {disk: self._folder / disk for disk in info.disks}

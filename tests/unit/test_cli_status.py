@@ -288,3 +288,10 @@ def test_exit_code_failed_over_guest_is_one_until_protected_again(daemon: Start,
     assert run("--exit-code", "db")[0] == 0
     daemon(PROTECTED)
     assert run("--exit-code")[0] == 0
+
+
+def test_status_untestable_requirement_is_shown_as_unknown(daemon: Start, run: Run) -> None:
+    daemon({"domains": [{**STANDBY, "unverified": ["QEMU accepts device_model_args"]}]}, "secondary")
+    code, text = run("--exit-code")
+    assert code == 0
+    assert "kv, secondary: unknown until a failover: QEMU accepts device_model_args" in text

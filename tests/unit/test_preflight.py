@@ -612,7 +612,7 @@ def test_a_fence_command_that_cannot_be_run_is_refused_while_the_primary_lives(t
     assert "not executable" in item.text
     power.chmod(0o700)
     said = answered(tmp_path, asks="another", fence_command=(str(power), "off")).fence
-    assert the(with_peer(fence=said), "fence").verdict is Verdict.OK
+    assert the(with_peer(fence=said), "fence").verdict is Verdict.UNKNOWN, "no --fence-check has tested it"
 
 
 def test_what_the_fence_check_finds_is_told_while_the_primary_lives(tmp_path: Path) -> None:
@@ -666,3 +666,10 @@ def test_check_with_shared_link_warns_for_each_host() -> None:
     assert here.verdict is there.verdict is Verdict.WARNING
     assert "eth0" in here.text
     assert "eth1" in there.text
+
+
+def test_judge_untestable_requirement_is_unknown_and_not_refused() -> None:
+    facts = with_peer(unverified="hotplug script vif-route connects vif 0")
+    assert the(facts, "failover there").verdict is Verdict.UNKNOWN
+    assert "vif-route" in the(facts, "failover there").text
+    assert exit_code(judge(facts)) == 0

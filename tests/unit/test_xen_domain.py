@@ -17,11 +17,12 @@ import pytest
 from fake_dom0 import NOTHING, NR_PFNS, RAM, SUSPEND, UUID, VERSION, Attached, Dom0, info_of
 from fake_xen import ANSWERS_ONLY, DOMID, NODE
 from processes import PATIENCE, until
+from xl_configs import xl_config
 
 from checkpointd.authority.processes import HostIdentity, identify
 from checkpointd.domain import CpuPolicy
 from checkpointd.errors import HypervisorError, NoSuchDomainError, UnfitError
-from checkpointd.hypervisor.port import EXTENT_PAGES, PAGE_SIZE, EndReason
+from checkpointd.hypervisor.port import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen import fitness, survey, versions
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
@@ -32,6 +33,7 @@ from checkpointd.hypervisor.xen.guard.release import XenDomainOps
 from checkpointd.hypervisor.xen.throttle import Throttle
 from checkpointd.hypervisor.xen.toolstack import commands, savers
 from checkpointd.native import Mappings
+from checkpointd.secondary.admission import Admission
 from checkpointd.wire.messages import End
 
 ROOT = Path(__file__).parents[2]
@@ -569,3 +571,19 @@ def test_watcher_pid_reused_by_another_process_is_not_the_watcher() -> None:
     state = states.EngineState(UUID, DOMID, own, watcher_pid=own.pid, watcher_started=own.start_time)
     assert state.watcher_lives
     assert not replace(state, watcher_started=own.start_time - 1).watcher_lives
+
+
+def test_admission_privileged_setting_needs_the_secondary_option(
+    hypervisor: hypervisors.XenHypervisor, tmp_path: Path
+) -> None:
+    config = {"xl": xl_config("pvh", {"nics/0/script": "/opt/vif"})}
+    info = DomainInfo(UUID, 4, "db", 1, 1, "xen", HostIdentity("another boot", 0, 0), config, disks={"xvda": 1 << 20})
+    with pytest.raises(HypervisorError, match=r"restart it: script=/opt/vif$"):
+        Admission(hypervisor, in_memory=True).require(info, 0)
+    assert "script=/opt/vif" in hypervisor.lacks(config["xl"]), "`check` reports it"
+    admission = Admission(
+        hypervisors.XenHypervisor(tmp_path, replace(NOTHING, settings=("script=/opt/*",))), in_memory=True
+    )
+    admission.require(info, 0)
+    with pytest.raises(HypervisorError, match=r"name=\.\./db"):
+        admission.require(replace(info, name="../db"), 0)

@@ -12,60 +12,27 @@ from scripts import script
 from checkpointd.errors import HypervisorError, UsageError
 from checkpointd.hypervisor.xen.toolstack import needs
 
-CONFIG: dict[str, Any] = {
-    "c_info": {"type": "pvh"},
-    "b_info": {"kernel": "/boot/guest", "ramdisk": "/boot/guest.gz"},
-    "disks": [
-        {"pdev_path": "/srv/web.img", "vdev": "xvda"},
-        {"pdev_path": "web", "vdev": "xvdb", "script": "block-drbd"},
-        {"pdev_path": "/elsewhere", "vdev": "xvdc", "backend_domname": "storage"},
-        {"vdev": "xvdd", "is_cdrom": "True"},
-    ],
-    "nics": [
-        {"bridge": "br1"},
-        {"mac": "00:16:3e:00:00:01"},  # xl takes xenbr0
-        {"script": "/etc/xen/scripts/vif-bridge", "bridge": "br2"},
-        {"script": "vif-route"},
-        {"script": "vif-openvswitch", "bridge": "ovs0.10"},
-        {"bridge": "elsewhere", "backend_domname": "network"},
-    ],
-}
-FILES = ["/boot/guest", "/boot/guest.gz", "/srv/web.img"]
-BRIDGES = ["br1", "xenbr0", "br2"]
+CONFIG: dict[str, Any] = {"c_info": {"type": "pvh"}, "b_info": {"kernel": "/boot/guest", "ramdisk": "/boot/guest.gz"}}
 
 
 def lacking(config: object, root: Path) -> list[str]:
     return needs.lacking(json.dumps(config), str(root))
 
 
-def test_what_a_guest_needs_and_its_host_lacks_is_named(tmp_path: Path) -> None:
-    assert lacking(CONFIG, tmp_path) == [*FILES, *(f"bridge {name}" for name in BRIDGES)]
-    # eth0 may be the bridge that Xen's script takes for xenbr0.
-    for path in (*FILES, *(f"/sys/class/net/{name}" for name in ("br1", "eth0", "br2"))):
-        (tmp_path / path[1:]).mkdir(parents=True)
-    assert lacking(CONFIG, tmp_path) == []
-
-
-def test_a_disk_that_qemu_serves_needs_one(tmp_path: Path) -> None:
-    config = {"disks": [{"vdev": "xvda", "backend": "qdisk"}]}
-    (missing,) = lacking(config, tmp_path)
-    assert "qemu-system-xen" in missing
-    (tmp_path / "usr/libexec").mkdir(parents=True)
-    (tmp_path / "usr/libexec/xen-qemu-system-i386").touch()
-    assert lacking(config, tmp_path) == []
-    assert lacking({"disks": [{"vdev": "xvda", "backend": "phy"}]}, tmp_path / "none") == []
-
-
-def test_an_hvm_guest_needs_a_device_model_and_its_firmware(tmp_path: Path) -> None:
-    config = {"c_info": {"type": "hvm"}, "b_info": {"type.hvm": {"bios": "ovmf"}}}
-    assert lacking(config, tmp_path) == ["QEMU (Debian: qemu-system-xen)", "the firmware ovmf"]
-    assert lacking({"c_info": {"type": "hvm"}}, tmp_path)[1:] == ["the firmware seabios"]
+def test_emulator_installed_returns_its_version(tmp_path: Path) -> None:
     assert needs.emulator(str(tmp_path)) == ""
-    for path in ("usr/libexec/xen-qemu-system-i386", "usr/share/ovmf/OVMF.fd"):
-        (tmp_path / path).parent.mkdir(parents=True)
-        script(tmp_path / path, "echo 'QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)'")
-    assert lacking(config, tmp_path) == []
+    (tmp_path / "usr/libexec").mkdir(parents=True)
+    script(tmp_path / "usr/libexec/xen-qemu-system-i386", "echo 'QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)'")
     assert needs.emulator(str(tmp_path)) == "7.2.22"
+
+
+def test_readiness_device_model_not_allowed_is_not_executed(tmp_path: Path) -> None:
+    script(tmp_path / "qemu", f"touch {tmp_path}/executed")
+    config = json.dumps({"c_info": {"type": "hvm"}, "b_info": {"device_model": "/qemu"}})
+    assert "device_model_override=/qemu" in needs.trouble(config, root=str(tmp_path))
+    assert not (tmp_path / "executed").exists()
+    assert "allow-guest-settings" not in needs.trouble(config, ["device_model_override=/qemu"], root=str(tmp_path))
+    assert (tmp_path / "executed").exists()
 
 
 def test_what_a_boot_loader_finds_in_the_guests_disk_is_not_looked_for(tmp_path: Path) -> None:
@@ -83,7 +50,11 @@ def test_a_file_that_cannot_be_looked_at_is_not_there(tmp_path: Path) -> None:
     loop = tmp_path / "loop"
     loop.symlink_to(loop)
     paths = ["/loop/image", "/" + "x" * 5000, "/nul\0"]
-    assert lacking({"disks": [{"pdev_path": path} for path in paths]}, tmp_path) == paths
+    assert lacking({"disks": [{"pdev_path": path} for path in paths]}, tmp_path) == [
+        paths[0],
+        "executable hotplug script /etc/xen/scripts/block",
+        *paths[1:],
+    ]
 
 
 @pytest.mark.parametrize(

@@ -100,6 +100,12 @@ class EmbeddedHypervisor:
                 self._lacks = incoming.rehearse(self.namespace)
             return self._lacks
 
+    def unverified(self, config: str) -> list[str]:
+        return []
+
+    def require_allowed(self, info: DomainInfo) -> None:
+        """Do nothing: an embedded guest names no programs and no paths."""
+
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         """Return the file of the guest's disk. If the guest runs elsewhere, this host will stand by for it: the file is
         made if it is missing, and what is known of earlier writes to it is forgotten.

@@ -78,6 +78,9 @@ class EmbeddedRestorer:
             )
         return ""
 
+    def unverified(self, info: DomainInfo) -> list[str]:
+        return []
+
     def trouble(self) -> str:
         return ""
 

@@ -65,6 +65,7 @@ class Allowances:
     disk: bool  # --unsafe-disk: writable disks, which are not replicated
     output: bool  # --unsafe-output: networks whose output cannot be held
     untested: bool  # --unsafe-untested-xen: a release of Xen that the adapter was never tested on
+    settings: tuple[str, ...] = ()  # a secondary's allow-guest-settings (toolstack/permissions.py)
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,8 @@ from checkpointd.hypervisor.xen.lib import Store, check, each_domain, ffi, lib, 
 from checkpointd.hypervisor.xen.restore.domains import Domains
 from checkpointd.hypervisor.xen.restore.recovery import IncomingNotes
 from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
-from checkpointd.hypervisor.xen.toolstack import autostart, commands, ends, needs, savers
+from checkpointd.hypervisor.xen.toolstack import autostart, commands, ends, needs, permissions, requirements, savers
+from checkpointd.hypervisor.xen.toolstack.room import with_name
 from checkpointd.output.fitness import lacking
 
 if TYPE_CHECKING:
@@ -132,7 +133,14 @@ class XenHypervisor:
         needs.require_fixed_dom0()
 
     def lacks(self, config: str) -> str:
-        return needs.trouble(config)
+        return needs.trouble(config, self._allow.settings)
+
+    def unverified(self, config: str) -> list[str]:
+        return requirements.unverified(config)
+
+    def require_allowed(self, info: DomainInfo) -> None:
+        config = with_name(str(info.config.get("xl", "")), info.name)
+        permissions.require_allowed(config, self._allow.settings, info.disks)
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         theirs = specs.parse(str(info.config.get(VOLUMES, "{}")))
@@ -140,13 +148,25 @@ class XenHypervisor:
 
     def unannounced(self, config: str) -> str:
         missing = lacking() if needs.has_network(config) else None
-        return f"{missing.why}; {missing.remedy}" if missing else ""
+        if missing:
+            return f"{missing.why}; {missing.remedy}"
+        return "; ".join(
+            f"bridge {name} runs STP, so the guest is unreachable for twice its forward delay (30 s by default). "
+            f"If the bridge cannot form a loop, run `ip link set {name} type bridge stp_state 0`"
+            for name in requirements.slow_bridges(config)
+        )
 
     def starts_at_boot(self, uuid: str, name: str) -> bool:
         return autostart.starts_at_boot(uuid, name) is not None
 
     def restorer(self, activations: Activations) -> XlRestorer:
-        return XlRestorer(self._xl_domains(), self._run_dir / "xen", activations, builders=self._builders)
+        return XlRestorer(
+            self._xl_domains(),
+            self._run_dir / "xen",
+            activations,
+            builders=self._builders,
+            allowed=self._allow.settings,
+        )
 
     def _xl_domains(self) -> Domains:
         """Return the Domains that the restorers of all guests share, with its one connection to xenstored. It is made

@@ -14,7 +14,7 @@ import pytest
 from fake_xl import FakeDomains
 from processes import until
 from scripts import script
-from xl_guest import HASTY, INFO, PATIENT, UUID, Clock, Guest, runs, same, warm_up
+from xl_guest import HASTY, INFO, PATIENT, STATIC, UUID, Clock, Guest, runs, same, warm_up
 
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.xen.restore import domains as xen_domains
@@ -192,3 +192,16 @@ def test_a_host_that_lacks_the_guests_disk_says_so(make: Callable[..., XlRestore
     assert f"lacks what the guest's configuration names: {disk}" in restorer.look(info, 0)
     disk.touch()
     assert str(disk) not in restorer.look(info, 0)
+
+
+def test_restorer_setting_not_allowed_never_reaches_xl(
+    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
+) -> None:
+    info = replace(INFO, config={"xl": f'{{"c_info":{{"uuid":"{UUID}"}},"nics":[{{"script":"/tmp/x"}}]}}'})
+    restorer = make()
+    restorer.begin(info, STATIC)
+    guest.run()
+    assert restorer.unverified(info) == ["hotplug script /tmp/x connects vif 0"]
+    with pytest.raises(HypervisorError, match="script=/tmp/x"):
+        restorer.start(info, guest.replica, paused=False)
+    assert xen.all_of(UUID) == []

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from checkpointd import faults, native
 from checkpointd.errors import CheckpointdError, HypervisorError
 from checkpointd.hypervisor.port import PAGE_SIZE
+from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.hypervisor.xen.toolstack.room import with_name, with_room
 from checkpointd.stream.records import TYPE_SHIFT, PageType
 from checkpointd.stream.remus import RemusStream, seal
@@ -21,7 +22,7 @@ from checkpointd.stream.remus import RemusStream, seal
 from .receiver import InterruptedFeedError, Limits, XlReceiver
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from checkpointd.hypervisor.port import DomainInfo, Replica
     from checkpointd.stream.records import Octets
@@ -51,9 +52,11 @@ class Feed:
         static_records: bytes,
         replica: Replica,
         limits: Limits,
+        allowed: Sequence[str] = (),
     ) -> None:
         """Start the thread. `make_receive` makes the receiver that runs xl, and gets the descriptor that will interrupt
-        it. Raises OSError or RuntimeError if the system has no descriptor or no thread left.
+        it. `allowed`: see permissions.require_allowed(). Raises OSError or RuntimeError if
+        the system has no descriptor or no thread left.
         """
         self.epoch: int | None = None  # the last epoch that was sealed
         self.applied: int | None = None  # the last epoch that xl has applied
@@ -64,6 +67,7 @@ class Feed:
         self._static = static_records
         self._replica = replica
         self._limits = limits
+        self._allowed = allowed
         self._last = False  # set by catch_up(): the thread ends once xl has the replica's epoch
         self._parts: list[Octets] = []
         self._there = native.Bitmap(replica.nr_pfns)  # pages that were sent, for which xl has taken memory
@@ -148,11 +152,13 @@ class Feed:
         with self._replica.lock:
             behind = native.Bitmap.from_bytes(self._replica.nr_pfns, bytes(self._replica.populated))
             self._replica.changed = native.Bitmap(self._replica.nr_pfns)
+        config = with_name(with_room(str(self._info.config["xl"]), behind.count()), self._claim.name(self._info.name))
+        # Admission has checked this too, but not for a replica that an earlier process has left on disk.
+        require_allowed(config, self._allowed, self._info.disks)
         self.receive.start()
         self._claim.started(self.receive.identity)
         stream = RemusStream(self._parts.append)
-        config = with_room(str(self._info.config["xl"]), behind.count())
-        stream.begin(with_name(config, self._claim.name(self._info.name)), self._static)
+        stream.begin(config, self._static)
         self._flush()
         self.receive.hold()
         self._claim.started(self.receive.identity, self.receive.domid)

@@ -18,7 +18,7 @@ from checkpointd import faults
 from checkpointd.authority.activations import Phase
 from checkpointd.errors import CheckpointdError, StateError
 from checkpointd.hypervisor.port import PAGE_SIZE
-from checkpointd.hypervisor.xen.toolstack import needs
+from checkpointd.hypervisor.xen.toolstack import needs, requirements
 
 from . import announcing
 from .feed import APPLY_RATE, MOST_ROUNDS, Feed
@@ -26,7 +26,7 @@ from .receiver import LAST_WORDS, Limits, XlReceiver
 from .recovery import Claim, CrashRecovery, IncomingNotes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from checkpointd.authority.activations import Activation, Activations
@@ -99,9 +99,13 @@ class XlRestorer:
         limits: Limits | None = None,
         clock: Callable[[], float] = time.monotonic,
         builders: threading.Semaphore | None = None,
+        allowed: Sequence[str] = (),
     ) -> None:
-        """`notes`: a folder that a reboot of the host empties. `builders`: limits the builds of all guests together."""
+        """`notes`: a folder that a reboot of the host empties. `builders`: limits the builds of all guests together.
+        `allowed`: the secondary's allow-guest-settings.
+        """
         self._domains = domains
+        self._allowed = allowed
         self._notes = IncomingNotes(notes)
         self._activations = activations
         self._limits = limits or Limits()
@@ -183,7 +187,10 @@ class XlRestorer:
         """Say why xl could not start the guest here; "": it could. Xl gives the guest memory of Xen's, not of dom0's,
         so `in_memory` does not matter.
         """
-        return needs.trouble(str(info.config["xl"]))
+        return needs.trouble(str(info.config["xl"]), self._allowed)
+
+    def unverified(self, info: DomainInfo) -> list[str]:
+        return requirements.unverified(str(info.config["xl"]))
 
     def trouble(self) -> str:
         feed = self._feed
@@ -236,6 +243,7 @@ class XlRestorer:
             self._static,
             replica,
             self._limits,
+            self._allowed,
         )
 
     def _finish(self, feed: Feed, info: DomainInfo, limit: float, *, paused: bool) -> DomainInfo:

@@ -7,44 +7,35 @@ import os
 import re
 import subprocess
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from checkpointd.errors import HypervisorError, UsageError
-from checkpointd.hypervisor.xen.toolstack import commands
+from checkpointd.hypervisor.xen.toolstack import commands, permissions, requirements
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Sequence
 
 _SETTINGS: Final = "etc/xen/xl.conf"
-_INTERFACES: Final = "sys/class/net"
-_QEMU: Final = (
-    "usr/libexec/xen-qemu-system-*",
-    "usr/lib*/xen*/bin/qemu-system-*",
-    "usr/local/lib*/xen*/bin/qemu-system-*",
-    "usr/bin/qemu-system-*86*",
-)
-ANSWER: Final = 20.0  # s; QEMU tells its version at once, and is slow to load on a busy host
 _VERSION: Final = re.compile(rb"\bversion (\d+(?:\.\d+)*)")
-_FIRMWARE: Final = {  # where Debian has it, then Xen's own tools
-    "seabios": ("usr/share/seabios/*.bin", "usr/lib*/xen*/boot/seabios*", "usr/local/lib*/xen*/boot/seabios*"),
-    "ovmf": ("usr/share/ovmf/OVMF.fd", "usr/lib*/xen*/boot/ovmf*", "usr/local/lib*/xen*/boot/ovmf*"),
-}
-_BRIDGED: Final = "vif-bridge"  # the script that puts a guest's network on a bridge; other scripts need none
 # Xl looks for this option of Xen's to learn that dom0's memory is fixed, and then takes none of it (xl.conf(5),
 # autoballoon): sizes or shares, joined by commas. Xl ignores what it does not understand.
 _SIZE: Final = r"-?\d+[bBkKmMgGtT]?"
 _DOM0_MEM: Final = re.compile(rf"(^| )dom0_mem=((min:|max:)?({_SIZE}|({_SIZE}\+)?\d{{1,2}}%),?)+($| )")
 
 
-def trouble(config: str, *, xl: str = "xl", timeout: float = commands.TIMEOUT, root: str = "/") -> str:
+def trouble(
+    config: str, allowed: Sequence[str] = (), *, xl: str = "xl", timeout: float = commands.TIMEOUT, root: str = "/"
+) -> str:
     """Say why the guest of this configuration could not be built here; "": it could, as far as can be tried. Xl is
     really run, for `timeout` s at most: `xl list 0` needs its libraries, xenstored and Xen, and changes nothing.
+    `allowed`: see permissions.require_allowed(). An empty `config` tests only xl.
     """
+    try:
+        permissions.require_allowed(config or "{}", allowed)  # first: lacking() executes the device model
+    except HypervisorError as error:
+        return str(error)
     if missing := lacking(config, root):
-        return (
-            f"this host lacks what the guest's configuration names: {', '.join(missing)}; put it here under the same "
-            "name"
-        )
+        return f"this host lacks what the guest's configuration names: {', '.join(missing)}; provide it here"
     try:
         commands.ask(xl, "list", "0", timeout=timeout)
     except HypervisorError as error:
@@ -54,40 +45,19 @@ def trouble(config: str, *, xl: str = "xl", timeout: float = commands.TIMEOUT, r
 
 def lacking(config: str, root: str = "/") -> list[str]:
     """List what this host lacks to run the guest of `config` (JSON, as `xl list -l` has it)."""
-    try:
-        wanted = json.loads(config)
-        files, bridges = _files_of(wanted), _bridges_of(wanted)
-        firmware = _firmware_of(wanted)
-        emulated = firmware or any(
-            disk.get("backend") == "qdisk" and not disk.get("backend_domname") for disk in wanted.get("disks", ())
-        )
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
-        return []  # xl will complain of it
-    # os.path.exists() also says False if a file system is out of order.
-    return [
-        *(path for path in files if not os.path.exists(os.path.join(root, path.lstrip("/")))),
-        *(
-            f"bridge {name}"
-            for name in bridges
-            # Xen's script takes eth0 where there is no xenbr0.
-            if not any(
-                os.path.exists(os.path.join(root, _INTERFACES, each))
-                for each in (name, name.replace("xenbr", "eth", 1))
-            )
-        ),
-        *(["QEMU (Debian: qemu-system-xen)"] if emulated and not _qemu(root) else []),
-        *([f"the firmware {firmware}"] if firmware and not _first(root, _FIRMWARE.get(firmware, ())) else []),
-    ]
+    return requirements.missing(config, root)
 
 
 def emulator(root: str = "/") -> str:
     """Return the version of the device model that HVM guests get here, such as "7.2.22"; "": there is none, or it does
     not say.
     """
-    if not (qemu := _qemu(root)):
+    if not (qemu := requirements.first(Path(root), requirements.QEMU)):
         return ""
     try:
-        said = subprocess.run([qemu, "--version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=ANSWER)
+        said = subprocess.run(
+            [qemu, "--version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=requirements.RUN_TIMEOUT
+        )
     except (OSError, subprocess.TimeoutExpired):
         return ""
     found = _VERSION.search(said.stdout)
@@ -100,48 +70,6 @@ def has_network(config: str) -> bool:
         return bool(json.loads(config).get("nics"))
     except (ValueError, AttributeError, RecursionError):
         return False
-
-
-def _qemu(root: str) -> Path | None:
-    """Find the QEMU that libxl uses here: Debian's, or Xen's own."""
-    return _first(root, _QEMU)
-
-
-def _first(root: str, patterns: Iterable[str]) -> Path | None:
-    return next((path for pattern in patterns for path in Path(root).glob(pattern)), None)
-
-
-def _firmware_of(config: dict[str, Any]) -> str:
-    """Name the firmware that an HVM guest boots by; "": it is another guest, or brings its own file."""
-    if config.get("c_info", {}).get("type") != "hvm":
-        return ""
-    build = config.get("b_info", {}).get("type.hvm", {})
-    return "" if build.get("system_firmware") else str(build.get("bios", "seabios"))
-
-
-def _files_of(config: dict[str, Any]) -> list[str]:
-    """List the files of the host that the guest needs: kernel, ramdisk and disks."""
-    build = config.get("b_info", {})
-    # A boot loader finds the kernel in the guest's own disk.
-    booted = [] if build.get("bootloader") else [build.get("kernel"), build.get("ramdisk")]
-    disks = [
-        disk.get("pdev_path")
-        for disk in config.get("disks", ())
-        # A disk with a script of its own has no path, and one that another domain serves cannot be seen from here.
-        if not (disk.get("script") or disk.get("backend_domname"))
-    ]
-    return [str(path) for path in (*booted, *disks) if path]
-
-
-def _bridges_of(config: dict[str, Any]) -> list[str]:
-    """List the bridges that the guest's networks need. If the configuration names none, xl takes xenbr0 (libxl_nic.c),
-    and does not write that down.
-    """
-    return [
-        str(nic.get("bridge") or "xenbr0")
-        for nic in config.get("nics", ())
-        if not nic.get("backend_domname") and os.path.basename(str(nic.get("script") or _BRIDGED)) == _BRIDGED
-    ]
 
 
 def require_fixed_dom0(*, xl: str = "xl", timeout: float = commands.TIMEOUT, root: str = "/") -> None:
