@@ -353,6 +353,18 @@ def test_a_host_is_not_switched_off_for_one_engine_while_others_there_are_heard(
     lab.secondary.wait_state(State.ACTIVE, OTHER)
 
 
+def test_stranded_guest_with_live_neighbour_does_not_get_host_fenced(
+    lab: Lab, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The watcher keeps sending, so the heartbeat timeout of this guest does not expire."""
+    lab.restart_secondary(silence=10**12)
+    lab.engine(session=8, info=OTHER).protect()
+    with closing(lost_engine(lab)) as watcher:
+        answered(watcher, STRANDED, m.EngineLostHeard)
+        until(lambda: takeover.FENCE_WITHHELD in caplog.text or lab.secondary.fence.calls, "a decision")
+    assert lab.secondary.fence.calls == []
+
+
 @pytest.fixture
 def beside(lab: Lab) -> Path:
     """One guest's engine is dead. That of another, in a process of its own on the same machine, is heard. The fence is

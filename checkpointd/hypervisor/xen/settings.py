@@ -94,7 +94,7 @@ _QEMU_DEVICES: Final = _names(
     "lsi53c895a megasas mptsas1068 pvscsi ahci ich9-ahci scsi-hd scsi-cd ide-hd ide-cd usb-tablet usb-mouse usb-kbd"
 )
 _QEMU_DRIVE_KEYS: Final = _names("file id format if index bus unit media cache aio readonly")
-_QEMU_OPTIONS: Final = _names("-rtc -k -msg -smbios")  # each has one argument, and adds no device
+_QEMU_OPTIONS: Final = _names("-global -rtc -k -msg -smbios")  # each has one argument, and adds no device
 
 
 def unsupported(config: Mapping[str, Any]) -> tuple[str, ...]:
