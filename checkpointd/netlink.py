@@ -74,12 +74,15 @@ def attribute(kind: int, value: bytes) -> bytes:
 
 def read_attributes(data: bytes) -> Attributes:
     """Return the attributes in `data` by their kinds."""
-    found = {}
+    return dict(each_attribute(data))
+
+
+def each_attribute(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the kind and the value of each attribute in `data`. A kind may occur several times."""
     while len(data) >= _ATTRIBUTE.size:
         length, kind = _ATTRIBUTE.unpack_from(data)
-        found[kind & _NLA_TYPE_MASK] = data[_ATTRIBUTE.size : length]
+        yield kind & _NLA_TYPE_MASK, data[_ATTRIBUTE.size : length]
         data = data[_aligned(length) :]
-    return found
 
 
 def _aligned(length: int) -> int:

@@ -178,6 +178,7 @@ class Figures:
             "output_held_packets": held and held.held_packets,
             "output_held_bytes": held and held.held_bytes,
             "output_limit_bytes": held and held.limit_bytes,
+            "output_repairs": held.repairs if held else 0,
             "output_dropped": sum(self._dropped.values()),
             "output_dropped_of": dict(self._dropped),
             "output_dropped_age_ns": None if at is None else time.monotonic_ns() - at,
@@ -257,13 +258,15 @@ class Figures:
 
     def output(self, stats: OutputStats, dropped: dict[str, int]) -> None:
         """Note a reading of the output buffer. `dropped`: how many packets it has dropped ever, by the guest's
-        interface. Raises one alarm for each burst of dropped packets.
+        interface. Raises one alarm for each burst of dropped packets, and one after a repair of the output path.
         """
         now = time.monotonic_ns()
         self._metrics.output(stats, dropped)
         self._hold.seen(stats.held_packets, now)
         more = {name: packets - self._dropped.get(name, 0) for name, packets in dropped.items()}
         more = {name: packets for name, packets in more.items() if packets > 0}
+        if stats.repairs > (self._output.repairs if self._output else 0):
+            self._metrics.alarm()  # the buffer has logged the details
         self._output, self._dropped = stats, dropped
         if more:
             self._dropped_at = now

@@ -181,6 +181,8 @@ def of_output(domain: dict[str, Any]) -> Iterator[str]:
     if held and limit and (domain.get("output_waiting_ns") or 0) >= WAITS:
         packets = domain.get("output_held_packets")
         yield f"{packets} packets are held: {100 * held / limit:.0f}% of its output buffer ({format_size(limit)})"
+    if repairs := domain.get("output_repairs"):
+        yield f"another program changed its tc filter or tap (repairs: {repairs}). Stop that program; see the log"
     age = domain.get("output_dropped_age_ns")
     if age is not None and age < DROPS_SHOWN_FOR:
         dropped = ", ".join(f"{packets} of {name}" for name, packets in domain["output_dropped_of"].items() if packets)

@@ -7,61 +7,85 @@ need not be known.
 
 from __future__ import annotations
 
-import errno
 import os
 import socket
 import struct
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.output import links
+from checkpointd.output.netlink import Netlink
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 _RARP: Final = 0x8035  # ethertype, RFC 903
+_VLAN_TAG: Final = 0x8100  # ethertype, IEEE 802.1Q
+MOST_VLANS: Final = 64  # tagged VLANs per interface; a trunk of all 4094 would flood the network in every repetition
 _BROADCAST: Final = b"\xff" * 6
 _SHORTEST: Final = 60  # bytes of the shortest frame on Ethernet, without its checksum
 
 
-def request(mac: str) -> bytes:
-    """Return the frame by which the machine with this MAC address asks for its own IP address."""
+def request(mac: str, vlan: int | None = None) -> bytes:
+    """Return the frame by which the machine with this MAC address asks for its own IP address, tagged with `vlan`."""
     address = bytes.fromhex(mac.replace(":", ""))
+    tag = b"" if vlan is None else struct.pack("!HH", _VLAN_TAG, vlan)
     head = struct.pack("!HHHBBH", _RARP, 1, 0x0800, len(address), 4, 3)  # Ethernet, IPv4, both lengths, a request
     unknown = bytes(4)  # IPv4 address
-    return (_BROADCAST + address + head + address + unknown + address + unknown).ljust(_SHORTEST, b"\0")
+    frame = _BROADCAST + address + tag + head + address + unknown + address + unknown
+    return frame.ljust(_SHORTEST + len(tag), b"\0")
 
 
-def announce(guests: Mapping[str, str]) -> None:
-    """Send one request for each interface of a guest. `guests` has the MAC address that the guest has there by the name
-    that the interface has in this host. Interfaces that are gone or in no bridge are left out.
+def announce(guests: Mapping[str, str]) -> dict[str, str]:
+    """Send one request for each interface of a guest, in each of its VLANs. `guests` has the MAC address that the guest
+    has there by the name that the interface has in this host. Interfaces that are gone or in no bridge are left out.
 
-    Call this repeatedly in the first seconds. Until the guest has connected its interface, a request reaches the
-    switches, but not the bridge of this host, which drops what comes from the guest's side.
-
-    Raises OSError if the kernel refuses.
+    Returns the interfaces that need another call, each with the reason: its bridge port does not forward yet, or the
+    kernel returned an error. An error affects no other interface, and is not raised.
     """
+    pending = {}
     for name, mac in guests.items():
         try:
-            _announce(name, request(mac))
+            if not _announce(name, mac):
+                pending[name] = "its bridge port is not forwarding"
         except OSError as error:
-            if error.errno != errno.ENODEV:  # else the interface has gone meanwhile
-                raise
+            if links.index_of(name) is not None:  # else the interface has gone meanwhile
+                pending[name] = str(error)
+    return pending
 
 
-def _announce(name: str, frame: bytes) -> None:
+def _announce(name: str, mac: str) -> bool:
+    """Announce one interface. Returns False if its bridge still drops what the guest sends. Raises OSError."""
     index = links.index_of(name)
-    bridge = links.bridge_of(index) if index else None
-    if index is None or bridge is None:
-        return
-    # To the switches, by all ports of the bridge. This works at once, but the bridge itself learns nothing from it.
-    # The kernel does not say to which bridge of Open vSwitch an interface belongs.
-    if bridge != links.OPEN_VSWITCH:
-        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as packets:
-            packets.bind((bridge, 0))
-            packets.send(frame)
+    with Netlink() as netlink:
+        bridge = netlink.master(index) if index else 0
+        if index is None or not bridge:
+            return True
+        ports = netlink.ports(bridge)
+        own = ports.pop(index, None)  # None: not a Linux bridge. The kernel does not describe those of Open vSwitch
+        aware = own is not None and netlink.filters_vlans(bridge)
+    # The VLANs of the announcements, each with the tag that the guest would use.
+    tags: dict[int, int | None] = {0: None}
+    if own is not None and aware:
+        tags = {vlan: vlan for vlan in sorted(own.vlans)[:MOST_VLANS] if own.vlans[vlan]}
+        tags |= {own.pvid: None} if own.pvid else {}
+    # To the switches, directly on the other ports. This works before the guest has connected, but the bridge learns
+    # nothing from it. A frame sent on the bridge's own interface would go into that interface's VLAN.
+    for other, port in ports.items():
+        for vlan in tags if port.forwarding else ():
+            if not aware or vlan in port.vlans:
+                _send(other, request(mac, vlan if aware and port.vlans[vlan] else None))
     # As if the guest had sent it: the bridge learns, too.
     tap = links.make_tap(index)
     try:
-        os.write(tap.fd, bytes(links.HEADER) + frame)
+        for tag in tags.values():
+            os.write(tap.fd, bytes(links.HEADER) + request(mac, tag))
     finally:
         os.close(tap.fd)
+    return own is None or own.forwarding
+
+
+def _send(port: int, frame: bytes) -> None:
+    """Send a frame on one port. Ignores errors: a port that is gone or congested must not affect the others."""
+    with suppress(OSError), socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK) as packets:
+        packets.sendto(frame, (socket.if_indextoname(port), 0))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from checkpointd.native import redirect
@@ -41,10 +42,23 @@ def obstacles_of(interfaces: Iterable[str]) -> Obstacles:
     names = list(interfaces)
     if names and (missing := lacking()):
         return dict.fromkeys(names, missing)
-    return {name: found for name in names if (found := _obstacle(name))}
+    return {name: found for name in names if (found := obstacle_of(name))}
 
 
-def _obstacle(name: str) -> Obstacle | None:
+def policers_of(interfaces: Iterable[str]) -> dict[str, int]:
+    """Return the smallest burst of the ingress policers on each interface that has one, as a time (ns) at its rate.
+
+    A policer comes after our filter, so it receives an epoch's packets all at once, and drops what exceeds its burst.
+    """
+    found = {}
+    for name in interfaces:
+        with suppress(OSError):  # obstacles_of() reports an interface that cannot be read
+            if (index := links.index_of(name)) and (bursts := links.policer_bursts(index)):
+                found[name] = min(bursts)
+    return found
+
+
+def obstacle_of(name: str) -> Obstacle | None:
     """Look for somebody else's filter that would have the guest's packets before ours."""
     index = links.index_of(name)
     if index is None:
@@ -58,6 +72,11 @@ def _obstacle(name: str) -> Obstacle | None:
             return Obstacle(
                 f"somebody else's eBPF program comes before all filters on {name} (tcx)",
                 f"detach that program (`bpftool net show dev {name}` names it)",
+            )
+        if links.has_xdp(index):
+            return Obstacle(
+                f"an XDP program receives the guest's packets before all filters on {name}",
+                f"detach that program (`ip link set dev {name} xdp off`, or `xdpgeneric off`)",
             )
         if links.open_vswitch_filters(index):
             return Obstacle(

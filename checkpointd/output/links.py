@@ -7,6 +7,7 @@ ENODEV if there is no such interface.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import secrets
@@ -73,12 +74,6 @@ def name_of(index: int) -> str | None:
         return socket.if_indextoname(index)
     except OSError:
         return None
-
-
-def bridge_of(index: int) -> str | None:
-    """Return the name of the bridge that an interface belongs to. None: it belongs to none."""
-    with Netlink() as netlink:
-        return name_of(netlink.master(index))
 
 
 def make_tap(guest: int) -> Tap:
@@ -172,7 +167,7 @@ def open_vswitch_filters(index: int) -> bool:
     removes that one, and all filters in it, whenever it sets up the port anew. It leaves a `clsact` alone.
     """
     with Netlink() as netlink:
-        return netlink.qdisc(index) == "ingress" and name_of(netlink.master(index)) == OPEN_VSWITCH
+        return name_of(netlink.master(index)) == OPEN_VSWITCH and netlink.qdisc(index) == "ingress"
 
 
 def filters(index: int) -> list[Filter]:
@@ -184,6 +179,37 @@ def filters(index: int) -> list[Filter]:
 def is_held(index: int) -> bool:
     """Return whether a filter of ours keeps the guest's frames from going their way, be there a tap or not."""
     return any(each.ours and each.name != f"{NAME}:{_OPEN}" for each in filters(index))
+
+
+def leads_to(index: int, tap: int) -> bool:
+    """Return whether an interface still has the filter that lead() has set for this tap."""
+    return Filter(FIRST, "bpf", f"{NAME}:{tap}") in filters(index)
+
+
+def is_intact(tap: int) -> bool:
+    """Return whether a tap is still as make_tap() has made it: present, up, and with our two filters first."""
+    ours = [(FIRST, "bpf", NAME)]
+    try:
+        with Netlink() as netlink:
+            first = [[each for each in netlink.filters(tap, side) if each[0] <= FIRST] for side in (INGRESS, EGRESS)]
+            bypassed = netlink.has_xdp(tap) or redirect.earlier_programs(tap)
+            return netlink.is_up(tap) and first == [ours, ours] and not bypassed
+    except OSError as error:
+        if error.errno != errno.ENODEV:
+            raise
+        return False
+
+
+def has_xdp(index: int) -> bool:
+    """Return whether an interface has an XDP program, which receives frames before any filter."""
+    with Netlink() as netlink:
+        return netlink.has_xdp(index)
+
+
+def policer_bursts(index: int) -> list[int]:
+    """See Netlink.policer_bursts()."""
+    with Netlink() as netlink:
+        return netlink.policer_bursts(index)
 
 
 def _set_filter(netlink: Netlink, index: int, parent: int, program: int, name: str) -> None:

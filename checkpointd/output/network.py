@@ -31,6 +31,7 @@ from checkpointd.errors import HypervisorError
 from checkpointd.native.gate import Gate
 from checkpointd.output import links
 from checkpointd.output import note as notes
+from checkpointd.output.fitness import Obstacle, obstacle_of
 from checkpointd.output.note import Link, Note
 from checkpointd.output.port import OutputStats
 
@@ -74,6 +75,7 @@ class NetworkOutput:
         self._lock = threading.Lock()  # for _clsact, _note, _taps; never held while the kernel may take its time
         self._following = threading.Lock()  # for changes of the filters
         self._taps: dict[int, int] = {}  # the index of the tap that the gate has for each interface
+        self._repairs = 0  # see OutputStats; incremented by follow()
         self._gate: Gate | None = Gate(limit_bytes)
         try:
             if not self._open:
@@ -120,7 +122,7 @@ class NetworkOutput:
         return self._attached().fileno()
 
     def stats(self) -> OutputStats:
-        return OutputStats.of(self._attached().state)
+        return replace(OutputStats.of(self._attached().state), repairs=self._repairs)
 
     def dropped(self) -> dict[str, int]:
         with self._lock:
@@ -137,7 +139,7 @@ class NetworkOutput:
     def follow(self, names: Iterable[str]) -> None:
         """Take in those of the guest's interfaces `names` that are new, each shut at once. Forget interfaces that are
         gone from this host; one that is not named any more stays held until then. Put back filters and taps of ours
-        that somebody else has removed.
+        that another program has removed or changed.
 
         Raises HypervisorError if a new one cannot be held. It is then shut if that was possible.
         """
@@ -148,7 +150,12 @@ class NetworkOutput:
             for index, tap in list(self._taps.items()):
                 if links.name_of(index) is None:
                     self._untap(index)
-                elif links.name_of(tap) is None:
+                elif not links.is_intact(tap):
+                    self._repairs += 1
+                    log.error(
+                        "another program has removed or changed the tap of %s. Replacing it; buffered packets are lost",
+                        links.name_of(index),
+                    )
                     self._untap(index)
                     untapped.append(index)
                 else:
@@ -157,11 +164,22 @@ class NetworkOutput:
                 if index not in self._taps:
                     self._take(index, shut=True)
 
+    def bypasses(self) -> list[Obstacle]:
+        """Return what another program has attached in front of our filters. It can forward packets that are not
+        acknowledged, and it is not ours to remove.
+        """
+        with self._lock:
+            indices = list(self._taps)
+        found = {index: obstacle_of(name) for index in indices if (name := links.name_of(index))}
+        # Check again: an interface that was renamed or removed during the check is not an obstacle.
+        return [each for index, each in found.items() if each and (name := links.name_of(index)) and obstacle_of(name)]
+
     def _lead_again(self, index: int, tap: int) -> None:
         """Put our filter back if somebody else has removed it."""
         with _unless_gone(index):
-            if not links.is_held(index):
+            if not links.leads_to(index, tap):
                 links.lead(index, tap)
+                self._repairs += 1
                 log.error(
                     "somebody has removed the filter that holds what the guest sends by %s. It is back, but what the "
                     "guest sent meanwhile has left at once",

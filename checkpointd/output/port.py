@@ -23,6 +23,7 @@ class OutputStats:
     dropped_packets: int  # total since the buffer began; a packet over the limit is dropped, and never leaves early
     released_packets: int  # total since the buffer began
     shut: bool  # True: packets are held until released. False: they leave at once
+    repairs: int = 0  # how often another program has damaged the output path, and the buffer has restored it
 
     @classmethod
     def of(cls, state: Any) -> Self:

@@ -52,6 +52,8 @@ class DomainFacts:
     obstacles: Obstacles = field(default_factory=dict)
     boot_file: str = ""  # the file by which this host starts the guest when it boots; "": there is none
     missing_modules: tuple[str, ...] = ()  # that dom0's kernel would need to replicate the guest's disks
+    # By a vif's name in dom0: the smallest burst of its ingress policers, as a time (ns) at the policer's rate.
+    policers: dict[str, int] = field(default_factory=dict, kw_only=True)
     drivers: tuple[str, ...] = ()  # what a Windows guest says of its PV drivers
 
 
@@ -79,6 +81,7 @@ class Wanted:
     secondary: str  # its address, for messages
     # Why --standby-fence-command cannot be run; "": it can, as far as is known; None: there is none.
     standby_fence: str | None = None
+    interval: int = 0  # ns; the longest time between two epochs; 0: not known
 
 
 @dataclass(frozen=True, slots=True)

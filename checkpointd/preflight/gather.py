@@ -58,6 +58,7 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
             unsafe_untested_xen=options.unsafe_untested_xen,
             secondary=str(options.secondary),
             standby_fence=_trouble_of(options.standby_fence_command),
+            interval=options.interval or options.max_interval,  # --interval auto has no fixed value: assume a long one
         ),
         hypervisor=kind,
         release=checkpointd.__version__,
@@ -130,7 +131,7 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
     from checkpointd.hypervisor.xen.disks.kernel import missing_modules
     from checkpointd.hypervisor.xen.guard import state
     from checkpointd.hypervisor.xen.toolstack import autostart, commands
-    from checkpointd.hypervisor.xen.vifs import obstacles_for
+    from checkpointd.hypervisor.xen.vifs import obstacles_for, policers_for
 
     libs = lib.open_libs(untested=True)
     left = state.load(run_dir, info.domid)
@@ -164,6 +165,7 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
         str(autostart.starts_at_boot(info.uuid, info.name) or ""),
         missing_modules(),
         named,
+        policers=policers_for(info.domid, devices),
     )
 
 

@@ -120,6 +120,7 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
     else:
         yield Item("dirty log", Verdict.OK, "can begin")
     yield from _devices(domain, facts)
+    yield from _policers(domain, facts.wanted.interval)
     if facts.hypervisor == "xen":
         yield from _layout(domain)
 
@@ -218,6 +219,20 @@ def _devices(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
             yield _DISK_ELSEWHERE
         elif name not in there:
             yield Item(name, Verdict.OK, text)
+
+
+def _policers(domain: DomainFacts, interval_ns: int) -> Iterator[Item]:
+    """Warn about a policer whose burst is shorter than two intervals. The second one is for an epoch that is late."""
+    for name, burst_ns in domain.policers.items():
+        if burst_ns < 2 * interval_ns:
+            yield Item(
+                "policer",
+                Verdict.WARNING,
+                f"the tc policer on {name} has a burst of {burst_ns // 1_000_000} ms at its rate. An epoch's packets "
+                "are released at once, so it drops packets of a guest that stays below that rate",
+                f"raise its burst to {2 * interval_ns // 1_000_000} ms at its rate, or limit the guest with `rate=` in "
+                "its vif configuration instead",
+            )
 
 
 def _fitting(device: Device) -> tuple[str, str]:

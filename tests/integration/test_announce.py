@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import socket
+from unittest.mock import Mock
 
+import pytest
 from network_rig import GUEST_MAC, Network
 from processes import until
 
+from checkpointd.output import links
 from checkpointd.output.announce import announce, request
 
 
@@ -53,3 +56,26 @@ def test_switches_learn_at_once_and_the_bridge_once_the_guest_is_connected(net: 
 def test_an_interface_that_is_gone_or_routed_is_left_out(net: Network) -> None:
     net.dom0.ip("link set vif1.0 nomaster")
     announce({"vif1.0": GUEST_MAC, "vif9.0": GUEST_MAC})
+
+
+def test_announce_bridge_down_does_not_affect_other_interfaces(net: Network) -> None:
+    net.dom0.ip("link add br1 type bridge")
+    net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:09", bridged=False)
+    net.dom0.ip("link set vif1.1 master br1")
+    until(lambda: not announce({"vif1.0": GUEST_MAC}), "a forwarding port")
+    with net.client.wire() as client:
+        client.settimeout(60)
+        assert list(announce({"vif1.1": "00:16:3e:00:00:09", "vif1.0": GUEST_MAC})) == ["vif1.1"]
+        assert receive(client) == request(GUEST_MAC)
+
+
+def test_announce_kernel_error_is_returned_for_each_interface(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "make_tap", Mock(side_effect=OSError("no tun")))
+    assert announce({"vif1.0": GUEST_MAC, "uplink": GUEST_MAC}) == {"vif1.0": "no tun", "uplink": "no tun"}
+
+
+def test_announce_port_blocked_by_stp_is_pending(net: Network) -> None:
+    net.dom0.ip("link set vif1.0 nomaster")
+    net.dom0.ip("link set br0 type bridge forward_delay 3000 stp_state 1")
+    net.dom0.ip("link set vif1.0 master br0")
+    assert announce({"vif1.0": GUEST_MAC}) == {"vif1.0": "its bridge port is not forwarding"}

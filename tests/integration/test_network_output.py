@@ -349,7 +349,18 @@ def test_a_new_interface_is_shut_before_it_is_led_to_the_gate(
     assert output.stats().shut
 
 
-@pytest.mark.parametrize("removed", ["tc qdisc delete dev vif1.0 clsact", "ip link delete ck0"])
+@pytest.mark.parametrize(
+    "removed",
+    [
+        "tc qdisc delete dev vif1.0 clsact",
+        "tc filter delete dev vif1.0 ingress pref 1",
+        "ip link delete ck0",
+        "ip link set ck0 down",
+        "tc qdisc delete dev ck0 clsact",
+        "tc filter delete dev ck0 ingress pref 1",
+        "tc filter delete dev ck0 egress pref 1",
+    ],
+)
 def test_what_others_remove_is_put_back(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket, removed: str
 ) -> None:
@@ -358,6 +369,8 @@ def test_what_others_remove_is_put_back(
     net.dom0.run(*removed.split())
     assert output.dropped() == {"vif1.0": 0}
     output.follow(["vif1.0"])
+    output.follow(["vif1.0"])
+    assert output.stats().repairs == 1
     guest.send(frame(b"held"))
     output.release(end_epoch(output, held=1))
     assert next_text(client) == b"held"

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from checkpointd.closing import Closing
+from checkpointd.netlink import Connection, attribute
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -187,3 +188,28 @@ def network() -> Network:
     if why := lacking():
         pytest.skip(why)
     return Network()
+
+
+def attach_program(interface: str, hook: str) -> None:
+    """Attach an eBPF program that accepts every frame to an interface of this thread's namespace, at the `hook` "tcx"
+    or "xdp". Skips the test if the kernel has no such hook. iproute2 has no command for tcx, and needs a compiler for
+    XDP.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    sys_bpf, prog_load, prog_attach, tcx_ingress = 321, 5, 8, 46  # <asm/unistd_64.h>, <linux/bpf.h>
+    kind, verdict = {"tcx": (3, 0), "xdp": (6, 2)}[hook]  # BPF_PROG_TYPE_SCHED_CLS, TCX_PASS; _XDP, XDP_PASS
+    code = ctypes.create_string_buffer(struct.pack("=BBhi", 0xB7, 0, 0, verdict) + struct.pack("=Q", 0x95))
+    licence = ctypes.create_string_buffer(b"LGPL")
+    load = struct.pack("=IIQQ", kind, 2, ctypes.addressof(code), ctypes.addressof(licence))
+    program, index = libc.syscall(sys_bpf, prog_load, load, len(load)), socket.if_nametoindex(interface)
+    if program < 0:
+        pytest.skip(f"needs eBPF on x86-64 ({os.strerror(ctypes.get_errno())})")
+    try:
+        if hook == "xdp":  # RTM_SETLINK with IFLA_XDP: IFLA_XDP_FD, IFLA_XDP_FLAGS = XDP_FLAGS_SKB_MODE
+            options = attribute(1, struct.pack("=i", program)) + attribute(3, struct.pack("=I", 2))
+            with Connection(socket.NETLINK_ROUTE) as kernel:
+                kernel.order(19, 0, struct.pack("=4xi8x", index) + attribute(43 | 0x8000, options))
+        elif libc.syscall(sys_bpf, prog_attach, struct.pack("=III20x", index, program, tcx_ingress), 32):
+            pytest.skip(f"needs Linux 6.6 or later ({os.strerror(ctypes.get_errno())})")
+    finally:
+        os.close(program)

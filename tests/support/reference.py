@@ -106,6 +106,7 @@ PRIMARY = {
     "output_held_packets": "how many packets of the guest are held",
     "output_held_bytes": "how much that is",
     "output_limit_bytes": "how much may be held (`output-buffer`)",
+    "output_repairs": "how often the engine has restored a filter or tap that another program had removed or changed",
     "output_dropped": "how many packets were dropped because that buffer was full",
     "output_dropped_of": "the same for each of the guest's interfaces",
     "output_dropped_age_ns": "how long ago the last one was seen",

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from checkpointd.primary.figures import OutputHold
+from unittest.mock import Mock
+
+from checkpointd.cli.status import of_output
+from checkpointd.output.port import OutputStats
+from checkpointd.primary.figures import Figures, OutputHold
 
 
 def test_each_epoch_is_held_from_its_close_to_its_release() -> None:
@@ -39,3 +43,12 @@ def test_nothing_waits_once_output_is_open() -> None:
     hold.opened(300)
     assert hold.waiting(900) == 0
     assert hold.released(1) == []
+
+
+def test_output_repair_raises_one_alarm_and_shows_in_status() -> None:
+    metrics = Mock()
+    figures = Figures(metrics, 1)
+    for repairs in (0, 1, 1):
+        figures.output(OutputStats(0, 0, 1, 0, 0, shut=True, repairs=repairs), {})
+    metrics.alarm.assert_called_once_with()
+    assert "repairs: 1" in " ".join(of_output(figures.status()))

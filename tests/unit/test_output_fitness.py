@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
-import struct
 from unittest.mock import Mock
 
 import pytest
-from network_rig import Network
+from network_rig import Network, attach_program
 
-from checkpointd.native import redirect
 from checkpointd.output import links
 from checkpointd.output.fitness import lacking, obstacles_of
 
 VIF = "vif1.0"
-SYS_BPF, PROG_ATTACH, TCX_INGRESS = 321, 8, 46  # <asm/unistd_64.h>, <linux/bpf.h>
 
 
 def test_an_interface_of_its_own_can_be_held_and_trying_leaves_nothing(net: Network) -> None:
@@ -45,17 +41,10 @@ def test_a_filter_that_comes_first_is_in_the_way(net: Network, pref: int) -> Non
 
 
 @pytest.mark.usefixtures("net")
-def test_a_program_that_comes_before_all_filters_is_in_the_way() -> None:
-    """The program is attached by tcx, through bpf(2), because iproute2 has no command for it."""
-    index = links.index_of(VIF)
-    program = redirect.pass_program()
-    attributes = struct.pack("=IIIIIIQ", index, program, TCX_INGRESS, 0, 0, 0, 0)
-    try:
-        if ctypes.CDLL(None, use_errno=True).syscall(SYS_BPF, PROG_ATTACH, attributes, len(attributes)):
-            pytest.skip(f"needs Linux 6.6 or later on x86-64 ({os.strerror(ctypes.get_errno())})")
-    finally:
-        os.close(program)
-    assert "tcx" in obstacles_of([VIF])[VIF].why
+@pytest.mark.parametrize("hook", ["tcx", "xdp"])
+def test_a_program_that_comes_before_all_filters_is_in_the_way(hook: str) -> None:
+    attach_program(VIF, hook)
+    assert hook in obstacles_of([VIF])[VIF].why.lower()
 
 
 def test_what_a_dead_engine_has_left_is_not_in_the_way(net: Network) -> None:

@@ -673,3 +673,9 @@ def test_judge_untestable_requirement_is_unknown_and_not_refused() -> None:
     assert the(facts, "failover there").verdict is Verdict.UNKNOWN
     assert "vif-route" in the(facts, "failover there").text
     assert exit_code(judge(facts)) == 0
+
+
+def test_judge_policer_with_a_burst_below_two_intervals_warns() -> None:
+    facts = replace(wanting(interval=100_000_000), domain=replace(GUEST, policers={"vif4.0": 10**7, "vif4.1": 10**9}))
+    item = the(facts, "policer")
+    assert (item.verdict, "vif4.0" in item.text, "200 ms" in item.hint) == (Verdict.WARNING, True, True)

@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 from fake_dom0 import UUID, Attached, Dom0
 from fake_xen import DOMID
-from network_rig import CLIENT, Network, network
+from network_rig import CLIENT, Network, attach_program, network
 from port_adapters import Table
 from processes import PATIENCE, until
 
@@ -185,6 +185,51 @@ def test_a_filter_that_others_remove_is_put_back(dom0: Dom0, attach: Callable[..
     net.dom0.tc(f"qdisc delete dev {VIF} clsact")
     index = links_in(net, lambda: socket.if_nametoindex(VIF))
     until(lambda: links_in(net, lambda: leads_to_a_tap(index)), "the filter")
+    assert domain.trouble is None
+
+
+def put_in_front(net: Network, kind: str, interface: str = VIF) -> None:
+    """Attach a "filter", or a program at the hook `kind`, that accepts each frame before our filter receives it."""
+    if kind == "filter":
+        command = f"tc filter add dev {interface} ingress protocol all pref 1 handle 2 bpf da bytecode"
+        net.dom0.run(*command.split(), "1,6 0 0 0,")
+    else:
+        links_in(net, lambda: attach_program(interface, kind))
+
+
+@pytest.mark.parametrize("kind", ["filter", "tcx", "xdp"])
+def test_bypass_added_under_protection_ends_protection(
+    dom0: Dom0, attach: Callable[..., Attached], net: Network, kind: str
+) -> None:
+    plug(dom0, 0, vifname=VIF)
+    domain = attach().domain
+    domain.output.hold()
+    put_in_front(net, kind)
+    until(lambda: domain.trouble, "the error")
+    assert "output can leave before it is acknowledged" in str(domain.trouble)
+    assert kind in str(domain.trouble).lower()
+
+
+def test_bypass_with_unsafe_output_is_listed_while_it_exists(
+    dom0: Dom0, attach: Callable[..., Attached], net: Network
+) -> None:
+    plug(dom0, 0, vifname=VIF)
+    domain = attach(allow=Allowances(disk=False, output=True, untested=False)).domain
+    put_in_front(net, "filter")
+    until(lambda: domain.unsafe, "the risk")
+    net.dom0.tc(f"filter delete dev {VIF} ingress protocol all pref 1 handle 2 bpf")
+    until(lambda: not domain.unsafe, "the end of the risk")
+    assert domain.trouble is None
+
+
+@pytest.mark.parametrize("kind", ["filter", "tcx", "xdp"])
+def test_program_in_front_on_the_tap_is_repaired(
+    dom0: Dom0, attach: Callable[..., Attached], net: Network, kind: str
+) -> None:
+    plug(dom0, 0, vifname=VIF)
+    domain = attach().domain
+    put_in_front(net, kind, "ck0")
+    until(lambda: domain.output.stats().repairs == 1, "the repair")
     assert domain.trouble is None
 
 

@@ -46,6 +46,8 @@ PAUSED_LOOK: Final = 0.5  # s; between two looks at a paused domain, because no 
 # the events of a hotplug; a flood gets one scan per interval, and delays the repair of a filter by no more than that.
 SCAN_BURST: Final = 32
 SCAN_INTERVAL: Final = 0.05  # s
+# s; between two checks of the output path without an event, because the kernel sends none for a tcx program.
+OUTPUT_CHECK: Final = 1.0
 # For tests: a fault point that no code passes. While it is armed, the engine answers the guest's changes of its memory
 # map, but ignores them.
 DEAF: Final = "xen.invalidate"
@@ -380,16 +382,18 @@ class XenDomain:
             if fd >= 0:
                 poll.register(fd, select.POLLIN)
         try:
-            again = False
-            while self._stop not in (ready := dict(poll.poll(PAUSED_LOOK * 1000 if again else None))):
+            again, checked = False, time.monotonic()
+            idle_ms = OUTPUT_CHECK * 1000 if self._network is not None else None
+            while self._stop not in (ready := dict(poll.poll(PAUSED_LOOK * 1000 if again else idle_ms))):
                 fired = {token for _, token in self._store.fired()}
                 if self.ended() is not None:
                     return
-                if again or links in ready or "devices" in fired:
+                due = idle_ms is not None and time.monotonic() - checked >= OUTPUT_CHECK
+                if again or due or links in ready or "devices" in fired:
                     while wait := throttle.acquire(time.monotonic()):
                         if stop.poll(wait * 1000):
                             return
-                    again = self._look_at_devices()
+                    again, checked = self._look_at_devices(), time.monotonic()
         except HypervisorError as error:
             self._blind = error
             os.eventfd_write(self._note, 1)
@@ -413,11 +417,17 @@ class XenDomain:
     def _trouble_with(self, devices: tuple[Device, ...]) -> str:
         """Hold the output of new vifs, and say why protection cannot go on with these devices. "": it can."""
         try:
+            bypasses = []
             if self._network is not None:
                 self._network.follow(devices)
-            self.unsafe = refuse_or_list(devices, self._allow, self._obstacles)
+                bypasses = self._network.output.bypasses()
+            accepted = refuse_or_list(devices, self._allow, self._obstacles)
         except HypervisorError as error:
             return str(error)
+        risks = [f"output can leave before it is acknowledged: {each.why}" for each in bypasses]
+        if risks and not self._allow.output:
+            return f"{risks[0]}. To protect domain {self._info.domid} again, {bypasses[0].remedy}"
+        self.unsafe = [*accepted, *risks]
         news = changed(self._devices, devices)
         if not news:
             return ""

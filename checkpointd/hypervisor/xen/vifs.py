@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.errors import HypervisorError, NativeError
 from checkpointd.hypervisor.xen.devices import EMULATED, NETWORK, interfaces
 from checkpointd.output import note
-from checkpointd.output.fitness import obstacles_of
+from checkpointd.output.fitness import obstacles_of, policers_of
 from checkpointd.output.network import NetworkOutput
 
 if TYPE_CHECKING:
@@ -44,7 +44,16 @@ def vifs_among(domid: int, devices: Iterable[Device], present: Iterable[str]) ->
 
 def obstacles_for(domid: int, devices: Sequence[Device]) -> Obstacles:
     """Say why the output of the guest's interfaces cannot be held (see obstacles_of())."""
-    return obstacles_of(dict.fromkeys([*interfaces(devices), *vifs_among(domid, devices, _present())]))
+    return obstacles_of(_interfaces(domid, devices))
+
+
+def policers_for(domid: int, devices: Sequence[Device]) -> dict[str, int]:
+    """Return the burst of the policers on the guest's interfaces (see policers_of())."""
+    return policers_of(_interfaces(domid, devices))
+
+
+def _interfaces(domid: int, devices: Sequence[Device]) -> list[str]:
+    return list(dict.fromkeys([*interfaces(devices), *vifs_among(domid, devices, _present())]))
 
 
 def _present() -> list[str]:

@@ -50,8 +50,34 @@ def test_nothing_is_announced_of_a_guest_that_has_gone_or_has_no_network() -> No
 
 
 def test_a_xenstored_that_does_not_answer_is_only_logged(caplog: pytest.LogCaptureFixture) -> None:
-    announcing.repeat(Mock(side_effect=HypervisorError("xenstored does not answer")))
+    time = Time()
+    announcing.repeat(Mock(side_effect=HypervisorError("xenstored does not answer")), Mock(), time.clock, time.sleep)
     assert "xenstored does not answer" in caplog.text
+
+
+def test_repeat_port_blocked_by_stp_continues_until_it_forwards() -> None:
+    time = Time()
+    sent: list[float] = []
+
+    def send(cards: Mapping[str, str]) -> Mapping[str, str]:
+        sent.append(time.now)
+        return dict.fromkeys(cards, "not forwarding") if time.now < 31 else {}
+
+    announcing.repeat(lambda: CARDS, send, time.clock, time.sleep)
+    assert [round(moment) for moment in sent if moment >= 31] == [32, 33, 34]
+
+
+def test_repeat_port_that_never_forwards_ends_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    time = Time()
+    announcing.repeat(lambda: CARDS, lambda cards: dict.fromkeys(cards, "not forwarding"), time.clock, time.sleep)
+    assert 60 < time.now <= announcing.PATIENCE
+    assert "could not announce vif3.0" in caplog.text
+
+
+def test_repeat_one_xenstore_error_does_not_end_the_announcements() -> None:
+    time, send = Time(), Mock(return_value={})
+    announcing.repeat(Mock(side_effect=[HypervisorError("busy"), CARDS, {}]), send, time.clock, time.sleep)
+    send.assert_called_once_with(CARDS)
 
 
 class Network:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
 _PLAIN: Final = r"[^/,\x00-\x1f]*"  # neither a path nor a list of QEMU options
-_TEXT: Final = r"[^\x00]*"  # passed to the guest, or as an argument of its own
+_TEXT: Final = r"[^\x00]*"  # passed to the guest, or as a separate argument
 _READ_PATH: Final = r"/[^,\x00-\x1f]*|[\w.+-]*"  # opened read-only; a comma or a protocol prefix would be a QEMU option
 _INTERFACE: Final = r"\w[\w.:@+-]*"  # the hotplug scripts expand it without quotes
 _ADDRESS: Final = r"(?!unix:)[\w.:%\[\]-]*"  # QEMU creates a socket file for unix:PATH
