@@ -141,6 +141,7 @@ class _Output:
 
 class _Recording:
     CK_REGION_BYTES: int
+    CK_SESSIONS: int
     CK_WRITE_MAX: int
     CK_WRITE_ZEROS: int
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.authority.processes import boot_id
 from checkpointd.authority.terms import LATER, Role, TermStore
-from checkpointd.authority.volumes import DiskState, Use, Volumes, refusal
+from checkpointd.authority.volumes import DiskState, Use, Volumes, journal_of, read_mark, refusal
 from checkpointd.daemon.history import utc
 from checkpointd.errors import FenceError, WireError
 from checkpointd.preflight.ask import ask
@@ -48,7 +48,8 @@ def start_from_disks(state_dir: Path, note: Note) -> str:
     volumes = Volumes(state_dir)
     claims = volumes.claims(note.uuid)
     # Handed over: an earlier confirm has failed after that, or the secondary died there. No guest has had them since.
-    if note.use is Use.STANDBY and claims.state not in (DiskState.WHOLE, DiskState.HANDED_OVER):
+    mark = read_mark(journal_of(state_dir, note.uuid))
+    if note.use is Use.STANDBY and not (mark and (mark.has_replica or mark.state is DiskState.HANDED_OVER)):
         raise FenceError(f"the disks of {note.name} here are no whole copy, so nothing can start from them")
     with closing(TermStore(state_dir / "terms" / "primary" / note.uuid)) as terms, ExitStack() as files:
         record = terms.load(note.uuid)
@@ -72,6 +73,8 @@ def _finish_replica(state_dir: Path, note: Note, files: ExitStack) -> str:
     from checkpointd.secondary.disks.recovery import recover
 
     found = files.enter_context(recover(state_dir, note.uuid, note.paths))
+    if not found.consistent:
+        return "which are INCONSISTENT because the undo log overflowed: check their file systems first"
     return f"as they were at epoch {found.epoch.number}" + (f", written by {utc(found.time)}" if found.time else "")
 
 

@@ -340,7 +340,7 @@ class Driver:
 
     def recall_disks(self) -> None:
         """Find out for status what an earlier process has left on the guest's volumes."""
-        self._replica_jobs.do(self._worker.disks.recall, nothing)
+        self._replica_jobs.do(self._worker.disks.recall, lambda _: self._metrics.disks(self._worker.disks.status()))
 
     def _tell_regions(self, wanted: messages.RegionsWanted) -> None:
         hello = self.callers.hello

@@ -380,7 +380,12 @@ class SecondaryService:
             self._activations,
             record.uuid,
             GuestDisks(
-                record.uuid, self._options.state_dir, self._options.disk_journal, self._budget, self._hypervisor.volumes
+                record.uuid,
+                self._options.state_dir,
+                self._options.disk_journal,
+                self._budget,
+                self._hypervisor.volumes,
+                undo_limit=self._options.disk_undo_log,
             ),
             image_dir=self._options.image_dir,
             keeper=self._keeper,

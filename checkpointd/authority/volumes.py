@@ -18,6 +18,7 @@ import fcntl
 import hashlib
 import json
 import os
+from base64 import b64decode, b64encode
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 BLOCK: Final = 4096  # bytes; no disk has larger sectors, so whatever begins and ends at a block can be written directly
 SLOTS: Final = 2
 AREAS: Final = SLOTS * BLOCK  # bytes; behind the marks the first area of the journal begins
-_MARK: Final = b"checkpointd volumes 3"  # another one for each format: what has an older one, or none, is no mark
+_MARK: Final = b"checkpointd volumes 4"  # another one for each format: what has an older one, or none, is no mark
 LOOPS: Final = Path("/sys/block")  # has a folder for each loop device
 
 
@@ -52,9 +53,24 @@ class DiskState(StrEnum):
     """The state of the volumes, as the mark has it."""
 
     UNKNOWN = "unknown"  # there is no mark, because they never were a replica; or an error has left it in doubt
-    COPYING = "copying"  # a copy is under way, or was cut short: no epoch, so no guest may be started from them
+    COPYING = "copying"  # a copy is in progress or was interrupted: `Undo` tells whether it can be rolled back
     WHOLE = "whole"  # one whole epoch, once all batches that count are written to them
     HANDED_OVER = "handed-over"  # a guest may have written to them since: no batch counts
+
+
+class Undo(StrEnum):
+    """Whether a copy to the volumes can be rolled back (secondary/disks/undo.py)."""
+
+    NONE = "none"  # no copy is in progress, or the volumes held no consistent data before it
+    ACTIVE = "active"  # the undo log restores the last consistent state
+    OVERFLOWED = "overflowed"  # the undo log was abandoned: the volumes are a mixture until a copy completes
+
+
+class UndoEnd(NamedTuple):
+    """The valid part of an undo log."""
+
+    length: int = 0  # bytes
+    digest: bytes = b""  # chained over all records
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +84,14 @@ class Mark:
     store: str  # names this journal and what it has seen: 32 random hex digits, made with its first mark
     samples: bytes = b""  # by which the secondary recognizes the volumes (secondary/disks/samples.py)
     time: float = 0.0  # s since 1970; when the guest's disks were last known to equal `epoch`. 0: never
+    undo: Undo = Undo.NONE
+    undo_end: UndoEnd = UndoEnd()  # noqa: RUF009 - immutable
+    resume: bytes = b""  # the resume point of the copy (wire/resume.py); empty: there is none
+
+    @property
+    def has_replica(self) -> bool:
+        """Whether the volumes are a replica from which an operator can force a boot, consistent or not."""
+        return self.state is DiskState.WHOLE or (self.state is DiskState.COPYING and self.undo is not Undo.NONE)
 
     def render(self) -> bytes:
         """Return the mark as the block that stands in its slot. Raises ValueError if there are too many disks."""
@@ -77,8 +101,10 @@ class Mark:
             "epoch": self.epoch,
             "disks": dict(self.disks),
             "store": self.store,
-            "samples": self.samples.hex(),
+            "samples": b64encode(self.samples).decode(),
             "time": self.time,
+            "undo": [self.undo, self.undo_end.length, self.undo_end.digest.hex()],
+            "resume": self.resume.hex(),
         }
         body = json.dumps(fields, sort_keys=True).encode()
         text = b"\n".join((_MARK, body, hashlib.sha256(body).hexdigest().encode(), b""))
@@ -94,14 +120,18 @@ class Mark:
         if magic != _MARK or check.rstrip(b"\0") != hashlib.sha256(body).hexdigest().encode() + b"\n":
             return None
         fields: dict[str, Any] = json.loads(body)
+        undo, length, digest = fields["undo"]
         return cls(
             fields["number"],
             DiskState(fields["state"]),
             Epoch(*fields["epoch"]),
             fields["disks"],
             fields["store"],
-            bytes.fromhex(fields["samples"]),
+            b64decode(fields["samples"]),
             fields["time"],
+            Undo(undo),
+            UndoEnd(length, bytes.fromhex(digest)),
+            bytes.fromhex(fields["resume"]),
         )
 
 

@@ -214,11 +214,27 @@ def of_disks(domain: dict[str, Any]) -> Iterator[str]:
     if copied is not None:
         # The guest writes on meanwhile, and that is copied, too.
         yield f"its disks are being copied: {min(99, 100 * copied // disks['bytes'])}% of {format_size(disks['bytes'])}"
+    if disks.get("state") == "copying":
+        yield from of_undo_log(disks)
     # Volumes that were handed over are the guest's as long as it runs, and stale once it runs elsewhere.
     kept = ("whole", "handed-over") if domain.get("state") in ("failed", "unfinished") else ("whole",)
     if disks.get("state") in kept and disks["time"] and domain.get("committed_epoch") is None:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(disks["time"]))
         yield f"its disks are here as they were at epoch {disks['epoch']}, about {when} UTC"
+
+
+def of_undo_log(disks: dict[str, Any]) -> Iterator[str]:
+    """Report what a forced failover would boot from while a resync is incomplete."""
+    if disks.get("undo_log") == "overflowed":
+        yield (
+            "its disks here are INCONSISTENT until the resync completes, because the undo log has overflowed "
+            "(disk-undo-log). A forced failover would boot from a mixture of old and new data"
+        )
+    elif disks.get("undo_log") == "active":
+        state = "the state in which the guest left them on this host"
+        if disks["epoch"] and disks["time"]:
+            state = f"epoch {disks['epoch']}, {time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(disks['time']))} UTC"
+        yield f"a forced failover would roll its disks back to {state}"
 
 
 def called(domain: dict[str, Any]) -> str:

@@ -20,6 +20,7 @@
 
 #define CK_DISKS_MAX 16u                /* of one guest */
 #define CK_REGION_BYTES (1u << 20)      /* 8 bytes for each: 4 MiB for a disk of 512 GiB */
+#define CK_SESSIONS 4u                  /* the secondary's resume point is from one of the last sessions */
 #define CK_WRITE_MAX (512u << 10)       /* bytes of data in one record; a frame has room for at least one */
 #define CK_WRITE_ZEROS 1u               /* the write is of zeros, and its record has no data */
 #define CK_WRITE_SKIP 2u                /* no write: the next record is at the beginning of the ring */
@@ -50,12 +51,16 @@ struct ck_recorder_state {
     uint64_t taking;                /* 1: writes are recorded. 0: they are only noted by region */
     uint64_t tail;                  /* the ring's memory before this position is free */
     struct ck_synced synced;
+    uint64_t sessions[CK_SESSIONS]; /* random numbers of the sessions whose resume points count epochs as this memory
+                                     * does (wire/resume.py); 0: none */
     /* Changed by the writer. */
     uint64_t head;                  /* the next record's position */
     uint64_t busy;                  /* odd while a write is being recorded */
     uint64_t lost;                  /* 1: a write found no room in the ring, and since then none is recorded */
     uint64_t copy_left;             /* bytes that whoever serves the disks has still to record, because the engine has
                                      * asked for a copy */
+    uint64_t copy_from;             /* unless `copy_left` is 0: the first region of that copy, counted across all disks,
+                                     * that may not be recorded completely. Stored before `copy_left` */
     /* Changed by the engine. Last, because a leg of the release before has no such word: 0 there. */
     uint64_t copy_stop;             /* the copy rests while `copy_left` is no more than this; 0: it never rests */
 };

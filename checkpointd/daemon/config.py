@@ -419,6 +419,13 @@ class SecondaryOptions(CommonOptions):
         "takes twice as much room in the state directory",
         file_only=FILE_ONLY,
     )
+    disk_undo_log: int = setting(
+        size("1MiB", "1TiB"),
+        "4GiB",
+        "the largest size of a guest's undo log, which keeps the last consistent disks bootable during a resync. The "
+        "log takes space in the state directory only during a resync, and only for sectors that change",
+        file_only=FILE_ONLY,
+    )
     metrics: Listen = setting(
         address(auto=False), f"127.0.0.1:{SECONDARY_METRICS_PORT}", "address and port of /metrics, /livez and /readyz"
     )

@@ -303,6 +303,10 @@ class StandbyMetrics(GuestMetrics):
         self._disks_synced = self._gauge("disks_synced_epoch", "The last epoch that is on the volumes of its disks.")
         self._disks_copied = self._gauge("disks_copied_bytes", "Bytes that a copy of its disks has brought here.")
         self._disks_journal = self._gauge("disks_journal_ratio", "How full the journal of its disks is.")
+        self._undo_bytes = self._gauge("disks_undo_log_bytes", "Size of the undo log of a resync of its disks.")
+        self._undo_overflowed = self._gauge(
+            "disks_undo_log_overflowed", "1: its disks here are inconsistent, and the resync cannot be rolled back."
+        )
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
         return {"uuid": self._uuid, **labels}
@@ -328,6 +332,8 @@ class StandbyMetrics(GuestMetrics):
             self._disks_synced.set(status["epoch"] or 0)
             self._disks_copied.set(status.get("copied_bytes") or 0)
             self._disks_journal.set(status.get("journal_used") or 0)
+            self._undo_bytes.set(status.get("undo_log_bytes") or 0)
+            self._undo_overflowed.set(status.get("undo_log") == "overflowed" and status["state"] != "handed-over")
 
     def replica_bytes(self, size: int) -> None:
         self._replica.set(size)

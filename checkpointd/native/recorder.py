@@ -122,6 +122,27 @@ class Recorder:
         self._state.copy_left = left
 
     @property
+    def copy_from(self) -> int:
+        """The first region of the requested copy that may not be recorded completely, counted across all disks. The
+        number of all regions if the copy is complete.
+        """
+        return int(self._state.copy_from if self._state.copy_left else self._state.nr_regions)
+
+    def copying(self, disk: int, region: int) -> None:
+        """Set `copy_from`. Only the process that serves the disks may do this, before it sets `copy_left`."""
+        self._state.copy_from = self._state.first_region[disk] + region
+
+    @property
+    def sessions(self) -> list[int]:
+        """The last sessions whose resume points refer to this recorder's epochs (ResumePoint.session), newest first."""
+        return [session for session in self._state.sessions if session]
+
+    @sessions.setter
+    def sessions(self, sessions: Sequence[int]) -> None:
+        """Store as many of these as there is room for."""
+        self._state.sessions = [*sessions, *[0] * lib.CK_SESSIONS][: lib.CK_SESSIONS]
+
+    @property
     def may_copy(self) -> int:
         """How many bytes of the copy may be recorded now."""
         return max(0, self._state.copy_left - self._state.copy_stop)

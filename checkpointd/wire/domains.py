@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.domain import DomainInfo, HostIdentity
 from checkpointd.wire import checks, fields
+from checkpointd.wire.resume import PACKED_MAX, ResumePoint
 
 if TYPE_CHECKING:
     from checkpointd.wire.fields import Fields
@@ -17,6 +18,7 @@ PFNS_MAX: Final = 1 << 36  # 256 TiB of guest
 DOMID_MAX: Final = 0x7FEF  # the last domid of an ordinary domain; those above are Xen's own
 DISKS_MAX: Final = 16  # of one guest (csrc/recorder.h)
 _STORE: Final = re.compile(r"[0-9a-f]{32}")
+_HEX: Final = re.compile(r"([0-9a-f]{2})+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +28,7 @@ class SyncedDisks:
     store: str  # 32 hex digits, which name these volumes and what they have seen
     term: int
     epoch: int  # the last one of that term, of any session, that has changed a disk; 0: they are no whole epoch
+    resume: ResumePoint | None = None  # how far an interrupted copy has come; only with epoch 0
 
 
 def as_sent(info: DomainInfo) -> DomainInfo:
@@ -78,12 +81,23 @@ def decode_uuid(document: Fields) -> str:
     return text
 
 
+def encode_disks(disks: SyncedDisks | None) -> dict[str, Any] | None:
+    """Return what WELCOME reports of the secondary's volumes as a JSON object."""
+    if disks is None:
+        return None
+    return {**asdict(disks), "resume": disks.resume.pack().hex() if disks.resume else ""}
+
+
 def decode_disks(document: Fields | None) -> SyncedDisks | None:
     if document is None:
         return None
     store = document.text("store", 32)
     if not _STORE.fullmatch(store):
         document.fail("store", "is not 32 hexadecimal digits")
-    disks = SyncedDisks(store, document.integer("term"), document.integer("epoch"))
+    packed = document.text("resume", 2 * PACKED_MAX)
+    resume = ResumePoint.unpack(bytes.fromhex(packed)) if _HEX.fullmatch(packed) else None
+    if packed and resume is None:
+        document.fail("resume", "is no resume point")
+    disks = SyncedDisks(store, document.integer("term"), document.integer("epoch"), resume)
     document.done()
     return disks

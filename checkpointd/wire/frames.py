@@ -94,6 +94,7 @@ class Kind(IntEnum):
     WRITES = 0x89
     DEVICES = 0x8A
     ALIKE = 0x8B
+    PROGRESS = 0x8C
 
     DIGESTS = 0xC1
     TAKEN = 0xC2
@@ -175,6 +176,7 @@ _SHAPES: Final = {
     Kind.WRITES: _shape(_IN_PART, low=32, high=BULK_PAYLOAD_MAX, unit=32),
     Kind.DEVICES: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
     Kind.ALIKE: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
+    Kind.PROGRESS: _shape(_IN_PART, low=24, high=72, unit=16, offset=8),
     Kind.DIGESTS: _shape("sequence flags digest", low=8, high=BULK_PAYLOAD_MAX, unit=16, offset=8),
     Kind.TAKEN: _shape("epoch part sequence"),
 }

@@ -500,7 +500,7 @@ def _encode_welcome(welcome: Welcome) -> bytes:
             "secondary": asdict(welcome.secondary),
             "silence_ns": welcome.silence_ns,
             "fence_ns": welcome.fence_ns,
-            "disks": asdict(welcome.disks) if welcome.disks else None,
+            "disks": domains.encode_disks(welcome.disks),
         }
     )
 

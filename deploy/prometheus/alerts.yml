@@ -144,6 +144,15 @@ groups:
           description: >-
             A disk of one of the hosts is failing. Look for its errors in both kernels' logs, and replace it.
 
+      - alert: CheckpointdUndoLogOverflowed
+        expr: max by (domain, uuid) (checkpointd_disks_undo_log_overflowed) > 0
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#the-undo-log-has-overflowed"
+          summary: "The secondary's disks of {{ $labels.domain }} are inconsistent until their resync completes"
+          description: >-
+            The undo log has overflowed, so the primary's host has the only consistent disks. Let the resync complete.
+
       - alert: CheckpointdOutputDropped
         expr: sum by (domain, uuid) (increase(checkpointd_output_dropped_packets_total[5m])) > 0
         labels: {severity: warning}

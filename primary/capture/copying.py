@@ -24,7 +24,10 @@ from checkpointd.errors import HypervisorError
 from checkpointd.native.recorder import REGION_BYTES
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from checkpointd.hypervisor.port import Disks
+    from checkpointd.wire.resume import Span
 
     from .comparison import Comparison, Found
 
@@ -48,6 +51,7 @@ class RegionCopy:
         # One of these for each region of each disk.
         self._regions = [bytearray(self._recorder.regions(disk)) for disk in range(self._recorder.disks)]
         self._unsettled = 0  # how many are not settled
+        self._resumed: Sequence[Span] = ()  # what the standby had of an interrupted copy when the session began
         self._rest_at = 0  # bytes; the copy rests while no more are left
         # Disk, region and digest of each region that was found alike. The standby has to be told, because it sees that
         # the copy is whole. Whoever does that clears the list.
@@ -58,15 +62,31 @@ class RegionCopy:
         """How many bytes are still to be compared or recorded."""
         return self._recorder.copy_left + REGION_BYTES * self._unsettled
 
-    def forget(self) -> None:
-        """Leave nothing to be copied, because a session begins."""
+    @property
+    def first_left(self) -> int:
+        """The first region, counted across all disks, that is still to be compared or recorded. The number of all
+        regions if there is none.
+        """
+        first = 0
+        for regions in self._regions:
+            found = [
+                at for state in (_DOUBTFUL, _ASKED, _DIFFERS) if self._unsettled and (at := regions.find(state)) >= 0
+            ]
+            first += min(found, default=len(regions))
+            if found:
+                break
+        return min(first, self._recorder.copy_from)
+
+    def forget(self, resumed: Sequence[Span] = ()) -> None:
+        """Leave nothing to be copied, because a session begins. `resumed`: see ResumePoint.spans."""
+        self._resumed = resumed
         self._comparison.forget()
         self._regions, self._unsettled = [bytearray(len(regions)) for regions in self._regions], 0
         self.alike.clear()
 
     def begin(self, since: int) -> None:
-        """Copy what was written after the recorder's epoch `since`, and what the copy before has still to do. Call
-        Recorder.begin() first. Raises HypervisorError.
+        """Copy what was written after the recorder's epoch `since`, and what the copy before has still to do. With 0,
+        continue at the session's resume point, if any. Call Recorder.begin() first. Raises HypervisorError.
         """
         self._disks.watch()
         self._comparison.forget()
@@ -74,17 +94,33 @@ class RegionCopy:
             self._regions[disk][region] = _DOUBTFUL
         self.alike.clear()
         for disk, regions in enumerate(self._regions):
-            written = self._recorder.written_after(disk, since)
-            if len(written) == len(regions):  # so nobody knows which
+            written, known = self._written(disk, since)
+            if len(written) == known:  # so nobody knows which
                 regions[:] = bytes([_DOUBTFUL]) * len(regions)
                 continue
             regions[:] = regions.translate(_ANEW)
+            regions[known:] = bytes([_DOUBTFUL]) * (len(regions) - known)
             for region in written:
                 regions[region] = _SETTLED
             if written:
                 self._disks.copy(disk, written)
         self._unsettled = sum(len(regions) - regions.count(_SETTLED) for regions in self._regions)
         self.go_on()
+
+    def _written(self, disk: int, since: int) -> tuple[list[int], int]:
+        """Return the regions of a disk that the standby is known to need, and for how many regions from the first on
+        that is known.
+        """
+        size = len(self._regions[disk])
+        if since:
+            return self._recorder.written_after(disk, since), size
+        written, known, before = [], 0, sum(map(len, self._regions[:disk]))
+        for span in self._resumed:
+            end = min(span.end - before, size)
+            if span.closed and end > known:
+                written += self._recorder.written_after(disk, span.closed, known, end - known)
+                known = end
+        return written, known
 
     def rest_at(self, left: int) -> None:
         """Let the copy rest while no more than `left` bytes of it are left, because of the user's rate. 0: it never

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from typing import TYPE_CHECKING
 
 from checkpointd.native.recorder import FRAME_BYTES, Synced
 from checkpointd.wire.frames import ALIKE_ENTRY, Kind
+from checkpointd.wire.resume import ResumePoint, Span
 
 from . import scrub
 from .copy_rate import CopyRate
@@ -46,6 +48,8 @@ class DiskTaker:
         # The standby has, or will have, all that was written up to this epoch, except what a copy under way has not
         # recorded. Later writes come by copy() or take().
         self._since = 0
+        # What the standby has once it has all parts taken so far. Set by meet().
+        self._point: ResumePoint | None = None
         # The frames of the part in each arena, and the mark that frees their records.
         self._parts: list[tuple[list[Frame], int]] = [([], 0)] * arenas
         self._changed = False  # a disk has changed since the last epoch in `_unsynced`
@@ -70,11 +74,25 @@ class DiskTaker:
         self._store = bytes.fromhex(there.store) if there else b""
         self._since = 0
         self._has = None
-        self._copy.forget()
         self._scrub.forget()
         if noted and there and self._store == noted.store and (there.term, there.epoch) >= (noted.term, noted.epoch):
             self._since = noted.closed
             self._has = scrub.Synced(noted.epoch, noted.closed)
+        self._resume(there.resume if there else None)
+
+    def _resume(self, point: ResumePoint | None) -> None:
+        """Continue the copy at the standby's resume point, if this recorder has issued it. Otherwise begin at `_since`.
+
+        Each session gets a new number, so a recorder that was restored or cloned does not recognize later points.
+        """
+        regions = sum(map(self._recorder.regions, range(self._recorder.disks)))
+        sessions, spans = self._recorder.sessions, [Span(regions, self._since)]
+        if point and point.session in sessions and point.spans[-1].end == regions:
+            spans = [*point.spans]
+            sessions.sort(key=lambda each: each != point.session)  # keep it until the standby has stored a newer one
+        self._point = ResumePoint(secrets.randbits(64) | 1, tuple(spans))
+        self._recorder.sessions = [self._point.session, *sessions]
+        self._copy.forget(self._point.spans)
 
     def copy(self) -> None:
         """Record anew, and have all copied that the standby lacks. Call this while no part is in flight: its records
@@ -97,6 +115,7 @@ class DiskTaker:
         recorder, `closed`. Raises RecordsLostError, and NativeError if whoever serves the disks stands still: the next
         call then takes all.
         """
+        complete = self._copy.first_left  # before the epoch ends, so that it has all records of the earlier regions
         if closed is None:
             closed = self._recorder.close_epoch()
         self._copy.go_on()
@@ -104,6 +123,10 @@ class DiskTaker:
         self._since = closed
         frames = [Frame(Kind.WRITES, piece, key.digest(piece)) for piece in pieces]
         frames += [Frame(Kind.ALIKE, piece, key.digest(piece)) for piece in self._left_out()]
+        if frames and self._point:
+            point = memoryview(self._point.pack())
+            frames.append(Frame(Kind.PROGRESS, point, key.digest(point)))
+            self._point = self._point.advanced(complete, closed)
         # Without writes the mark is behind records of an earlier part, which may still be in flight.
         self._parts[arena] = (frames, mark if pieces else 0)
         self._changed |= bool(pieces)

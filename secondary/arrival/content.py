@@ -16,6 +16,7 @@ from checkpointd.stream.libxl import LibxlType
 from checkpointd.stream.records import split_records
 from checkpointd.wire.frames import AUDIT_ENTRY, FrameError, Kind
 from checkpointd.wire.reduced import Codec, Reduced, unpack
+from checkpointd.wire.resume import ResumePoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -118,9 +119,14 @@ WRITES: Section[list[Octets]] = Section(  # records of writes to disks
 ALIKE: Section[list[records.Alike]] = Section(  # regions of disks that the primary leaves out
     Kind.ALIKE, lambda frames: [entry for frame in frames for entry in records.split_alike(frame)]
 )
+PROGRESS: Section[ResumePoint | None] = Section(  # how far a resync of the disks had come before this part
+    Kind.PROGRESS,
+    lambda frames: ResumePoint.unpack(bytes(frames[-1])) if frames else None,
+    lambda payload, _: None if ResumePoint.unpack(bytes(payload)) else "is no resume point",
+)
 
 SECTIONS: dict[Kind, Section[Any]] = {
-    section.kind: section for section in (PAGES, REDUCED, ZERO, GONE, CONTEXT, DEVICES, AUDIT, WRITES, ALIKE)
+    section.kind: section for section in (PAGES, REDUCED, ZERO, GONE, CONTEXT, DEVICES, AUDIT, WRITES, ALIKE, PROGRESS)
 }
 
 

@@ -2,12 +2,14 @@
 
 store: takes epochs in and brings them to the volumes by way of a journal; journal: the format of that journal, and what
 counts after a crash; writes: what is written to disks, each byte once; files: volumes and journals as the kernel has
-them; samples: whether they are still the same volumes.
+them; samples: whether they are still the same volumes; undo: the log by which a resync is rolled back; recovery:
+booting from the volumes without the secondary.
 """
 
 from __future__ import annotations
 
 from .files import DirectFile as DirectFile
+from .files import UndoFile as UndoFile
 from .files import make_journal as make_journal
 from .store import DiskError as DiskError
 from .store import DiskFailedError as DiskFailedError

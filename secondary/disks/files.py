@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 STEP: Final = 1 << 20  # bytes in one call of the kernel; larger ones are no faster
 _SECTORS: Final = (512, BLOCK)  # bytes; the sizes that disks have
+# Bytes that an undo log leaves free in its file system. A failover has to write its records there.
+RESERVE: Final = 64 << 20
 
 
 class File(Protocol):
@@ -40,6 +42,16 @@ class File(Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+class LogFile(File, Protocol):
+    """The file of an undo log, which grows as it is written."""
+
+    limit: int  # bytes that the log may take
+
+    def clear(self) -> None:
+        """Free the file's space."""
+        ...
 
 
 class DirectFile:
@@ -123,6 +135,37 @@ class DirectFile:
             else:
                 return sector
         raise OSError(errno.EINVAL, f"has sectors of more than {BLOCK} bytes")
+
+
+class UndoFile(DirectFile):
+    """The undo log beside a journal. It takes space only during a resync, and never fills its file system."""
+
+    def __init__(self, journal: Path, limit: int) -> None:
+        """Open the log, and create it if it is missing. Raises StateError."""
+        path = journal.with_suffix(".undo")
+        self.limit = limit
+        try:
+            if not path.exists():
+                path.touch(0o600)
+                fsync_directory(path.parent)
+            super().__init__(path)
+        except OSError as error:
+            raise StateError(
+                f"the undo log {path} cannot be opened ({error.strerror}): check its file system"
+            ) from error
+
+    def write(self, offset: int, data: Octets) -> None:
+        """Write to the log. Raises OSError; ENOSPC if less than RESERVE would remain free."""
+        space = os.fstatvfs(self._fd)
+        if space.f_bavail * space.f_frsize - len(data) < RESERVE:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        super().write(offset, data)
+        self.size = max(self.size, offset + len(data))
+
+    def clear(self) -> None:
+        if self.size:
+            os.ftruncate(self._fd, 0)
+            self.size = 0
 
 
 def make_journal(path: Path, area: int) -> None:

@@ -5,7 +5,7 @@ Another thread brings what is committed to the volumes, by sync(), and no ack wa
 room.
 
 A copy that fits the journal leaves the volumes at their old epoch until it is whole. A larger one is written to the
-volumes as it comes. So the old epoch has to be given up first, with the replica that belongs to it.
+volumes as it comes. The replica of the memory is dropped first, and an undo log keeps the old epoch bootable.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import faults
-from checkpointd.authority.volumes import DiskState, Epoch, Use, Volumes, journal_of
+from checkpointd.authority.volumes import DiskState, Epoch, Undo, Use, Volumes, journal_of
 from checkpointd.domain import EndReason
 from checkpointd.errors import StateError
 from checkpointd.secondary.arrival.budget import Reservation
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
 
-from .files import make_journal, open_exclusively
+from .files import UndoFile, make_journal, open_exclusively
 from .left import Left, look
 from .records import split
 from .regions import Regions
-from .store import DiskError, DiskFailedError, DiskStore, JournalFullError, TooLargeError
+from .store import COPIED, DiskError, DiskFailedError, DiskStore, JournalFullError, TooLargeError
 from .writes import Write
 
 if TYPE_CHECKING:
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from checkpointd.domain import DomainInfo
     from checkpointd.secondary.arrival.budget import Budget
     from checkpointd.wire.frames import Digester, Octets
+    from checkpointd.wire.resume import ResumePoint
 
     from .records import Alike
 
@@ -51,10 +52,18 @@ class GuestDisks:
     """
 
     def __init__(
-        self, uuid: str, state_dir: Path, area: int, budget: Budget, find: Callable[[DomainInfo], Mapping[str, Path]]
+        self,
+        uuid: str,
+        state_dir: Path,
+        area: int,
+        budget: Budget,
+        find: Callable[[DomainInfo], Mapping[str, Path]],
+        *,
+        undo_limit: int,
     ) -> None:
         """`area`: bytes of writes that the journal takes at least. `budget`: for writes that wait in memory. `find`
-        returns where this host has the guest's disks, or raises HypervisorError.
+        returns where this host has the guest's disks, or raises HypervisorError. `undo_limit`: the largest size of the
+        undo log, in bytes.
         """
         self.trouble = ""  # why the last sync() has failed; "": it has not
         # Why a region could not be read, by disk and offset, until it can be. The guest would get that error.
@@ -64,6 +73,9 @@ class GuestDisks:
         self._journal = journal_of(state_dir, uuid)
         self._notes = Volumes(state_dir)  # which say who may open the volumes
         self._area = area
+        self._undo_limit = undo_limit
+        self._undo_lost = ""  # the last value of DiskStore.undo_lost that was logged
+        self._name = ""  # the guest's, as of the last session
         self._find = find
         self._memory = Reservation(budget)
         self._sizing = threading.Lock()  # held while `_memory` is made to fit what waits
@@ -78,6 +90,9 @@ class GuestDisks:
         self._closed = self._seen = 0
         self._copied = 0  # bytes that this session's copy has written to the volumes
         self._regions = Regions({})  # the session's
+        # The session's last resume point, and the last one that holds without the uncommitted writes.
+        self._point: ResumePoint | None = None
+        self._committed_point: ResumePoint | None = None
         self._from_nothing = False  # the volumes were no whole epoch before the copy, so it has to have all of them
         self._broken = ""  # why the session has ended; the next one is refused with that
         self._replica: int | None = None  # the committed epoch of the guest's memory that the volumes belong to
@@ -103,7 +118,20 @@ class GuestDisks:
             return False
         self.trouble = ""
         self._fit(store)
+        self._log_overflow(store)
         return True
+
+    def _log_overflow(self, store: DiskStore) -> None:
+        reason, logged = store.undo_lost, self._undo_lost
+        self._undo_lost = reason
+        if reason and reason != logged:
+            log.error(
+                "%s (%s): the resync of its disks can no longer be rolled back: %s. The disks on this host are "
+                "inconsistent until the resync completes. Keep the primary running until then",
+                self._name,
+                self._uuid,
+                reason,
+            )
 
     def digests(self, key: Digester, disk: int, first: int, count: int) -> tuple[int, bytes]:
         """Return what some regions of a disk are, as `epoch` and `digests` of the message Regions. Takes as long as the
@@ -135,6 +163,12 @@ class GuestDisks:
         return self._store is not None
 
     @property
+    def have_replica(self) -> bool:
+        """Whether the volumes are open, and an operator could force a boot from them (Mark.has_replica)."""
+        store = self._store
+        return store is not None and (store.state is DiskState.WHOLE or store.undo is not Undo.NONE)
+
+    @property
     def synced(self) -> SyncedDisks | None:
         """The epoch that the volumes certainly are, also after a power cut; None: they are no whole epoch."""
         store = self._store
@@ -143,10 +177,11 @@ class GuestDisks:
     @property
     def greeting(self) -> SyncedDisks | None:
         """The epoch that WELCOME names, so that the primary copies only what was written since. Epoch 0: the volumes
-        are no whole epoch, so all has to be copied. The store has its name in any case, because the primary notes by
-        that what it hears later. None: the guest has no disks.
+        are no whole epoch, so the copy continues at the resume point, or has all regions. The store has its name in
+        any case, because the primary notes by that what it hears later. None: the guest has no disks.
         """
-        return self.synced or (SyncedDisks(self._store.name, 0, 0) if self._store else None)
+        store = self._store
+        return self.synced or (SyncedDisks(store.name, 0, 0, store.resume) if store else None)
 
     @property
     def synced_epoch(self) -> int:
@@ -166,8 +201,13 @@ class GuestDisks:
                 "bytes": sum(self._disks.values()),
                 "copied_bytes": self._got if copying else None,
                 "journal_used": store.fill,
+                "undo_log": str(store.undo),
+                "undo_log_bytes": store.undo_bytes,
             }
-        return {"state": str(left.state), "epoch": left.epoch.number or None, "time": left.time} if left else None
+        if left is None:
+            return None
+        epoch, when = left.epoch.number or None, left.time or None
+        return {"state": str(left.state), "epoch": epoch, "time": when, "undo_log": str(left.undo)}
 
     @property
     def _got(self) -> int:
@@ -214,20 +254,30 @@ class GuestDisks:
         self._closed = self._seen = self._copied = 0
         self._given = self._owed = None
         self.unreadable.clear()
-        self._regions = Regions(info.disks)
+        self._name, self._point, self._committed_point = info.name, None, None
+        resume = self._store.resume if self._store else None
+        self._regions = Regions(info.disks, resume.known if resume else 0)
         self._from_nothing = False
         if self._store is not None:
             self._left = None
             self._store.forget()
             self._fit(self._store)
-            self._from_nothing = self._store.state is not DiskState.WHOLE
+            self._from_nothing = self._store.state is not DiskState.WHOLE and self._regions.lacking > 0
         self._fits = True
 
     def admit(
-        self, epoch: int, frames: Sequence[Octets], alike: Sequence[Alike] = (), *, final: bool, alone: bool
+        self,
+        epoch: int,
+        frames: Sequence[Octets],
+        alike: Sequence[Alike] = (),
+        point: ResumePoint | None = None,
+        *,
+        final: bool,
+        alone: bool,
     ) -> None:
         """Take in what a part has of writes, before the part is acked: afterwards its commit cannot fail. `alike`: the
-        regions that the engine leaves out. `alone`: there is no replica whose epoch the volumes have to keep.
+        regions that the engine leaves out. `point`: the part's resume point; None: the previous one still holds.
+        `alone`: there is no replica whose epoch the volumes have to keep.
 
         Raises JournalFullError: the same call succeeds after a sync(). TooLargeError: the same call succeeds once the
         replica is given up. DiskError: the volumes have failed, or what has come is wrong.
@@ -240,11 +290,14 @@ class GuestDisks:
         self._epoch = epoch
         if self._broken:
             raise DiskFailedError(self._broken)
+        self._point, self._committed_point = point or self._point, self._committed_point or point
         try:
             for region in alike:
                 self._regions.alike(*region)
             if store.state is not DiskState.WHOLE:
                 raise TooLargeError("the volumes are no whole epoch")
+            if alone and not final and store.waiting > COPIED and self._undo_limit >= self._area:
+                raise TooLargeError("progress is kept only on the volumes, and the undo log protects the old epoch")
             self._reserve(store, sum(map(len, frames)), final=final)
             store.admit(self._writes(frames))
         except TooLargeError:
@@ -261,6 +314,7 @@ class GuestDisks:
         if self._store is not None:
             self._store.commit(Epoch(self._term, epoch))
             self._replica, self._closed = epoch, self._seen
+            self._committed_point = self._point
 
     def _copy(self, store: DiskStore, frames: Sequence[Octets], *, final: bool) -> None:
         """Have a part written to the volumes, and with a final part make them a whole epoch."""
@@ -270,10 +324,8 @@ class GuestDisks:
         try:
             writes = [*self._writes(frames)]
             if store.state is not DiskState.COPYING:
-                if self._copied and store.state is not DiskState.WHOLE:  # sync() has failed just now
-                    raise DiskFailedError("a part of the copy could not be written to the disks here: see the log")
-                store.copy()
-            store.lay(writes)
+                store.copy(self._committed_point)
+            store.lay(writes, self._point)
             if not has_room:
                 store.sync()  # now, because these writes may not wait in memory
             self._copied += sum(write.length for write in writes)
@@ -396,7 +448,7 @@ class GuestDisks:
         """Close all files. What is committed and not synced is lost, except what is in the journal."""
         store, self._store = self._store, None
         if store is not None:
-            self._left = Left(store.state, store.synced, store.time)
+            self._left = Left(store.state, store.synced, store.time, store.undo)
             store.close()
         with self._sizing:
             self._memory.release()
@@ -411,8 +463,9 @@ class GuestDisks:
         volumes = {disk: str(paths[disk]) for disk in info.disks}
         note = self._notes.claims(self._uuid).note
         untouched = note is not None and note.use in (Use.STANDBY, Use.FREE) and note.volumes == volumes
+        booted = note is not None and note.use in (Use.GUEST, Use.TAKEN) and note.volumes == volumes
         # First the mark, then the note. Until there is a mark, only the note tells that a guest has had the volumes.
-        store = self._open(info, paths, untouched=untouched)
+        store = self._open(info, paths, untouched=untouched, booted=booted)
         self._tell(info.name, store.exchanged)
         try:
             self._notes.stand_by(self._uuid, info.name, volumes)
@@ -421,7 +474,7 @@ class GuestDisks:
             raise
         return store
 
-    def _open(self, info: DomainInfo, paths: Mapping[str, Path], *, untouched: bool) -> DiskStore:
+    def _open(self, info: DomainInfo, paths: Mapping[str, Path], *, untouched: bool, booted: bool = False) -> DiskStore:
         """Open journal and volumes. Raises StateError."""
         with ExitStack() as undo:
             volumes = {}
@@ -440,6 +493,7 @@ class GuestDisks:
                     "room there, or set a smaller disk-journal"
                 ) from error
             journal = undo.enter_context(closing(open_exclusively(self._journal, "the journal of the guest's disks")))
-            store = DiskStore(journal, volumes, untouched=untouched)
+            undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit)))
+            store = DiskStore(journal, volumes, undo_file, untouched=untouched, booted=booted)
             undo.pop_all()
         return store

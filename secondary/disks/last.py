@@ -46,10 +46,10 @@ class LastDisks:
 
     @property
     def are_all_there_is(self) -> bool:
-        """Whether the disks are one whole epoch, nothing else is here of the guest, and its primary is silent."""
+        """Whether the disks are a replica, nothing else is here of the guest, and its primary is silent."""
         machine = self._machine
         no_memory = machine.state is State.RETIRED or (machine.state is State.SYNCING and not machine.pending)
-        return no_memory and machine.old.silent_ns > 0 and self._disks.synced is not None
+        return no_memory and machine.old.silent_ns > 0 and self._disks.have_replica
 
     def free(self) -> bool:
         """Close the volumes, because an operator says that the guest's host is lost. Return whether they are closed, so

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from checkpointd.authority.volumes import DiskState, Epoch, Use, Volumes, journal_of, read_mark
+from checkpointd.authority.volumes import DiskState, Epoch, Undo, Use, Volumes, journal_of, read_mark
 from checkpointd.errors import StateError
 
 from .files import DirectFile
@@ -21,6 +21,7 @@ class Left(NamedTuple):
     state: DiskState
     epoch: Epoch
     time: float  # s since 1970; when the guest's disks were last known to equal that epoch
+    undo: Undo
     name: str = ""  # the guest's
     exchanged: str = ""  # why the volumes are not those that were closed (DiskStore.exchanged); "": they are
 
@@ -40,18 +41,18 @@ def look(state_dir: Path, uuid: str) -> Left | None:
             found = what_is_left(journal, volumes)
             if found is None:
                 return None
-            return Left(found.state, found.epoch, found.time, note.name if note else "", found.exchanged)
+            return Left(found.state, found.epoch, found.time, found.undo, note.name if note else "", found.exchanged)
     except (OSError, StateError):
         return None
 
 
 def whole_replicas(state_dir: Path) -> dict[str, str]:
-    """Return the guests whose disks earlier processes have left here as a whole replica: name by UUID. Raises
-    StateError.
+    """Return the guests whose disks earlier processes have left here as a replica (Mark.has_replica): name by UUID.
+    Raises StateError.
     """
     found = {}
     for note in Volumes(state_dir).notes():
         mark = read_mark(journal_of(state_dir, note.uuid))
-        if note.use is Use.STANDBY and mark is not None and mark.state is DiskState.WHOLE:
+        if note.use is Use.STANDBY and mark is not None and mark.has_replica:
             found[note.uuid] = note.name
     return found

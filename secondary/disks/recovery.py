@@ -6,9 +6,8 @@ from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from checkpointd.authority.volumes import DiskState, journal_of
-from checkpointd.errors import StateError
 
-from .files import open_exclusively
+from .files import UndoFile, open_exclusively
 from .store import DiskStore
 
 if TYPE_CHECKING:
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 class Recovered(NamedTuple):
     """What the volumes contain after recover()."""
 
-    epoch: Epoch  # the last consistent epoch
+    epoch: Epoch  # the last consistent epoch; (0, 0): the volumes are as the guest left them on this host
     time: float | None  # when the data of that epoch was current, in s since 1970; None: unknown
     consistent: bool  # False: the undo log had overflowed, so the volumes are a mixture of `epoch` and later data
 
@@ -29,6 +28,8 @@ class Recovered(NamedTuple):
 @contextmanager
 def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[Recovered]:
     """Bring the volumes of a guest's replica to their last consistent epoch, and mark them as handed over.
+
+    Replays the journal, or rolls an interrupted resync back.
 
     `paths`: the volume of each disk, such as xvda. The journal and the volumes stay open exclusively during the `with`
     block, so that the secondary cannot take them back before the caller has recorded their new owner. The call can be
@@ -44,10 +45,7 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
             disk: files.enter_context(closing(open_exclusively(volume, f"the guest's disk {disk}")))
             for disk, volume in paths.items()
         }
-        store = DiskStore(journal, volumes, untouched=True)
-        if store.state is not DiskState.WHOLE and not store.exchanged:
-            raise StateError(
-                "the first copy of the guest's disks to this host did not complete, so the guest cannot start from "
-                "them. Start it on the host that has its disks"
-            )
-        yield Recovered(store.hand_over(), store.time or None, consistent=True)
+        undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
+        store = DiskStore(journal, volumes, undo_file, untouched=True)
+        consistent = store.state is DiskState.WHOLE or store.roll_back()
+        yield Recovered(store.hand_over(), store.time or None, consistent)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from array import array
+from typing import TYPE_CHECKING, Final
 
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.native.recorder import REGION_BYTES
@@ -14,6 +15,10 @@ from .store import DiskError
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+# Incomplete regions whose sectors are tracked one by one, at up to 500 bytes each. A copy has far fewer in progress,
+# but the guest's writes can touch every region. Of the others, only the number of received sectors is kept.
+PARTIAL: Final = 1024
+
 
 class Regions:
     """The regions of one guest's disks in one session.
@@ -21,17 +26,27 @@ class Regions:
     A copy is whole once each sector has come, or its region is *alike*: the engine has found that its own disk has the
     same there, and does not send it. The engine proves that by the digest of what it has read. So an engine that
     forgets a region is found, and so is one that takes a region for alike that is not.
+
+    Memory: 19 bytes for each region, and PARTIAL entries, whatever the guest writes.
     """
 
-    def __init__(self, disks: Mapping[str, int]) -> None:
-        """`disks`: the size of each, in bytes."""
+    def __init__(self, disks: Mapping[str, int], known: int = 0) -> None:
+        """`disks`: the size of each, in bytes. `known`: see ResumePoint.known; these regions count as received."""
         self.lacking = sum(disks.values())  # bytes of which nothing has come
         self._names = [*disks]
         self._sizes = [*disks.values()]
         self._told = [bytearray(IN_MEMORY * self._count(disk)) for disk in range(len(disks))]
         self._whole = [bytearray(self._count(disk)) for disk in range(len(disks))]  # 1: all of the region has come
-        # Of each region that has come in part: a bit for each of its sectors.
+        # Of regions that have come in part: a bit for each sector. The least recently written region is first.
         self._some: dict[tuple[int, int], int] = {}
+        # Sectors received of each region. Exact unless the region has dropped out of `_some`: then a sector that comes
+        # again counts twice, so the check may miss a gap, but it never refuses a complete copy.
+        self._received = [array("H", bytes(2 * self._count(disk))) for disk in range(len(disks))]
+        for disk, size in enumerate(self._sizes):
+            count = min(known, self._count(disk))
+            self._whole[disk][:count] = b"\1" * count
+            self.lacking -= min(size, count * REGION_BYTES)
+            known -= count
 
     def _count(self, disk: int) -> int:
         return -(-self._sizes[disk] // REGION_BYTES)
@@ -69,11 +84,14 @@ class Regions:
 
     def _cover(self, disk: int, region: int, sectors: int) -> None:
         """Note that these sectors of a region need not come any more."""
-        size = min(REGION_BYTES, self._sizes[disk] - region * REGION_BYTES)
+        missing = min(REGION_BYTES, self._sizes[disk] - region * REGION_BYTES) // SECTOR - self._received[disk][region]
         before = self._some.pop((disk, region), 0)
-        now = before | sectors
-        self.lacking -= (now.bit_count() - before.bit_count()) * SECTOR
-        if now == (1 << size // SECTOR) - 1:
+        new = min(missing, (sectors & ~before).bit_count())
+        self._received[disk][region] += new
+        self.lacking -= new * SECTOR
+        if new == missing:
             self._whole[disk][region] = 1
-        else:
-            self._some[disk, region] = now
+            return
+        self._some[disk, region] = before | sectors
+        if len(self._some) > PARTIAL:
+            del self._some[next(iter(self._some))]

@@ -8,6 +8,9 @@ from a backup. Its journal would still call it a whole epoch. So marks and batch
                                         beginning, its volume has to have nothing there either
     none that the last batch writes to  because a power cut may leave them old or new, and the next process writes them
 
+The marks of a copy do not list its writes. So there a disk without other samples gets one of a sector of zeros, and a
+disk without any sample is not checked.
+
 Contents tell more than an identity, such as a serial number: a volume may be overwritten in place, or be moved to
 another device and still be the right one.
 """
@@ -33,6 +36,7 @@ KEPT: Final = 6  # samples of a disk; those of 16 disks fit the mark, which has 
 EACH: Final = 2  # new samples of a disk from each batch, so that the next batch seldom writes to all that are kept
 BEGINNING: Final = 1 << 20  # bytes; partition tables and file systems have something there, and it is read in 10 ms
 _ZEROS: Final = bytes(SECTOR)
+_BLANK: Final = crc32(_ZEROS)
 _SAMPLE: Final = struct.Struct("<QI")
 PACKED: Final = KEPT * _SAMPLE.size  # bytes that the samples of one disk take
 
@@ -41,7 +45,7 @@ class Sample(NamedTuple):
     """The content of one sector of a disk, as a checksum."""
 
     offset: int  # bytes
-    check: int  # CRC-32 of the content, which is not all zeros; (0, 0) stands for no sample
+    check: int  # CRC-32 of the content, which is all zeros only in a copy; (0, 0) stands for no sample
 
 
 class Samples:
@@ -63,6 +67,16 @@ class Samples:
             found[disk] = left if left or not samples else _read(volumes[disk], disk, writes)
         return Samples(found)
 
+    def during(self, writes: WriteSet, volumes: Mapping[str, File]) -> Samples:
+        """Return samples for the mark of a copy. They stay true while these writes go to the volumes."""
+        found = {}
+        for disk, samples in self._disks.items():
+            left = _untouched(disk, samples, writes)
+            if writes.touches(disk, 0, volumes[disk].size):  # a sector of zeros may no longer be the best evidence
+                left = _not_blank(left)
+            found[disk] = left or _unchanged(volumes[disk], disk, writes)
+        return Samples(found)
+
     def after(self, writes: WriteSet) -> Samples:
         """Return the samples once these writes are on the volumes."""
         return Samples(
@@ -75,12 +89,12 @@ class Samples:
     def completed(self, volumes: Mapping[str, File]) -> Samples:
         """Return these samples, and others from the beginning of each disk that has none."""
         return Samples(
-            {disk: samples or _read(volumes[disk], disk, WriteSet()) for disk, samples in self._disks.items()}
+            {disk: _not_blank(kept) or _read(volumes[disk], disk, WriteSet()) for disk, kept in self._disks.items()}
         )
 
-    def stranger(self, volumes: Mapping[str, File], writes: WriteSet) -> str:
+    def stranger(self, volumes: Mapping[str, File], writes: WriteSet | None) -> str:
         """Return the name of a volume that has other contents; "": there is none. `writes`: those that outside() had,
-        which may be on the volumes or not.
+        which may be on the volumes or not. None: the samples are those of a copy.
         """
         for disk, samples in self._disks.items():
             volume = volumes.get(disk)
@@ -88,7 +102,7 @@ class Samples:
                 continue
             if samples and not all(_is_there(volume, sample) for sample in samples):
                 return volume.name
-            if not samples and _read(volume, disk, writes):
+            if not samples and writes is not None and _read(volume, disk, writes):
                 return volume.name
         return ""
 
@@ -113,6 +127,10 @@ def _untouched(disk: str, samples: Iterable[Sample], writes: WriteSet) -> list[S
     return [sample for sample in samples if not writes.touches(disk, sample.offset, sample.offset + SECTOR)]
 
 
+def _not_blank(samples: Iterable[Sample]) -> list[Sample]:
+    return [sample for sample in samples if sample.check != _BLANK]
+
+
 def _written(extents: Iterable[Extent]) -> Iterator[Sample]:
     """Yield samples of what is written, each of another extent."""
     found = (next(_samples_in(extent.data, extent.start), None) for extent in extents if extent.data)
@@ -129,11 +147,29 @@ def _samples_in(content: bytes, start: int) -> Iterator[Sample]:
 
 def _read(volume: File, disk: str, writes: WriteSet) -> list[Sample]:
     """Return the first and the last sample that the beginning of a volume has outside of `writes`."""
-    content = b""
-    with suppress(OSError):  # whoever needs that place will hear of it. At worst the disk is compared anew some day
-        content = volume.read(0, min(BEGINNING, volume.size) // volume.sector * volume.sector)
-    found = _untouched(disk, _samples_in(content, 0), writes)
+    found = _untouched(disk, _samples_in(_beginning(volume), 0), writes)
     return found[:1] + found[1:][-1:]
+
+
+def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[Sample]:
+    """Return samples of the beginning of a volume whose content `writes` do not change: of zeros, if there are no
+    others.
+    """
+    old = _beginning(volume)
+    new = writes.overlaid(disk, old)
+    same = [
+        Sample(at, crc32(sector))
+        for at in range(0, len(old), SECTOR)
+        if (sector := old[at : at + SECTOR]) == new[at : at + SECTOR]
+    ]
+    found = _not_blank(same) or same[:1]
+    return found[:1] + found[1:][-1:]
+
+
+def _beginning(volume: File) -> bytes:
+    with suppress(OSError):  # whoever needs that place will hear of it. At worst the disk is compared anew some day
+        return volume.read(0, min(BEGINNING, volume.size) // volume.sector * volume.sector)
+    return b""
 
 
 def _is_there(volume: File, sample: Sample) -> bool:

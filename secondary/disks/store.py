@@ -7,8 +7,16 @@ Each call of sync() takes what was committed since the last one, a *batch*, thro
     3  write the batch to the volumes      a power cut here leaves a mixture; the next process writes the batch again
     4  fdatasync the volumes               before the next batch but one takes the place of this one in the journal
 
-A copy goes to the volumes without the journal, because it may be larger than any. So it begins with a mark on stable
-storage, `copying`, which goes once the copy is one whole epoch.
+A copy goes to the volumes without the journal, because it may be larger than any. It begins with a mark on stable
+storage, `copying`, which goes once the copy is one whole epoch. Each call of sync() takes what has arrived of the copy
+through these steps:
+
+    1  append the sectors that will change to the undo log, and fdatasync it
+    2  write a mark with the new end of the log       from here on, roll_back() restores these sectors
+    3  write to the volumes, and fdatasync them
+    4  write a mark with the new resume point         from here on, the primary does not send this data again
+
+Step 1 is skipped if the volumes held no consistent data before the copy, or once the log has overflowed.
 """
 
 from __future__ import annotations
@@ -17,22 +25,24 @@ import errno
 import os
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd import faults
-from checkpointd.authority.volumes import AREAS, BLOCK, SLOTS, DiskState, Epoch, Mark
+from checkpointd.authority.volumes import AREAS, BLOCK, SLOTS, DiskState, Epoch, Mark, Undo, UndoEnd
 from checkpointd.errors import StateError
+from checkpointd.wire.resume import ResumePoint
 
 from .journal import Batch, length_of, room
 from .samples import Samples
+from .undo import UndoLog, UndoLostError
 from .writes import Extent, WriteSet
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from .files import File
+    from .files import File, LogFile
     from .writes import Write
 
 
@@ -42,7 +52,6 @@ COPIED: Final = 32 << 20
 # s; while the guest writes nothing, the journal records this often that the volumes are still current. After a crash
 # the reported age of the data is too high by this much at most.
 REFRESH: Final = 10.0
-_WERE_WHOLE: Final = (DiskState.WHOLE, DiskState.HANDED_OVER)
 
 
 class JournalFullError(StateError):
@@ -72,18 +81,26 @@ class DiskStore:
     meanwhile, which takes as long as the disks do. Memory: at most three times the data that an area of the journal
     takes.
 
-    An error of sync() loses nothing: call it again once the disk is mended. After an error of copy(), lay() or finish()
-    begin with copy() again. The journal or the mark always says truly what the volumes are.
+    An error of sync() loses nothing: call it again once the disk is mended. After an I/O error in a copy or a rollback,
+    close the store and open another. The journal or the mark always says truly what the volumes are.
     """
 
     def __init__(
-        self, journal: File, volumes: Mapping[str, File], *, untouched: bool, clock: Callable[[], float] = time.time
+        self,
+        journal: File,
+        volumes: Mapping[str, File],
+        undo_file: LogFile,
+        *,
+        untouched: bool,
+        booted: bool = False,
+        clock: Callable[[], float] = time.time,
     ) -> None:
         """Take the volumes up as the last process or a power cut left them, and write unfinished batches to them. If
         they were exchanged since, `exchanged` has the reason, and they have to be copied. `volumes` has the guest's
         name for each disk. `untouched`: no guest can have written to them since, also if they were handed over;
-        otherwise they have to be copied, too. `clock` returns s since 1970, and dates each committed epoch. close()
-        closes all files. Raises StateError, and closes none.
+        otherwise they have to be copied, too. `booted`: the guest last ran from these volumes, so they are
+        crash-consistent and the copy keeps an undo log; ignored if `untouched`. `clock` returns s since 1970, and dates
+        each committed epoch. close() closes all files. Raises StateError, and closes none.
         """
         self._clock = clock
         self._journal = journal
@@ -98,6 +115,15 @@ class DiskStore:
         self._journalled = False  # `_batch` is in the journal for certain, and must not be written there again
         self._laid = 0  # bytes of a copy that wait to be written to the volumes, zeros included
         self._copying = 0  # bytes of data of a copy that are being written to the volumes
+        self._log = UndoLog(undo_file, volumes)
+        self.undo = Undo.NONE  # whether the copy in progress can be rolled back
+        self.undo_lost = ""  # why this store has abandoned the undo log; cleared when a copy completes
+        # Resume points of a copy, guarded by `_memory`: the one that holds once all laid writes are on the volumes, and
+        # the one that holds without those in `_committed`. None: the primary has to compare all regions.
+        self.resume: ResumePoint | None = None
+        self._resume_before: ResumePoint | None = None
+        self._resume_stored: ResumePoint | None = None  # the one in the last mark
+        self._copy_failed = False  # an error has left a part of a copy in doubt, so this store takes no other copy
         self._slot = 0  # where the last mark is
         self._closed = False  # the files are. Set by close()
         self._samples = Samples(dict.fromkeys(volumes, ()))  # of what the volumes are without `_batch`
@@ -111,8 +137,8 @@ class DiskStore:
             self._number = mark.number  # the last one given to a mark or batch
             self.synced = mark.epoch  # the last epoch that changed a disk and is whole on the volumes
             self.time = mark.time  # s since 1970; when the guest's disks were last known to equal `synced`
-            if mark.state in _WERE_WHOLE:
-                self._take_up(mark, untouched=untouched)
+            if mark.state is not DiskState.UNKNOWN or (booted and not untouched):
+                self._take_up(mark, untouched=untouched, booted=booted)
             self.committed = self.synced
             self._committed_time = self.time  # when `committed` was current
 
@@ -129,6 +155,11 @@ class DiskStore:
     def unsynced(self) -> bool:
         """Whether a sync() would free memory."""
         return self._committed.count > 0 or self._copying > 0 or self._batch is not None
+
+    @property
+    def undo_bytes(self) -> int:
+        """The size of the undo log."""
+        return self._log.end.length
 
     @property
     def fill(self) -> float:
@@ -179,7 +210,8 @@ class DiskStore:
         """
         with self._files:
             if self.state is DiskState.COPYING:
-                self._write_copied()
+                with self._copy_step():
+                    self._write_copied()
             if self.state is not DiskState.WHOLE:
                 return self.synced
             self._finish_batch()  # if an error has left one
@@ -232,63 +264,165 @@ class DiskStore:
         with self._files:
             self.state = DiskState.UNKNOWN
             self._closed = True
-            for file in (self._journal, *self._volumes.values()):
+            for file in (self._journal, self._log.file, *self._volumes.values()):
                 file.close()
 
     # ------------------------------------------------------------ copies
 
-    def copy(self) -> None:
-        """Give up the epoch on the volumes, because a copy begins. Once this returns, no crash brings that epoch back.
-        Whatever was admitted is a part of the copy. Raises DiskFailedError.
+    def copy(self, point: ResumePoint | None = None) -> None:
+        """Begin a copy. If the volumes are consistent, the last committed epoch is synced first and becomes the state
+        that roll_back() restores. Whatever was admitted is a part of the copy. `point` holds without those writes.
+        Raises DiskFailedError.
         """
-        with self._files:
-            self._put_mark(DiskState.COPYING, self.synced)
+        if self.state is DiskState.WHOLE:
+            self.sync(final=True)
+        with self._files, self._copy_step():
+            if self.state is DiskState.WHOLE:
+                self.undo = Undo.ACTIVE
+            elif self.state is not DiskState.COPYING:
+                self._forget_content(Undo.NONE)
             with self._memory:
-                self.exchanged, self._samples = "", Samples(dict.fromkeys(self._volumes, ()))
-                copied = self._batch.writes if self._batch else WriteSet()
-                copied.update(self._committed)
-                copied.update(self._admitted)
-                self._batch, self._committed, self._admitted = None, copied, WriteSet()
+                self._committed.update(self._admitted)
+                self._admitted = WriteSet()
+                self.resume = self._resume_before = point
+            self._sync_volumes()  # samples must not be taken from data that a power cut can still lose
+            self._mark_copy(point, WriteSet())
+            self.exchanged = ""
 
-    def lay(self, writes: Iterable[Write]) -> None:
+    def lay(self, writes: Iterable[Write], point: ResumePoint | None = None) -> None:
         """Take in a piece of the copy. sync() and finish() write it to the volumes, where many scattered writes take
-        less time than each of them alone. Raises JournalFullError: sync first.
+        less time than each of them alone. `point` holds once all earlier pieces are on the volumes. Raises
+        JournalFullError: sync first.
         """
         self._demand(DiskState.COPYING)
         new = self._merged(writes)
+        if not new.count and point is None:
+            return  # the previous point still holds
         length = sum(extent.end - extent.start for _, extent in new)
         with self._memory:
             if self._laid and self._laid + length > min(self._area, COPIED):
                 raise JournalFullError("the copy is faster than the volumes: sync first")
+            if not self._committed.count:
+                self._resume_before = point
+            elif self._resume_before and (point is None or point.session != self._resume_before.session):
+                # A resume point tolerates later writes only from its own source, and this may be another one.
+                raise JournalFullError("writes of the previous session are still waiting: sync first")
             self._laid += length
             self._committed.update(new)
+            self.resume = point
 
     def finish(self, epoch: Epoch) -> None:
         """End the copy: with all that was laid the volumes are this whole epoch. Raises DiskFailedError."""
         with self._files:
             self._demand(DiskState.COPYING)
-            self._write_copied()
-            self.state = DiskState.UNKNOWN  # after an error it is not certain that what was laid is there
-            self._sync_volumes()
-            self._samples = self._samples.completed(self._volumes)
-            now = self._clock()
-            self._put_mark(DiskState.WHOLE, epoch, now)
-            self.synced = self.committed = epoch
-            self.time = self._committed_time = now
+            with self._copy_step():
+                self._write_copied()
+                faults.point("disk.copy-complete")
+                self._end_copy(epoch, self._clock())
+
+    def roll_back(self) -> bool:
+        """End an interrupted copy, so that hand_over() can follow: restore the state before it from the undo log.
+
+        Returns False if the log has overflowed or is damaged. The volumes then stay a mixture, and are handed over as
+        such. Raises DiskFailedError, or DiskError if the volumes never held consistent data. A crash leaves a copy that
+        can be rolled back again.
+        """
+        with self._files:
+            if self.undo is Undo.NONE and not self.exchanged:
+                raise DiskError(
+                    "the first copy of the guest's disks to this host did not complete, so the guest cannot start from "
+                    "them. Start it on the host that has its disks"
+                )
+            self._demand(DiskState.COPYING)
+            with self._memory:
+                self._committed, self._laid, self.resume = WriteSet(), 0, None
+            with self._copy_step():
+                if self.undo is Undo.ACTIVE:
+                    self._apply_undo_log()
+                if self.undo is Undo.ACTIVE:
+                    self._end_copy(self.synced, self.time)
+                    return True
+                self._samples = self._samples.completed(self._volumes)
+                self._put_mark(DiskState.HANDED_OVER, self.synced)
+                return False
+
+    @contextmanager
+    def _copy_step(self) -> Iterator[None]:
+        """Refuse all further steps of a copy once one has failed: a part of it may be missing from the volumes."""
+        if self._copy_failed:
+            raise DiskFailedError("a part of the copy could not be written to the disks here: see the log")
+        try:
+            yield
+        except BaseException:
+            self._copy_failed, self.state = True, DiskState.UNKNOWN
+            raise
 
     def _write_copied(self) -> None:
-        """Write what was laid since the last call to the volumes."""
+        """Bring what was laid since the last call to the volumes and to stable storage, with its resume point."""
         with self._memory:
             writes, self._committed = self._committed, WriteSet()
             self._copying, self._laid = writes.size, 0
+            before, after = self._resume_before, self.resume
         try:
-            self._write_volumes(writes)
-            self._samples = self._samples.after(writes)
-        except BaseException:
-            self.state = DiskState.UNKNOWN  # something is missing
-            raise
+            if writes.count:
+                self._save_previous(writes)
+                self._overwrite(writes, before)
+            if writes.count or after != self._resume_stored:
+                self._mark_copy(after, WriteSet())
         finally:
             self._copying = 0
+
+    def _save_previous(self, writes: WriteSet) -> None:
+        """Put what `writes` will overwrite into the undo log, or abandon the log if that is impossible."""
+        if self.undo is Undo.ACTIVE:
+            with self._using_undo_log():
+                self._log.save(writes)
+            faults.point("disk.undo-logged")
+
+    def _apply_undo_log(self) -> None:
+        with self._using_undo_log():
+            for writes in self._log.rollback(COPIED):
+                self._overwrite(writes, None)
+                faults.point("disk.mid-rollback")
+
+    @contextmanager
+    def _using_undo_log(self) -> Iterator[None]:
+        """Abandon the undo log if it turns out to be unusable. The next mark records that."""
+        try:
+            with _errors_of(self._log.file):
+                yield
+        except UndoLostError as error:
+            self.undo_lost, self.undo = str(error), Undo.OVERFLOWED
+
+    def _overwrite(self, writes: WriteSet, point: ResumePoint | None) -> None:
+        """Write to the volumes without the journal, and sync them. `point` holds whichever of the writes complete."""
+        self._mark_copy(point, writes)
+        self._write_volumes(writes)
+        self._sync_volumes()
+        faults.point("disk.copy-written")
+        self._samples = self._samples.after(writes)
+
+    def _mark_copy(self, point: ResumePoint | None, writes: WriteSet) -> None:
+        """Store the state of the copy, in a form that stays true while `writes` go to the volumes."""
+        self._samples = self._samples.during(writes, self._volumes)
+        self._resume_stored = point
+        self._put_mark(DiskState.COPYING, self.synced)
+
+    def _end_copy(self, epoch: Epoch, when: float) -> None:
+        """Mark the volumes, which are synced, as this epoch. `when`: see Mark.time."""
+        self._samples = self._samples.completed(self._volumes)
+        self.undo, self.undo_lost = Undo.NONE, ""
+        self.resume = self._resume_before = self._resume_stored = None
+        self._put_mark(DiskState.WHOLE, epoch, when)
+        self.synced = self.committed = epoch
+        self.time = self._committed_time = when
+
+    def _forget_content(self, undo: Undo) -> None:
+        """Forget all that is known about the content of the volumes, before the first mark of a copy."""
+        self.undo, self._log.end = undo, UndoEnd()
+        self.synced = self.committed = Epoch(0, 0)
+        self.time = self._committed_time = 0.0
+        self._samples = Samples(dict.fromkeys(self._volumes, ()))
 
     # ------------------------------------------------------------ marks
 
@@ -318,16 +452,28 @@ class DiskStore:
         None: `epoch` is `synced`.
         """
         # After an error either of the two marks may count. A guest may be given the volumes in either case.
-        self.state = state if state is DiskState.HANDED_OVER else DiskState.UNKNOWN
+        if state is not self.state:
+            self.state = state if state is DiskState.HANDED_OVER else DiskState.UNKNOWN
         slot = 1 - self._slot
         sizes = {disk: volume.size for disk, volume in self._volumes.items()}
         when = self.time if when is None else when
-        mark = Mark(self._next_number(), state, epoch, sizes, self.name, self._samples.pack(), when)
+        mark = Mark(self._next_number(), state, epoch, sizes, self.name, self._samples.pack(), when, self.undo)
+        if self.undo is Undo.ACTIVE:
+            mark = replace(mark, undo_end=self._log.end)
+        if state is DiskState.COPYING and self._resume_stored:
+            mark = replace(mark, resume=self._resume_stored.pack())
         with _errors_of(self._journal):
             self._journal.write(slot * BLOCK, mark.render())
             self._journal.sync()
         self._slot = slot
         self.state = state
+        self._free_undo_log(mark)
+
+    def _free_undo_log(self, mark: Mark) -> None:
+        """Free the space of the undo log unless this mark, which is on stable storage, depends on it."""
+        if not mark.undo_end.length:
+            with suppress(OSError):  # only space is at stake
+                self._log.clear()
 
     def _next_number(self) -> int:
         self._number += 1
@@ -335,23 +481,37 @@ class DiskStore:
 
     # ------------------------------------------------------------ batches
 
-    def _take_up(self, mark: Mark, *, untouched: bool) -> None:
+    def _take_up(self, mark: Mark, *, untouched: bool, booted: bool) -> None:
         """Make volumes that were whole so again, or note that they are not. This decides whether they are trusted."""
         last = _last_batch(self._journal, mark) if mark.state is DiskState.WHOLE else None
         if last is not None:
             self._number = last.number
         if not untouched:
-            self._put_mark(DiskState.COPYING, mark.epoch)
+            self._forget_content(Undo.ACTIVE if booted else Undo.NONE)
+            self._sync_volumes()  # the guest's last writes are part of the state that a rollback restores
+            self._mark_copy(None, WriteSet())
             return
+        self._free_undo_log(mark)
         self._samples = _samples_of(mark, last)
         self.exchanged = _exchanged(mark, last, self._volumes)
         if self.exchanged:
             self.state = DiskState.UNKNOWN
+        elif mark.state is DiskState.COPYING or mark.undo is Undo.OVERFLOWED:
+            self._take_up_copy(mark)
         elif mark.state is DiskState.HANDED_OVER:
             self._put_mark(DiskState.WHOLE, mark.epoch)
         elif last is not None:  # the batch before it is on the volumes for certain
             self._batch, self._journalled = last, True
             self._finish_batch()
+
+    def _take_up_copy(self, mark: Mark) -> None:
+        """Continue an interrupted copy, with its undo log and its resume point."""
+        self.undo, self._log.end = mark.undo, mark.undo_end
+        self.resume = self._resume_before = ResumePoint.unpack(mark.resume)
+        with self._using_undo_log():
+            self._log.check_length()
+        self._sync_volumes()  # the last process may have died before a sync, and digests must be of durable data
+        self._mark_copy(self.resume, WriteSet())
 
     def _finish_batch(self) -> None:
         """Bring the batch, if any, to the volumes, from the step on that failed the last time."""
@@ -423,6 +583,7 @@ class Found(NamedTuple):
     epoch: Epoch
     exchanged: str  # see DiskStore
     time: float  # see Mark.time
+    undo: Undo
 
 
 def what_is_left(journal: File, volumes: Mapping[str, File]) -> Found | None:
@@ -434,9 +595,10 @@ def what_is_left(journal: File, volumes: Mapping[str, File]) -> Found | None:
         return None
     mark = max(marks, key=lambda mark: mark.number)
     last = _last_batch(journal, mark) if mark.state is DiskState.WHOLE else None
-    exchanged = _exchanged(mark, last, volumes) if mark.state in _WERE_WHOLE else ""
+    exchanged = _exchanged(mark, last, volumes)
     newest = last or mark
-    return Found(DiskState.UNKNOWN if exchanged else mark.state, newest.epoch, exchanged, newest.time)
+    state, undo = (DiskState.UNKNOWN, Undo.NONE) if exchanged else (mark.state, mark.undo)
+    return Found(state, newest.epoch, exchanged, newest.time, undo)
 
 
 def _samples_of(mark: Mark, last: Batch | None) -> Samples:
@@ -446,7 +608,8 @@ def _samples_of(mark: Mark, last: Batch | None) -> Samples:
 
 def _exchanged(mark: Mark, last: Batch | None, volumes: Mapping[str, File]) -> str:
     """Say which volume is not the one that the journal with this mark and batch belongs to; "": all are."""
-    name = _samples_of(mark, last).stranger(volumes, last.writes if last else WriteSet())
+    writes = None if mark.state is DiskState.COPYING else last.writes if last else WriteSet()
+    name = _samples_of(mark, last).stranger(volumes, writes)
     return name and (
         f"{name} does not contain what was written to it here: it was exchanged, restored or changed by somebody else"
     )

@@ -77,6 +77,16 @@ class WriteSet:
         there = self._disks.get(disk, [])
         return bisect_right(there, start, key=_end) < bisect_left(there, end, key=_start)
 
+    def overlaid(self, disk: str, content: bytes) -> bytearray:
+        """Return the beginning of a disk after these writes. `content`: the same bytes before them."""
+        result = bytearray(content)
+        for start, end, data in self._disks.get(disk, []):
+            length = min(end, len(content)) - start
+            if length <= 0:
+                break
+            result[start : start + length] = bytes(length) if data is None else data[:length]
+        return result
+
     def update(self, later: WriteSet) -> None:
         """Lay later writes over these."""
         if not self.count:  # most epochs find nothing to lie over

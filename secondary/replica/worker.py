@@ -18,7 +18,7 @@ from checkpointd import faults
 from checkpointd.errors import CheckpointdError, StateError
 from checkpointd.hypervisor.port import PAGE_SIZE, NothingWholeError
 from checkpointd.native import DIGEST_SIZE, DigestKey
-from checkpointd.secondary.arrival.content import ALIKE, WRITES
+from checkpointd.secondary.arrival.content import ALIKE, PROGRESS, WRITES
 from checkpointd.secondary.standby.events import CommitDone, CommitFailed, GuestStarted, StartFailed
 
 from .image import ImageFiles, NoRoomError
@@ -157,7 +157,9 @@ class ReplicaWorker:
         """
         assert self._key is not None, "parts are of a session"
         replica = self._the_replica()
-        self.disks.admit(part.epoch, part[WRITES], part[ALIKE], final=part.final, alone=replica.epoch is None)
+        self.disks.admit(
+            part.epoch, part[WRITES], part[ALIKE], part[PROGRESS], final=part.final, alone=replica.epoch is None
+        )
         replica.expand(part, self._key)
         replica.admit(part)
 

@@ -20,7 +20,7 @@ from checkpointd.hypervisor.embedded.lib import lib
 from checkpointd.hypervisor.embedded.replay import _newest, moment, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.arrival.assembler import PartBuffer
-from checkpointd.secondary.disks import DirectFile, DiskStore
+from checkpointd.secondary.disks import DirectFile, DiskStore, UndoFile
 from checkpointd.secondary.disks.guest import GuestDisks
 from checkpointd.secondary.disks.writes import WriteSet
 from checkpointd.wire.frames import Header, Kind, Octets
@@ -133,7 +133,7 @@ def test_volumes_written_without_the_journal_when_the_power_goes(
 
     monkeypatch.setattr(DiskStore, "_write_volumes", cut)
     until(cut_in_a_long_epoch, "a batch of many blocks")
-    with closing(DiskStore(DirectFile(left[0]), {DISK: DirectFile(left[1])}, untouched=True)):
+    with closing(DiskStore(DirectFile(left[0]), {DISK: DirectFile(left[1])}, UndoFile(left[0], 0), untouched=True)):
         step = moment(guest.logs[:1], left[1])
         with replay(guest.logs[:1], step) as memory:
             wrong = memory.diff_disk(left[1])

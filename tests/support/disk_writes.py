@@ -20,4 +20,4 @@ def zeroed(disk: int, offset: int, length: int, epoch: int = 1) -> bytes:
 
 
 def no_disks() -> GuestDisks:
-    return GuestDisks("", Path("/nowhere"), 0, Budget(0), lambda _: {})
+    return GuestDisks("", Path("/nowhere"), 0, Budget(0), lambda _: {}, undo_limit=0)

@@ -106,6 +106,8 @@ class FakeDisks:
         os.close(self._wanted)
 
     def _tell(self) -> None:
+        if self.regions:
+            self.recorder.copying(*self.regions[0])
         self._writer.state.copy_left = len(self.regions) * REGION_BYTES
 
 

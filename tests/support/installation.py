@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self
 from processes import PATIENCE, NotSeenError, command, end, state_of, until, with_environment
 from witnesses import Clients, read_lives, surviving, unexplained
 
-from checkpointd.authority.volumes import DiskState, journal_of, read_mark
+from checkpointd.authority.volumes import DiskState, Undo, journal_of, read_mark
 from checkpointd.demo.proof import Verdict, input_logs, prove_guest, prove_image
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
@@ -18,7 +18,7 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.replay import moment, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
-from checkpointd.secondary.disks import DirectFile, DiskStore
+from checkpointd.secondary.disks import DirectFile, DiskStore, UndoFile
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -158,10 +158,16 @@ class Installation:
         assert self.info is not None
         journal, volume = journal_of(self.rig.directory / "state", self.info.uuid), self.volume("secondary")
         mark = read_mark(journal)
-        if mark is None or mark.state is not DiskState.WHOLE:
+        if mark is None or not (mark.state is DiskState.WHOLE or mark.undo is Undo.ACTIVE):
             return []
-        with closing(DirectFile(journal)) as first, closing(DirectFile(volume)) as second:
-            DiskStore(first, {DISK: second}, untouched=True)  # finishes what was under way
+        with (
+            closing(DirectFile(journal)) as first,
+            closing(DirectFile(volume)) as second,
+            closing(UndoFile(journal, 0)) as undo_file,
+        ):
+            store = DiskStore(first, {DISK: second}, undo_file, untouched=True)  # finishes what was under way
+            if store.state is DiskState.COPYING and not store.roll_back():
+                return [f"the standby's disk cannot be rolled back: {store.undo_lost}"]
         step = moment(self.logs()[:1], volume)
         with replay(self.logs()[:1], step) as memory:
             wrong = memory.diff_disk(volume)

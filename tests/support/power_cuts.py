@@ -1,9 +1,12 @@
 """Disks that lose power, again and again, under a real DiskStore.
 
 A DiskStory plays one guest's disks through many lives of the store. In each life the store takes up what the last one
-has left, and goes on with random epochs, copies and takeovers. Then, at a random write or sync, the power goes, or only
-the store's process is killed. A power cut keeps or loses whatever was not synced, sector by sector. The story keeps
-books of its own: what the guest's disks contained at each epoch, and what the store has promised.
+has left, and goes on with random epochs, copies, rollbacks and takeovers. Then, at a random write or sync, the power
+goes, or only the store's process is killed. A power cut keeps or loses whatever was not synced, sector by sector. The
+story keeps books of its own: what the guest's disks contained at each epoch, and what the store has promised.
+
+Whenever a store takes up an interrupted copy, the story checks its resume point against the volumes, and rolls a clone
+of the files back to check the undo log.
 """
 
 from __future__ import annotations
@@ -17,11 +20,12 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from checkpointd.authority.volumes import AREAS, BLOCK, DiskState, Epoch
+from checkpointd.authority.volumes import AREAS, BLOCK, DiskState, Epoch, Undo
 from checkpointd.secondary.disks import DirectFile, DiskFailedError, DiskStore, JournalFullError, TooLargeError, Write
+from checkpointd.wire.resume import ResumePoint, Span
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
     from checkpointd.secondary.disks.files import File
@@ -30,7 +34,11 @@ if TYPE_CHECKING:
 SECTOR = 512  # bytes; a power cut leaves each sector old or new
 DISKS = {"xvda": 16 * SECTOR, "xvdb": 8 * SECTOR}
 JOURNAL = "journal"
-SIZES = {JOURNAL: AREAS + 2 * 2 * BLOCK, **DISKS}  # an area takes most epochs of a story, and not all
+UNDO = "undo"
+# An area takes most epochs of a story, and not all. The undo log takes most copies, and not all.
+SIZES = {JOURNAL: AREAS + 2 * 2 * BLOCK, UNDO: 5 * BLOCK, **DISKS}
+# The story's regions, for resume points, are sectors: disk and offset of each.
+REGIONS = [(disk, at) for disk, size in DISKS.items() for at in range(0, size, SECTOR)]
 LIVES = 10  # of one story
 KILLS = 0.5  # share of lives that end with the process, and not with the power
 ERRORS = (errno.EIO, errno.ENOSPC)
@@ -53,6 +61,22 @@ class MemoryFile:
 
     def sync(self) -> None: ...
     def close(self) -> None: ...
+
+
+class MemoryLog(MemoryFile):
+    """An undo log in memory."""
+
+    def __init__(self, limit: int = 1 << 30) -> None:
+        super().__init__(UNDO, bytearray())
+        self.limit = limit
+
+    def write(self, offset: int, data: Octets) -> None:
+        super().write(offset, data)
+        self.size = len(self._content)
+
+    def clear(self) -> None:
+        self._content.clear()
+        self.size = 0
 
 
 def in_memory(contents: Contents) -> dict[str, File]:
@@ -123,7 +147,13 @@ class LoggedFile:
         self.read, self.close = file.read, file.close
         self._file, self._log = file, log
         # What the next sync is for: what was written last, or what an earlier process has left.
-        self._kind = "left" if name == JOURNAL else "volume"
+        self._kind = {JOURNAL: "left", UNDO: "undo"}.get(name, "volume")
+        self.limit = file.size  # of the undo log
+
+    def clear(self) -> None:
+        """Lose the content of the undo log, as a truncation does."""
+        if self.read(0, self.size) != bytes(self.size):
+            self.write(0, bytes(self.size))
 
     def write(self, offset: int, data: Octets) -> None:
         if self.name == JOURNAL:
@@ -158,11 +188,16 @@ class Promise(NamedTuple):
 
     at: int  # actions before it
     states: frozenset[DiskState]
-    least: Epoch  # if WHOLE: this epoch or a later one
+    least: Epoch  # if WHOLE, or after a rollback: this epoch or a later one
+    bootable: bool = False  # if COPYING: there is an undo log, or the store reports that it has overflowed
 
 
 class WrongDisksError(AssertionError):
     """The store took up disks that are not what it promised."""
+
+
+class SessionFailedError(Exception):
+    """A copy could not begin, so the secondary closes the store."""
 
 
 class DiskStory:
@@ -187,7 +222,12 @@ class DiskStory:
         self.cuts = 0  # of the power
         # How often the store took up disks in each state, and whether no guest had written to them.
         self.seen: Counter[tuple[DiskState, bool]] = Counter()
+        self.undone: Counter[Undo] = Counter()  # how often it took up a copy with each state of the undo log
+        self.resumed = 0  # copies that continued at a resume point
         self._stamp = 0
+        self._written = dict.fromkeys(REGIONS, 1)  # the recorder: the last of its epochs that wrote to each region
+        self._open = 2  # the recorder's open epoch
+        self._session = 0
 
     def play(self, lives: int = LIVES) -> None:
         """Play some lives. Each ends with a power cut, or with the store's process alone. Raises WrongDisksError."""
@@ -235,16 +275,23 @@ class DiskStory:
         self.volumes = {disk: files[disk] for disk in DISKS}
         self._resynced = False  # the store has got what it lost by the end of the last life
         self.log.errors = 0.0
-        self.store = DiskStore(files[JOURNAL], self.volumes, untouched=untouched)
+        if not untouched:  # this host is the former primary now
+            self.was[Epoch(0, 0)] = self._contents(self.volumes)
+            promise = promise._replace(least=Epoch(0, 0))
+        self.store = DiskStore(files[JOURNAL], self.volumes, files[UNDO], untouched=untouched, booted=True)
         self._check(promise, untouched=untouched)
+        if self.store.state is DiskState.COPYING:
+            self._check_copy(files, promise)
         self._first_write: int | None = None  # actions before a guest wrote to its volumes; None: none did
         self._given = False  # the volumes were handed over in this life
-        taken_up = Promise(len(self.log.actions), frozenset({self.store.state}), self.store.synced)
-        self.promises = [promise, taken_up]
+        if not untouched:  # the store may have stored its first mark, which makes any later start an ordinary one
+            promise = promise._replace(states=promise.states | {DiskState.COPYING})
+        self.promises = [promise, self._promise(self.store.state)]
         self.log.errors = self.errors
-        for _ in range(self.chance.choice((0, 2, 6, 12))):
-            with suppress(DiskFailedError, OSError):  # OSError: the guest's own write
-                self._step()
+        with suppress(SessionFailedError):
+            for _ in range(self.chance.choice((0, 2, 6, 12))):
+                with suppress(DiskFailedError, OSError):  # OSError: the guest's own write
+                    self._step()
 
     def _check(self, promise: Promise, *, untouched: bool) -> None:
         """Compare what the store took up with what it may be."""
@@ -260,10 +307,31 @@ class DiskStory:
             raise WrongDisksError("written to, though they are another's, or a guest has run on them")
         if store.state is DiskState.WHOLE and store.synced < promise.least:
             raise WrongDisksError(f"{store.synced}, and {promise.least} was synced")
-        if store.state is DiskState.WHOLE:
-            there = {disk: volume.read(0, volume.size) for disk, volume in self.volumes.items()}
-            if there != self.was[store.synced]:
-                raise WrongDisksError(f"not epoch {store.synced}")
+        if store.state is DiskState.WHOLE and self._contents(self.volumes) != self.was[store.synced]:
+            raise WrongDisksError(f"not epoch {store.synced}")
+
+    def _check_copy(self, files: Mapping[str, File], promise: Promise) -> None:
+        """Check the resume point and the undo log of an interrupted copy."""
+        store = self.store
+        self.undone[store.undo] += 1
+        missing = self._to_send(store.resume)
+        for disk, at in REGIONS:
+            if (disk, at) not in missing and self.volumes[disk].read(at, SECTOR) != self.disks[disk][at : at + SECTOR]:
+                raise WrongDisksError(f"the resume point omits byte {at} of {disk}, which differs")
+        if store.undo is Undo.NONE and promise.bootable and not self.exchanges:
+            raise WrongDisksError("the consistent state was given up without an undo log")
+        if store.undo is Undo.ACTIVE:
+            clone = in_memory({name: bytearray(content) for name, content in self._contents(files).items()})
+            volumes = {disk: clone[disk] for disk in DISKS}
+            undo = LoggedFile(UNDO, clone[UNDO], Log(self.chance))
+            other = DiskStore(clone[JOURNAL], volumes, undo, untouched=True)
+            if not other.roll_back():
+                raise WrongDisksError(f"no rollback: {other.undo_lost}")
+            if other.synced < promise.least or self._contents(volumes) != self.was[other.synced]:
+                raise WrongDisksError(f"rolled back, and not epoch {other.synced} or older than {promise.least}")
+
+    def _contents(self, files: Mapping[str, File]) -> dict[str, bytes]:
+        return {name: file.read(0, file.size) for name, file in files.items()}
 
     # ------------------------------------------------------------ steps
 
@@ -277,6 +345,8 @@ class DiskStory:
                 self.volumes["xvda"].write(0, self.chance.randbytes(SECTOR))
         elif state is DiskState.HANDED_OVER:
             self._hand_over()
+        elif self.store.undo is not Undo.NONE and state is DiskState.COPYING and self.chance.random() < 0.25:
+            self._roll_back()
         else:
             self._copy()
 
@@ -292,8 +362,8 @@ class DiskStory:
                     self._sync()
                     self.store.admit(writes)
             except TooLargeError:
-                self._call(self.store.copy, DiskState.COPYING)
-                self._lay(writes)
+                self._begin_copy(None)
+                self._lay(writes, None)
                 self._finish()
                 return
             except DiskFailedError:
@@ -311,24 +381,63 @@ class DiskStory:
         self._call(self.store.hand_over, DiskState.HANDED_OVER)
         self._given = True
 
+    def _roll_back(self) -> None:
+        """Recover the volumes as a forced failover does."""
+        consistent = self.store.undo is Undo.ACTIVE
+        self._call(self.store.roll_back, DiskState.WHOLE if consistent else DiskState.HANDED_OVER)
+        self._resynced = False
+        if consistent and self._contents(self.volumes) != self.was[self.store.synced]:
+            raise WrongDisksError(f"rolled back, and not epoch {self.store.synced}")
+        self._given = not consistent
+
     def _copy(self) -> None:
-        """Copy all disks, while the guest writes to them."""
+        """Copy what the store's resume point does not cover, while the guest writes. Some copies are interrupted."""
         self.epoch = Epoch(self.epoch.term + self.chance.randrange(2), self.epoch.number + 1)
         self.store.forget()
-        self._call(self.store.copy, DiskState.COPYING)
-        for disk, size in DISKS.items():
-            self._lay([Write(disk, 0, size, bytes(self.disks[disk]))])
-            self._lay([*self._writes()])
+        self._session += 1
+        there = self.store.resume
+        self.resumed += bool(there and there.known)
+        point = ResumePoint(self._session, there.spans if there else (Span(len(REGIONS), 0),))
+        missing = self._to_send(point)
+        if self.store.state is not DiskState.COPYING:
+            self._begin_copy(point)
+        while missing:
+            count = self.chance.randint(1, len(REGIONS))
+            copied = [
+                Write(disk, at, SECTOR, bytes(self.disks[disk][at : at + SECTOR])) for disk, at in missing[:count]
+            ]
+            self._written.update(dict.fromkeys(missing[:count], self._open))
+            del missing[:count]
+            self._lay([*copied, *self._writes()], point)
+            point = point.advanced(REGIONS.index(missing[0]) if missing else len(REGIONS), self._open)
+            self._open += 1
+            if self.chance.random() < 0.2:
+                return
         self._finish()
 
-    def _lay(self, writes: list[Write]) -> None:
+    def _to_send(self, point: ResumePoint | None) -> list[tuple[str, int]]:
+        """Return the regions that a primary sends after this resume point."""
+        spans = point.spans if point else (Span(len(REGIONS), 0),)
+        return [
+            region
+            for number, region in enumerate(REGIONS)
+            if self._written[region] > next(span.closed for span in spans if number < span.end)
+        ]
+
+    def _begin_copy(self, point: ResumePoint | None) -> None:
+        try:
+            self._call(lambda: self.store.copy(point), DiskState.COPYING)
+        except DiskFailedError as error:
+            raise SessionFailedError from error
+
+    def _lay(self, writes: list[Write], point: ResumePoint | None) -> None:
         if self.chance.random() < 0.3:
             self.store.sync()
         try:
-            self.store.lay(writes)
+            self.store.lay(writes, point)
         except JournalFullError:
             self.store.sync()
-            self.store.lay(writes)
+            self.store.lay(writes, point)
 
     def _finish(self) -> None:
         self._remember()
@@ -342,10 +451,18 @@ class DiskStory:
         """Make a call after which the disks are in `state`. Until it returns, also after an error, what was before may
         be so, too.
         """
-        _, states, least = self.promises[-1]
-        self.promises.append(Promise(len(self.log.actions), states | {state}, least))
+        last = self.promises[-1]
+        self.promises.append(last._replace(at=len(self.log.actions), states=last.states | {state}))
         call()
-        self.promises.append(Promise(len(self.log.actions), frozenset({state}), self.store.synced))
+        self.promises.append(self._promise(state, bootable=last.bootable))
+
+    def _promise(self, state: DiskState, *, bootable: bool = False) -> Promise:
+        """Return what holds now that the store is in `state`."""
+        bootable = bootable or state is DiskState.WHOLE or self.store.undo is not Undo.NONE
+        states = {state}
+        if state is DiskState.HANDED_OVER and self.store.undo is Undo.OVERFLOWED:
+            states = {DiskState.COPYING}  # a mixture must never be taken up as an epoch
+        return Promise(len(self.log.actions), frozenset(states), self.store.synced, bootable)
 
     def _missing(self) -> Iterator[Write]:
         """Yield what the guest has written since the epoch that the store took up, as the primary's bitmap has it."""
@@ -366,4 +483,5 @@ class DiskStory:
             self._stamp += 1
             data = struct.pack("<Q", self._stamp) * (length // 8) if self.chance.random() < 0.8 else None
             self.disks[disk][offset : offset + length] = data or bytes(length)
+            self._written.update({(disk, at): self._open for at in range(offset, offset + length, SECTOR)})
             yield Write(disk, offset, length, data)

@@ -145,6 +145,8 @@ DISKS_THERE = {
     "bytes": "the size of all disks",
     "copied_bytes": "how much of them was copied, while a copy is under way",
     "journal_used": "how full the journal is; 1: full",
+    "undo_log": "whether a copy can be rolled back: `active`, `overflowed`, or `none` (no copy, or the first one)",
+    "undo_log_bytes": "the size of the undo log",
 }
 HISTORY = {
     "role": "which side tells it: `primary` or `secondary`",

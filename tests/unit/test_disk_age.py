@@ -6,6 +6,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 import pytest
+from power_cuts import MemoryLog
 
 from checkpointd.authority.volumes import Epoch, journal_of
 from checkpointd.secondary.disks import DirectFile, DiskStore, Write, make_journal
@@ -33,7 +34,7 @@ class Standby:
 
     def open(self) -> closing[DiskStore]:
         journal, volume = DirectFile(journal_of(self.directory, UUID)), DirectFile(self.directory / "xvda")
-        return closing(DiskStore(journal, {"xvda": volume}, untouched=True, clock=lambda: self.now))
+        return closing(DiskStore(journal, {"xvda": volume}, MemoryLog(), untouched=True, clock=lambda: self.now))
 
     def reported(self) -> tuple[int, float]:
         left = look(self.directory, UUID)

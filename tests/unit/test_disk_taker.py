@@ -127,7 +127,7 @@ def test_regions_that_the_standby_has_already_are_named_and_not_sent(guest: Fake
         comparison.read_some()
     assert guest.regions == [(0, 1)]
     taker.take(0, KEY)
-    (frame,) = taker.frames(0)
+    frame, _ = taker.frames(0)
     assert frame.kind is Kind.ALIKE
     regions = [(0, 0, KEY.digest(there[0][:REGION_BYTES])), (1, 0, KEY.digest(there[1]))]
     assert [*ALIKE_ENTRY.iter_unpack(frame.payload)] == regions

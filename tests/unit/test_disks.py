@@ -5,15 +5,16 @@ from __future__ import annotations
 import errno
 import os
 from collections import Counter
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
-from power_cuts import DISKS, JOURNAL, SECTOR, SIZES, DiskStory, WrongDisksError, in_memory, on_disk
+from power_cuts import DISKS, JOURNAL, SECTOR, SIZES, DiskStory, MemoryLog, WrongDisksError, in_memory, on_disk
 
 from checkpointd.authority import volumes
-from checkpointd.authority.volumes import DiskState, Epoch, Mark
+from checkpointd.authority.volumes import DiskState, Epoch, Mark, Undo, UndoEnd
 from checkpointd.errors import StateError
 from checkpointd.secondary.disks import (
     DirectFile,
@@ -27,8 +28,10 @@ from checkpointd.secondary.disks import (
     make_journal,
 )
 from checkpointd.secondary.disks.samples import PACKED, Samples
+from checkpointd.secondary.disks.undo import UndoLog
 from checkpointd.secondary.disks.writes import RUN, Extent, WriteSet
 from checkpointd.wire.domains import DISKS_MAX
+from checkpointd.wire.resume import PACKED_MAX
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -47,10 +50,16 @@ PLANTED = 200  # stories at most until a planted mistake is found; the rarest sh
 @pytest.mark.parametrize("errors", [0.0, 0.05])
 def test_a_power_cut_leaves_a_whole_epoch_or_the_mark(errors: float) -> None:
     seen: Counter[tuple[DiskState, bool]] = Counter()
+    undone: Counter[Undo] = Counter()
+    resumed = 0
     for seed in range(STORIES):
         story = DiskStory(seed, errors=errors)
         story.play()
         seen += story.seen
+        undone += story.undone
+        resumed += story.resumed
+    assert undone.keys() == set(Undo)
+    assert resumed
     assert seen.keys() >= {
         (DiskState.UNKNOWN, True),
         (DiskState.COPYING, True),
@@ -81,7 +90,7 @@ def is_found(seed: int, deaf: str = "", exchanges: float = 0.0) -> bool:
     return False
 
 
-@pytest.mark.parametrize("deaf", ["batch", "volume", "mark", "left"])
+@pytest.mark.parametrize("deaf", ["batch", "volume", "mark", "left", "undo"])
 def test_a_sync_that_is_left_out_is_found(deaf: str) -> None:
     assert any(is_found(seed, deaf) for seed in range(PLANTED))
 
@@ -93,6 +102,18 @@ def test_a_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_writing_in_place_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskStore, "_write_ahead", lambda _, __: None)
+    assert any(is_found(seed) for seed in range(PLANTED))
+
+
+def test_undo_log_applied_oldest_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    rollback = UndoLog.rollback
+    monkeypatch.setattr(UndoLog, "rollback", lambda log, _: reversed([*rollback(log, 0)]))
+    assert any(is_found(seed) for seed in range(PLANTED))
+
+
+def test_resume_point_stored_before_its_data_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    overwrite = DiskStore._overwrite
+    monkeypatch.setattr(DiskStore, "_overwrite", lambda store, writes, _: overwrite(store, writes, store.resume))
     assert any(is_found(seed) for seed in range(PLANTED))
 
 
@@ -119,7 +140,7 @@ def store(files: dict[str, File]) -> DiskStore:
 
 
 def taken_up(files: dict[str, File], *, untouched: bool = True) -> DiskStore:
-    return DiskStore(files[JOURNAL], {disk: files[disk] for disk in DISKS}, untouched=untouched)
+    return DiskStore(files[JOURNAL], {disk: files[disk] for disk in DISKS}, MemoryLog(), untouched=untouched)
 
 
 def write(offset: int = 0, sectors: int = 1, fill: bytes = b"x") -> Write:
@@ -257,8 +278,10 @@ def test_a_journal_of_other_disks_is_not_replayed(store: DiskStore, files: dict[
     assert store.state is DiskState.WHOLE
     others = {"xvda": files["xvdb"], "xvdb": files["xvda"]}
     with pytest.raises(StateError, match="mend the configuration"):
-        DiskStore(files[JOURNAL], others, untouched=True)
-    with_others = DiskStore(files[JOURNAL], others, untouched=False)  # the guest has got another disk, or lost one
+        DiskStore(files[JOURNAL], others, MemoryLog(), untouched=True)
+    with_others = DiskStore(
+        files[JOURNAL], others, MemoryLog(), untouched=False
+    )  # the guest has got another disk, or lost one
     assert with_others.state is DiskState.COPYING
 
 
@@ -284,6 +307,7 @@ def test_a_mark_has_room_for_all_disks_that_a_guest_may_have() -> None:
     disks = {f"{place:064}": 1 << 50 for place in range(DISKS_MAX)}
     most = (1 << 63) - 1
     mark = Mark(most, DiskState.HANDED_OVER, Epoch(most, most), disks, "f" * 32, b"?" * PACKED * DISKS_MAX, 2e9 / 1.1)
+    mark = replace(mark, undo=Undo.OVERFLOWED, undo_end=UndoEnd(most, bytes(32)), resume=bytes(PACKED_MAX))
     assert Mark.parse(mark.render()) == mark
 
 
@@ -358,7 +382,7 @@ def test_a_batch_of_many_pieces_comes_back_from_a_real_journal(tmp_path: Path) -
     real, volume = DirectFile(tmp_path / "new" / "journal"), DirectFile(tmp_path / "volume")
     content = Random(1).randbytes(size)
     try:
-        store = DiskStore(real, {"xvda": volume}, untouched=True)
+        store = DiskStore(real, {"xvda": volume}, MemoryLog(), untouched=True)
         store.copy()
         store.finish(Epoch(1, 1))
         step = 12 * SECTOR
@@ -368,7 +392,7 @@ def test_a_batch_of_many_pieces_comes_back_from_a_real_journal(tmp_path: Path) -
         store.commit(Epoch(1, 2))
         store.sync()
         volume.write(0, bytes(size))  # as if none of it had reached the volume
-        assert DiskStore(real, {"xvda": volume}, untouched=True).synced == (1, 2)
+        assert DiskStore(real, {"xvda": volume}, MemoryLog(), untouched=True).synced == (1, 2)
         assert volume.read(0, size) == content
     finally:
         real.close()

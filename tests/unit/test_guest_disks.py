@@ -39,6 +39,7 @@ class Host:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.budget = Budget(1 << 20)
+        self.undo_limit = 1 << 20
         for disk in INFO.disks:
             (directory / disk).write_bytes(b"?" * SIZE)
         self.disks = self.process()
@@ -46,7 +47,12 @@ class Host:
     def process(self) -> GuestDisks:
         """The next process of the secondary finds what the last one left."""
         return GuestDisks(
-            UUID, self.directory, AREA, self.budget, lambda info: {d: self.directory / d for d in info.disks}
+            UUID,
+            self.directory,
+            AREA,
+            self.budget,
+            lambda info: {d: self.directory / d for d in info.disks},
+            undo_limit=self.undo_limit,
         )
 
     def epoch(self, number: int, *writes: bytes) -> None:

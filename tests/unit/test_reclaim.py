@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
+from power_cuts import MemoryLog
 
 from checkpointd import reclaim
 from checkpointd.authority import volumes as notes
@@ -55,7 +56,7 @@ class Here:
         """The store of a replica that was copied with these writes, and is whole at epoch 1."""
         journal = journal_of(self.state_dir, WEB)
         with closing(DirectFile(journal)) as log, closing(DirectFile(self.image)) as volume:
-            store = DiskStore(log, {"xvda": volume}, untouched=False)
+            store = DiskStore(log, {"xvda": volume}, MemoryLog(), untouched=False)
             store.copy()
             store.lay(writes)
             store.finish(Epoch(1, 1))

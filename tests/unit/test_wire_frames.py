@@ -85,6 +85,7 @@ def test_kinds_are_those_of_the_specification() -> None:
         "WRITES": 0x89,
         "DEVICES": 0x8A,
         "ALIKE": 0x8B,
+        "PROGRESS": 0x8C,
         "DIGESTS": 0xC1,
         "TAKEN": 0xC2,
     }

@@ -37,6 +37,7 @@ int disk_memory(int fd, uint64_t bytes, int before)
             memcpy(ck_recorder_regions(new), ck_recorder_regions(old), state->nr_regions * 8);
             state->open_epoch = LOAD(was->open_epoch) + 1;
             state->synced = was->synced;
+            memcpy(state->sessions, was->sessions, sizeof state->sessions);
         }
         ck_recorder_free(new);
     }
@@ -100,6 +101,8 @@ static void find_region(struct disk *disk)
             continue;
         bool begun = disk->copied > at && disk->copied < end;
 
+        if (left == 0)
+            STORE(ck_recorder_state(disk->recorder)->copy_from, at / CK_REGION_BYTES);
         if (begun || left == 0)
             next = begun ? disk->copied : at;
         left += end - (begun ? disk->copied : at);

@@ -181,9 +181,10 @@ class XenDisks:
             except (CheckpointdError, OSError) as error:  # if descriptors run out, too: nobody else looks
                 log.error("%s", error)
                 self._next_leg = time.monotonic() + LEG_EVERY
-        for disk in self._disks:
+        for number, disk in enumerate(self._disks):
             was = disk.plan.state
-            disk.look()
+            # One disk after the other, because a resume point describes progress in that order.
+            disk.look(wait=any(earlier.is_copying for earlier in self._disks[:number]))
             if disk.plan.state is State.FAILED is not was:
                 self._on_trouble(disk.failure)
             if disk.plan.state is State.LINEAR is not was:  # the kernel has waited in vain for another leg
@@ -191,6 +192,10 @@ class XenDisks:
         self._count()
 
     def _count(self) -> None:
+        for number, disk in enumerate(self._disks):
+            if disk.left:
+                self.recorder.copying(number, disk.first_left)
+                break
         self.recorder.copy_left = sum(disk.left for disk in self._disks)
 
 
@@ -230,16 +235,26 @@ class _Disk:
             "guest gets, too: see the kernel's log, and protect the guest anew once the volume works"
         )
 
-    def look(self) -> None:
+    @property
+    def is_copying(self) -> bool:
+        """Whether regions are left that this disk is able to copy."""
+        return self.left > 0 and self.plan.state in (State.MIRRORED, State.COPYING)
+
+    @property
+    def first_left(self) -> int:
+        """The first region that may still have to be copied, unless `left` is 0."""
+        return min([*self._given[:1], *self._lacking[:1]], default=0)
+
+    def look(self, *, wait: bool = False) -> None:
         """Ask the kernel how the mirror is, and do what that calls for. An error is logged once; the next look tries
-        again.
+        again. `wait`: start copying no further regions.
         """
         try:
             mirror = tables.mirror(self._device)
             copying = mirror.regions - mirror.in_sync if mirror else 0
             self.left = (len(self._lacking) + copying) * REGION_BYTES
             room = self._recorder.used <= self._recorder.ring_bytes // SHARE
-            may = room and self._recorder.may_copy >= REGION_BYTES
+            may = room and not wait and self._recorder.may_copy >= REGION_BYTES
             steps = self.plan.look(mirror, lacking=bool(self._lacking), may_copy=may)
             if mirror and Step.TO_LINEAR in steps:
                 log.error("disk %s: the kernel reports %s for volume and leg", self.name, mirror.devices)

@@ -1,0 +1,60 @@
+"""Describes how far a resync of a guest's disks has come, so that another session can continue it. Pure.
+
+The primary sends a *resume point* with each part that has data of the disks (PROGRESS). It describes the secondary's
+volumes once all earlier parts are on them. It stays true whichever of the later writes reach them, because the recorder
+assigns a later epoch to every region that those writes touch. The secondary stores the point with the data and returns
+it in WELCOME.
+"""
+
+from __future__ import annotations
+
+import struct
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+# Each interruption can add a span. With more than this, older progress is merged and some regions are sent twice.
+SPANS_MAX: Final = 4
+_SESSION: Final = struct.Struct("<Q")
+_SPAN: Final = struct.Struct("<QQ")
+PACKED_MIN: Final = _SESSION.size + _SPAN.size  # bytes
+PACKED_MAX: Final = _SESSION.size + SPANS_MAX * _SPAN.size  # bytes
+
+
+class Span(NamedTuple):
+    """Consecutive regions, from the end of the previous span. Regions are numbered across all disks of the guest."""
+
+    end: int  # the first region after the span
+    closed: int  # the secondary has all writes to the span up to this epoch of the recorder; 0: its content is unknown
+
+
+class ResumePoint(NamedTuple):
+    """What the secondary's volumes contain during a resync."""
+
+    session: int  # random and not 0; only the recorder that has stored this number can interpret the epochs
+    spans: tuple[Span, ...]  # they cover all regions, and their epochs do not increase
+
+    @property
+    def known(self) -> int:
+        """How many regions, counted from the first, need no comparison."""
+        return max((span.end for span in self.spans if span.closed), default=0)
+
+    def advanced(self, end: int, closed: int) -> ResumePoint:
+        """Return the point at which all regions before `end` have all writes up to the recorder's epoch `closed`."""
+        if not end:
+            return self
+        rest = [span for span in self.spans if span.end > end]
+        return self._replace(spans=(Span(end, closed), *rest[1 - SPANS_MAX :]))
+
+    def pack(self) -> bytes:
+        """Return the payload of a PROGRESS frame."""
+        return _SESSION.pack(self.session) + b"".join(_SPAN.pack(*span) for span in self.spans)
+
+    @classmethod
+    def unpack(cls, packed: bytes) -> ResumePoint | None:
+        """Return the point that pack() has encoded. None: `packed` is empty or malformed."""
+        if not PACKED_MIN <= len(packed) <= PACKED_MAX or (len(packed) - _SESSION.size) % _SPAN.size:
+            return None
+        (session,) = _SESSION.unpack_from(packed)
+        spans = tuple(Span(*span) for span in _SPAN.iter_unpack(packed[_SESSION.size :]))
+        ordered = all(first.end < second.end and first.closed >= second.closed for first, second in pairwise(spans))
+        return cls(session, spans) if session and ordered else None
