@@ -123,6 +123,18 @@ class VolumeError(CheckpointdError):
     exit_code = 18
 
 
+class VolumeSizeError(HypervisorError):
+    """A volume of the secondary is smaller than the guest's disk. The primary retries until it has been grown."""
+
+    @classmethod
+    def of(cls, path: str, size: int, disk: str, needed: int) -> VolumeSizeError:
+        """Return the error for the volume `path` of `size` bytes, whose `disk` has `needed` bytes."""
+        return cls(
+            f"{path} on the secondary has {size} bytes, but the guest's disk {disk} needs {needed}. Grow it there: "
+            f"`lvextend --size {needed}b {path}`, or for a raw file `fallocate --length {needed} {path}`"
+        )
+
+
 class StuckError(CheckpointdError):
     """The engine was stuck and ended itself, so that its guest runs on; the guest's output stays held."""
 

@@ -27,7 +27,7 @@ from checkpointd.daemon.health import HealthServer, ListenError
 from checkpointd.daemon.history import Change, History
 from checkpointd.daemon.orders import OrderServer
 from checkpointd.daemon.roster import Registration
-from checkpointd.errors import DomainBusyError, KeyFileError, NoSuchDomainError, StateError, UsageError
+from checkpointd.errors import DomainBusyError, HypervisorError, KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.hypervisor.port import Contact, EndReason
 from checkpointd.hypervisor.xen import versions
 from checkpointd.hypervisor.xen.devices import Allowances
@@ -169,6 +169,9 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
             alone = ending.text if ending.later_term is not None and not ending.replicated else ""
             if ending.taken_over:
                 Volumes(options.state_dir).pass_to(info.uuid, Use.TAKEN)
+            if ending.resize and not wish.told:
+                info = _resized(hypervisor, options.run_dir, info)
+                continue
             if ending.taken_over or (ending.later_term is None and ending.guest is not EndReason.REBOOT):
                 return ending.exit_code
             if ending.later_term is not None:
@@ -180,6 +183,20 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
             if wish.told:
                 log.warning("stopped, as asked: domain %d (%s) is not protected", info.domid, info.name)
                 return ending.exit_code
+
+
+def _resized(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainInfo:
+    """Grow a Xen guest's disks between two engines, and return its new description. A disk that cannot grow is logged,
+    and protected with its old size.
+    """
+    from checkpointd.hypervisor.xen.disks import resize
+
+    try:
+        for disk, size in resize.grow(run_dir, info.uuid).items():
+            log.info("disk %s has grown from %d to %d bytes; protection resumes", disk, size.disk, size.volume)
+    except HypervisorError as error:
+        log.error("%s", error)
+    return hypervisor.find(domid=info.domid, uuid=info.uuid)
 
 
 def _hold_terms(state_dir: Path, info: DomainInfo) -> TermStore:
@@ -335,7 +352,14 @@ def _protect(
             introduce=lambda session: domain.guard.introduce(Contact(session, record.term, endpoint, keys)),
         )
         return _run_engine(
-            stack, options, info, service, metrics, wish, on_progress, orders={"confirm": service.confirm}
+            stack,
+            options,
+            info,
+            service,
+            metrics,
+            wish,
+            on_progress,
+            orders={"confirm": service.confirm, "resize": service.resize},
         )
 
 
@@ -505,7 +529,7 @@ def run_secondary(options: SecondaryOptions) -> int:
             domid=None,
             metrics=metrics.text,
             ready=service.not_ready,
-            orders={"status": service.status, "confirm": service.confirm},
+            orders={"status": service.status, "confirm": service.confirm, **service.disk_orders()},
         )
         stack.enter_context(_stopping(STANDBY_ENDS)).serving(service.stop)
         service.on_ready = lambda: systemd.notify(systemd.READY)

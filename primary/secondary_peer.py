@@ -76,6 +76,7 @@ class SecondaryPeer:
         # epoch up. Only the control link's thread uses this, in hear().
         self._has_epoch_of: int | None = None
         self._synced_epoch = 0  # what the last Echo has said; used by hear() alone, too
+        self.echo: messages.Echo | None = None  # the last one received; any thread may read it
         self.begin_session()
 
     def begin_session(self) -> None:
@@ -106,6 +107,7 @@ class SecondaryPeer:
         """
         match message:
             case messages.Echo():
+                self.echo = message
                 gone = message.committed_epoch is None and self._has_epoch_of == session
                 self._has_epoch_of = None if message.committed_epoch is None else session
                 synced = message.synced_epoch not in (0, self._synced_epoch)

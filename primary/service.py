@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.authority.fence import Fence
+    from checkpointd.block.stall import Stall
     from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.hypervisor.port import Domain, HostIdentity
@@ -77,6 +78,7 @@ class Ending:
     later_term: int | None = None  # another engine is to protect the guest, in this term; None: the process ends
     replicated: bool = False  # a standby may still have a replica
     taken_over: bool = False  # the secondary runs the guest, and the guest here stays paused
+    resize: bool = False  # the guest's disks are to be grown, and another engine is to protect it
 
 
 def _last_word(step: e.SayRetire | e.SayEnd) -> messages.Retire | messages.End:
@@ -182,6 +184,8 @@ class PrimaryService:
         self._progress = 0  # grows with each turn of the loop and each instruction; heartbeats and the watchdog read it
         self._ending: Ending | None = None  # set by Finish: the loop ends
         self._taken_over = False  # the secondary runs the guest; set by PauseGuest
+        self._resize = False  # set by resize()
+        self._stall: Stall | None = None  # of a volume on this host, at the last check
         self._ship_ns = 0  # when the part on the wire was given to the shipper
         self._output_read = 0.0  # when the output buffer was last read
         self._looked_after = 0.0  # when the guest was last looked after
@@ -197,6 +201,11 @@ class PrimaryService:
         over.
         """
         self._events.put(e.StopAsked())
+
+    def resize(self) -> None:
+        """End the session as stop() does, so that the guest's disks can be grown. See Ending.resize."""
+        self._resize = True
+        self.stop()
 
     def confirm(self, guest: str) -> str:
         """Let the guest go on without its secondary, because an operator has seen that the secondary's host is off.
@@ -218,7 +227,7 @@ class PrimaryService:
 
     def status(self) -> dict[str, Any]:
         """Return the state and the figures of protection, for people and programs. Any thread may call this."""
-        machine = self._machine
+        machine, echo = self._machine, self._peer.echo
         state, since = self._state_and_start()
         return {
             **about(self._options, self._domain),
@@ -241,6 +250,7 @@ class PrimaryService:
             "standby_loss": self._options.standby_loss,
             "standby_fence": (self._options.standby_fence_command or (None,))[0],
             "secondary": str(self._options.secondary),
+            "secondary_volumes": dict(zip(self._domain.info.disks, echo.capacities if echo else (), strict=False)),
         }
 
     def not_ready(self) -> list[str]:
@@ -269,7 +279,16 @@ class PrimaryService:
             guest=self._domain.info.name,
             now=time.time(),
         )
-        return why or self._standby_fence.trouble()
+        return "; ".join(filter(None, (self._storage_problem(), why))) or self._standby_fence.trouble()
+
+    def _storage_problem(self) -> str:
+        """Return a message if the guest's storage hangs on either host; otherwise ""."""
+        echo = self._peer.echo
+        if self._stall is not None:
+            return str(self._stall)
+        if echo is not None and echo.stalled and self._machine.state is State.PROTECTED:
+            return "the secondary's storage hangs, so a failover would have to wait. See `checkpointd status` there"
+        return ""
 
     # ------------------------------------------------------------ the loop
 
@@ -446,7 +465,8 @@ class PrimaryService:
                 if unanswered is not None:
                     self._domain.guard.entrust(_last_word(unanswered))
                 guest, left = self._domain.ended(), self._machine.output.replicated
-                self._ending = Ending(code, text, guest, later_term, left, self._taken_over)
+                resize = self._resize and guest is None and later_term is None and code <= 1  # 1: RETIRE had no reply
+                self._ending = Ending(code, text, guest, later_term, left, self._taken_over, resize)
         return None
 
     def _compare(self, answer: messages.Regions) -> None:
@@ -498,6 +518,15 @@ class PrimaryService:
             self._figures.lag(machine.epoch, machine.acked_epoch)
             self._figures.disks(self._stager.to_copy)
             self._read_output()
+            self._check_storage()
+
+    def _check_storage(self) -> None:
+        disks = self._domain.disks
+        before, self._stall = self._stall, disks.stall() if disks else None
+        self._metrics.storage_stalled(self._stall.seconds if self._stall else 0)
+        if self._stall and not before:
+            log.error("%s", self._stall)
+            self._metrics.alarm()
 
     def _read_output(self) -> None:
         try:

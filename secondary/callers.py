@@ -65,7 +65,9 @@ class Callers:
             hello.resume,
             guest_here,
             # A host that was started anew gives its domains the numbers that they had.
-            same_guest=old is None or (old.info.nr_pfns, identity_of(old.info)) == (hello.info.nr_pfns, domain),
+            same_guest=old is None
+            or (old.info.nr_pfns, old.info.disks, identity_of(old.info))
+            == (hello.info.nr_pfns, hello.info.disks, domain),
             came_since=self._domain not in ("", domain),
             first_epoch=hello.first_epoch,
             again=again,

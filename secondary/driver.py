@@ -12,6 +12,7 @@ import time
 from typing import TYPE_CHECKING, Any, assert_never
 
 from checkpointd import faults
+from checkpointd.authority.fence import FenceResult
 from checkpointd.native import DigestKey
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Header, Kind
@@ -19,7 +20,9 @@ from checkpointd.wire.frames import Header, Kind
 from .arrival.intake import Intake
 from .authority import Authority
 from .callers import Callers
+from .disks.freeze import Freezer
 from .disks.last import LastDisks
+from .disks.monitor import VolumeMonitor
 from .disks.syncing import Syncing
 from .jobs import Jobs, nothing
 from .lookout import Rehearsal
@@ -109,6 +112,9 @@ class Driver:
         self._syncing = Syncing(
             worker.disks, self._disk_jobs, synced=self._disks_synced, alarm=lambda text: self._raise_alarm(text)
         )
+        self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs, self._volume_changed)
+        self.freezer = Freezer(worker.disks, self._disk_jobs, link.post, around.clock)
+        self._stalled = False  # an alarm has reported the present stall of the guest's storage
         self.last_disks = LastDisks(self.machine, worker.disks, self._replica_jobs, link.post, self._give_up)
         # Answers that wait until the disks of a new session are open, by their type. None: no session waits for that.
         self._late: dict[type[ev.Instruction], ev.Instruction] | None = None
@@ -128,7 +134,12 @@ class Driver:
     def hello(self, peer: Peer, hello: messages.Hello, *, guest_here: bool) -> None:
         if hello.session == self.machine.session.number:
             self.signs.hear()
-        self.handle(self.callers.ask(peer, hello, guest_here=guest_here))
+        event = self.callers.ask(peer, hello, guest_here=guest_here)
+        stall = self._worker.disks.stall
+        if stall and self.machine.state is State.RETIRED and hello.term == self.machine.term:
+            self.callers.refuse(hello.session, "storage", str(stall))  # a session would only queue more blocked jobs
+        else:
+            self.handle(event)
 
     def control(self, peer: Peer, message: messages.Message) -> None:
         """Handle a control message of the current session."""
@@ -146,6 +157,7 @@ class Driver:
             return
         self.handle(ev.Heard(session))
         self._intake.heard()
+        self._end_stalled_session(session)
         match message:
             case messages.Heartbeat():
                 self._heartbeat(message)
@@ -183,7 +195,7 @@ class Driver:
             if silent_ns:
                 self._intake.leave()
         self._intake.tick()
-        self._syncing.tick(now_ns)
+        self._tick_disks(now_ns)
         if self._digests:
             self._digests.tick()
         if self.machine.state in LOOKED_AT and self._rehearsal.look(now_ns) and self.machine.state is State.STANDBY:
@@ -198,6 +210,31 @@ class Driver:
         if self.machine.state in (State.ENGINE_LOST, State.FAILED):
             others_ns = self.signs.others_ns()
         self.handle(ev.Tick(now_ns, silent_ns, others_ns))
+
+    def _tick_disks(self, now_ns: int) -> None:
+        if not self.freezer.holds(journal_full=self._intake.waits_for_sync):
+            self._syncing.tick(now_ns)
+        self._volume_monitor.tick(now_ns)
+        stall = self._worker.disks.stall
+        self._metrics.storage_stalled(stall.seconds if stall else 0)
+        if stall and not self._stalled:
+            self._raise_alarm(f"a failover would have to wait: {stall}")
+        self._stalled = stall is not None
+
+    def _end_stalled_session(self, session: int) -> None:
+        """End a session that hanging storage blocks, so that the guest's output does not wait for it. Call this only
+        when a message of the primary arrives: the replica may be dropped only while the primary is alive.
+        """
+        state, stall = self.machine.state, self._worker.disks.stall
+        if stall and (state is State.SYNCING or (state is State.STANDBY and self._intake.waits_for_sync)):
+            self._late = None
+            self.handle(ev.DisksUnfit(session, str(stall), temporary=True))
+
+    def _volume_changed(self, problem: str) -> None:
+        if self.machine.state in (State.SYNCING, State.STANDBY):
+            self.handle(ev.ImageLost(problem))
+        elif problem not in self._alarm:
+            self._raise_alarm(problem)
 
     def _give_up(self, why: str) -> None:
         """Drop the beginning of a copy, if that is all that is here of the guest's memory."""
@@ -281,9 +318,13 @@ class Driver:
                 assert last is not None, "fenced for a committed epoch"
                 heard, back = max(self._heard_ns(), self._doubted_ns if doubt else 0), self._watch_for_return()
                 may = self.signs.may_fence
-                self._authority_jobs.do(
-                    lambda: self._authority.fence(attempt, term, last, heard, outrun_ns, doubt, back, may), self._fenced
-                )
+
+                def fence() -> ev.FenceDone:
+                    if problem := self._volume_monitor.before_fence():  # the old guest would be stopped for nothing
+                        return ev.FenceDone(attempt, FenceResult(False, problem), self._around.clock())
+                    return self._authority.fence(attempt, term, last, heard, outrun_ns, doubt, back, may)
+
+                self._authority_jobs.do(fence, self._fenced)
             case ev.StoreTerm():
                 self._authority_jobs.do(lambda: self._authority.store_term(step), self.handle)
             case ev.StartGuest(epoch):
@@ -324,16 +365,16 @@ class Driver:
         self._intake.begin(hello)
         self.signs.begin(hello.info.host, fences=hello.fences)
         self._late = {} if hello.info.disks else None
-        self._replica_jobs.do(lambda: self._worker.begin(hello), lambda trouble: self._begun(session, trouble))
+        self._replica_jobs.do(lambda: self._worker.begin(hello), lambda unfit: self._begun(session, unfit))
         self._rehearsal.begin(hello.info, peer.address)
 
-    def _begun(self, session: int, trouble: str) -> None:
+    def _begun(self, session: int, unfit: ev.DisksUnfit | None) -> None:
         """Answer the engine of a new session, now that it is known whether this host can keep the guest's disks."""
         if session != self.machine.session.number:
             return
         late, self._late = self._late or {}, None
-        if trouble:
-            self.handle(ev.DisksUnfit(session, trouble))
+        if unfit:
+            self.handle(unfit)
             return
         for step in late.values():
             self._perform(step)
@@ -415,9 +456,9 @@ class Driver:
         if self.machine.state not in (State.ACTIVATING, *ACTIVATED):
             now_ns = self._around.clock()
             self.signs.answer(now_ns)
-            self._send(
-                messages.Echo(beat.count, beat.sent_ns, self.machine.committed, now_ns, self._worker.disks.synced_epoch)
-            )
+            disks = self._worker.disks
+            storage = (disks.synced_epoch, disks.stall is not None, disks.capacities)
+            self._send(messages.Echo(beat.count, beat.sent_ns, self.machine.committed, now_ns, *storage))
 
     def _raise_alarm(self, text: str) -> None:
         self._alarm = text
@@ -474,6 +515,8 @@ class Driver:
         machine = self.machine
         if machine.old.silent_ns and machine.committed is None and machine.state in (State.SYNCING, State.RETIRED):
             return ""
+        if (stall := self._worker.disks.stall) is not None:
+            return f"{machine.state}: {stall}"
         if machine.state not in READY or machine.session.why_anew:
             return f"{machine.state}: {machine.reason}"
         if machine.state is not State.STANDBY:

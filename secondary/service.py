@@ -23,7 +23,7 @@ from checkpointd.authority.terms import Role, identity_of
 from checkpointd.daemon import history
 from checkpointd.daemon.failure import Report
 from checkpointd.directories import make_private, refuse_copy_on_write
-from checkpointd.errors import CheckpointdError, FenceError
+from checkpointd.errors import CheckpointdError, FenceError, StateError
 from checkpointd.turns import uptime_ns
 from checkpointd.wire import messages
 from checkpointd.wire.acceptor import Acceptor
@@ -59,6 +59,8 @@ if TYPE_CHECKING:
     from checkpointd.wire.messages import Message
     from checkpointd.wire.peers import Peer
     from checkpointd.wire.sockets import Context
+
+    from .disks.freeze import Freezer
 
 
 log = logging.getLogger(__name__)
@@ -237,6 +239,20 @@ class SecondaryService:
             f"{driver.story.called} may go on here from epoch {driver.machine.session.replica_epoch}. A fence that is "
             f"under way is waited for; `checkpointd status` says how far it is{warning}"
         )
+
+    def disk_orders(self) -> dict[str, Callable[..., Any]]:
+        """Return the handlers behind `checkpointd disk freeze`. Each takes the guest's UUID, then see Freezer."""
+
+        def freezer(guest: str) -> Freezer:
+            if (driver := self._drivers.get(guest)) is None:
+                raise StateError(f"this secondary has no replica of {guest}. See `checkpointd status`")
+            return driver.freezer
+
+        return {
+            "freeze": lambda guest, timeout_ns: freezer(guest).freeze(timeout_ns),
+            "renew-freeze": lambda guest, token: freezer(guest).renew(token),
+            "thaw": lambda guest, token: freezer(guest).thaw(token),
+        }
 
     def _trails(self) -> dict[str, Trail]:
         return {driver.story.called: driver.story.trail for driver in self._drivers.values()}

@@ -8,11 +8,12 @@ import struct
 from typing import Final
 
 _AT_EMPTY_PATH: Final = 0x1000
-_STATX_INO, _STATX_BTIME = 0x100, 0x800
+_STATX_INO, _STATX_BTIME, _STATX_DIOALIGN = 0x100, 0x800, 0x2000
 _SIZE: Final = 256  # bytes of struct statx
 _MASK: Final = struct.Struct("=I")  # stx_mask: the fields that the file system has filled in
 _INODE: Final = struct.Struct("=32xQ")  # stx_ino
 _BIRTH: Final = struct.Struct("=80xqI")  # stx_btime: seconds, nanoseconds
+_DIO_ALIGN: Final = struct.Struct("=156xI")  # stx_dio_offset_align
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -36,3 +37,11 @@ def file_id(fd: int) -> str:
         return f"inode {inode}"
     seconds, nanoseconds = _BIRTH.unpack_from(result)
     return f"inode {inode} born {seconds}.{nanoseconds:09}"
+
+
+def direct_io_alignment(fd: int) -> int | None:
+    """Return the alignment in bytes that O_DIRECT requires of offsets and lengths in an open file. 0: the file does not
+    support O_DIRECT. None: the kernel or the file system does not report it. Raises OSError.
+    """
+    result = statx(fd, _STATX_DIOALIGN)
+    return int(_DIO_ALIGN.unpack_from(result)[0]) if _MASK.unpack_from(result)[0] & _STATX_DIOALIGN else None

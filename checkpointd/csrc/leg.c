@@ -90,7 +90,7 @@ static void record(struct ck_recorder *recorder, struct disk *disk, uint64_t off
 }
 
 /* Serve one request, whose data may still be on their way. */
-static int begin(struct ck_recorder *recorder, struct disk *disk, const struct nbd_request *request, bool blank,
+static int begin(struct ck_recorder *recorder, struct disk *disk, const struct nbd_request *request, uint64_t margin,
                  int64_t patience_ns)
 {
     const struct ck_recorder_state *state = ck_recorder_state(recorder);
@@ -103,11 +103,15 @@ static int begin(struct ck_recorder *recorder, struct disk *disk, const struct n
         return 1;
     if (command == NBD_CMD_FLUSH)           /* nothing is cached here */
         return reply(disk, request->handle, 0);
+    if (command == NBD_CMD_READ) {
+        bool in_margin = offset < margin ? bytes <= margin - offset : offset - margin >= size;
+
+        return in_margin ? reply_with_zeros(disk, request->handle, bytes) : reply(disk, request->handle, EIO);
+    }
+    offset -= margin;                       /* in the first margin this wraps around, and is refused */
     if (offset > size || bytes > size - offset)
         return command == NBD_CMD_WRITE ? -EPROTO : reply(disk, request->handle, EINVAL);
     switch (command) {
-    case NBD_CMD_READ:
-        return blank ? reply_with_zeros(disk, request->handle, bytes) : reply(disk, request->handle, EIO);
     case NBD_CMD_WRITE:
         disk->offset = offset;
         disk->left = bytes;
@@ -123,7 +127,7 @@ static int begin(struct ck_recorder *recorder, struct disk *disk, const struct n
 }
 
 /* Serve all that has come whole. Returns 0; 1 if the kernel disconnects the disk; or a negative errno. */
-static int serve(struct ck_recorder *recorder, struct disk *disk, bool blank, int64_t patience_ns)
+static int serve(struct ck_recorder *recorder, struct disk *disk, uint64_t margin, int64_t patience_ns)
 {
     int rc = 0;
 
@@ -150,7 +154,7 @@ static int serve(struct ck_recorder *recorder, struct disk *disk, bool blank, in
                 break;
             memcpy(&request, next, sizeof request);
             disk->begin += sizeof request;
-            rc = begin(recorder, disk, &request, blank, patience_ns);
+            rc = begin(recorder, disk, &request, margin, patience_ns);
         }
     }
     if (disk->nr_replies && rc >= 0) {
@@ -167,7 +171,7 @@ struct waited {
 
 /* Read what has come for a disk, and serve it. `wait`: until something comes. Returns what serve() does. */
 static int hear(struct ck_recorder *recorder, struct disk *disk, struct waited *waited, bool wait,
-                const uint32_t *blank, int64_t patience_ns)
+                uint64_t margin, int64_t patience_ns)
 {
     bool fresh = disk->begin == disk->end && !disk->left;
 
@@ -189,7 +193,7 @@ static int hear(struct ck_recorder *recorder, struct disk *disk, struct waited *
     if (n == 0)
         return -EPIPE;
     disk->end += (size_t)n;
-    return serve(recorder, disk, __atomic_load_n(blank, __ATOMIC_SEQ_CST), patience_ns);
+    return serve(recorder, disk, margin, patience_ns);
 }
 
 /* Say that this process is ready, and take the sockets of `nr` disks. */
@@ -214,7 +218,7 @@ static int take_sockets(int parent, int *sockets, uint32_t nr)
 }
 
 /* Returns 0 once the kernel has disconnected all disks, and a negative errno if a connection is broken. */
-static int serve_all(struct ck_recorder *recorder, int parent, const uint32_t *blank, int64_t patience_ns)
+static int serve_all(struct ck_recorder *recorder, int parent, uint64_t margin, int64_t patience_ns)
 {
     uint32_t nr = (uint32_t)ck_recorder_state(recorder)->nr_disks, open = nr;
     struct disk *disks = calloc(nr, sizeof *disks);
@@ -244,7 +248,7 @@ static int serve_all(struct ck_recorder *recorder, int parent, const uint32_t *b
         for (uint32_t i = 0; rc == 0 && i < nr; i++) {
             if (nr > 1 && !ready[i].revents)
                 continue;
-            rc = hear(recorder, &disks[i], &waited, nr == 1, blank, patience_ns);
+            rc = hear(recorder, &disks[i], &waited, nr == 1, margin, patience_ns);
             if (rc == 1) {                  /* disconnected */
                 ready[i].fd = -1;
                 open--;
@@ -255,7 +259,7 @@ static int serve_all(struct ck_recorder *recorder, int parent, const uint32_t *b
     return rc;                              /* the process ends now, and its memory with it */
 }
 
-int ck_leg_start(struct ck_recorder *recorder, int parent, const uint32_t *blank, int64_t patience_ns)
+int ck_leg_start(struct ck_recorder *recorder, int parent, uint64_t margin, int64_t patience_ns)
 {
     pid_t starter = getpid(), pid = fork();
 
@@ -264,5 +268,5 @@ int ck_leg_start(struct ck_recorder *recorder, int parent, const uint32_t *blank
     prctl(PR_SET_PDEATHSIG, SIGKILL);
     if (getppid() != starter)               /* it has died before that call */
         _exit(0);
-    _exit(-serve_all(recorder, parent, blank, patience_ns));
+    _exit(-serve_all(recorder, parent, margin, patience_ns));
 }

@@ -22,9 +22,9 @@
  * it takes one message that carries as many stream sockets as there are disks, in the recorder's order, and serves disk
  * i at the i-th. So no request has to wait until a process has begun.
  *
- * `blank`: 1 while reads are answered with zeros; 0: with EIO. The memory is shared, so that this process may change
- * it. Linux reads a new device, to look for partitions. Later it reads only if it has lost the guest's own volume, and
- * must not get zeros then.
+ * `margin`: bytes before and after each disk on its NBD device. They read as zeros, so that programs that probe block
+ * devices find an empty one. A read of the disk itself fails with EIO: the mirror reads here only if it has lost the
+ * guest's own volume, and the guest must not get zeros then.
  *
  * `patience_ns`: how old a write may get while the ring is full. Half of the kernel's own timeout, after which it would
  * take this server for dead.
@@ -32,6 +32,6 @@
  * Returns the process's number, or a negative errno. The process exits with 0 once the kernel has disconnected all
  * disks, and with an errno if a connection is broken: EPIPE if it just ended, EPROTO if something else than NBD has
  * come. */
-int ck_leg_start(struct ck_recorder *recorder, int parent, const uint32_t *blank, int64_t patience_ns);
+int ck_leg_start(struct ck_recorder *recorder, int parent, uint64_t margin, int64_t patience_ns);
 
 #endif

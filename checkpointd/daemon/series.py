@@ -153,6 +153,9 @@ class GuestMetrics(Metrics):
         self._lag = self._gauge("lag_epochs", "Epochs that are not in the replica yet.")
         self._peer = self._gauge("peer_connected", "1: the other side is heard.")
         self._alarms = self._counter("alarms", "Alarms raised; the log says which.")
+        self._storage_stalled = self._gauge(
+            "storage_stalled_seconds", "How long I/O to a volume of the guest on this host has hung; 0: it does not."
+        )
         self._states = Enum(
             "checkpointd_state", "State of the domain's protection.", states=list(states), registry=self.registry
         )
@@ -175,6 +178,10 @@ class GuestMetrics(Metrics):
 
     def peer_connected(self, connected: bool) -> None:
         self._peer.set(connected)
+
+    def storage_stalled(self, seconds: float) -> None:
+        """Set for how long I/O to this host's storage of the guest has hung; 0: it does not."""
+        self._storage_stalled.set(seconds)
 
     def alarm(self) -> None:
         self._alarms.inc()

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from checkpointd.authority.activations import Activation, Activations
     from checkpointd.authority.fence import Fence
+    from checkpointd.block.stall import Stall
     from checkpointd.native import Bitmap
     from checkpointd.native.recorder import Recorder
     from checkpointd.output.port import OutputBuffer
@@ -116,6 +117,10 @@ class Disks(Protocol):
         """Return what a region of a disk is now. Any thread may call this. It takes as long as the disk does. Raises
         OSError.
         """
+        ...
+
+    def stall(self) -> Stall | None:
+        """Return the volume whose I/O hangs, if any. Never blocks. Call it at least once a second."""
         ...
 
     def fileno(self) -> int:

@@ -154,7 +154,7 @@ _SHAPES: Final = {
     Kind.REGIONS_WANTED: _shape(low=24, high=24),
     Kind.WELCOME: _json(),
     Kind.REFUSED: _json(),
-    Kind.ECHO: _shape("epoch flags", low=32, high=32),
+    Kind.ECHO: _shape("epoch flags", low=40, high=168),  # 8 bytes more for each of up to 16 disks
     Kind.ACK: _shape("epoch part flags"),
     Kind.MISSING: _json("epoch part"),
     Kind.COMMITTED: _shape("epoch", low=16, high=16),

@@ -37,7 +37,7 @@ IN_MEMORY: Final = b"\xff" * 16  # the secondary still has to write to the regio
 UNREADABLE: Final = b"\xfe" * 16  # its volume gives an error there
 
 _HEARTBEAT: Final = struct.Struct("<QQQIIQ")
-_ECHO: Final = struct.Struct("<QQQQ")
+_ECHO: Final = struct.Struct("<QQQQ?7x")
 _COMMITTED: Final = struct.Struct("<QII")
 _NUMBER: Final = struct.Struct("<Q")
 _REGIONS_WANTED: Final = struct.Struct("<QIIQ")
@@ -170,6 +170,8 @@ class Echo:
     # The last epoch of this session that has changed a disk and is on the secondary's volumes, also after a power cut.
     # 0: there is none.
     synced_epoch: int = 0
+    stalled: bool = False  # I/O to the secondary's volumes or journal hangs
+    capacities: tuple[int, ...] = ()  # bytes of its volume for each disk, in HELLO's order; empty: they are not open
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +296,10 @@ def encode(message: Message, *, session: int, term: int) -> list[bytes]:
             payload = fields.dumps({"code": message.code, "text": text})
         case Echo():
             kind = Kind.ECHO
-            payload = _packed(_ECHO, message.count, message.sent_ns, message.echoed_ns, message.synced_epoch)
+            payload = _packed(
+                _ECHO, message.count, message.sent_ns, message.echoed_ns, message.synced_epoch, message.stalled
+            )
+            payload += b"".join(_packed(_NUMBER, size) for size in message.capacities)
             if message.committed_epoch is not None:
                 epoch, flags = message.committed_epoch, FLAG
         case Ack():
@@ -360,10 +365,13 @@ def decode_payload(header: Header, payload: Octets) -> Message:
         case Kind.REFUSED:
             return _decode_refused(header, _json(header, payload))
         case Kind.ECHO:
-            count, sent_ns, echoed_ns, synced_epoch = _ECHO.unpack(payload)
+            count, sent_ns, echoed_ns, synced_epoch, stalled = _ECHO.unpack_from(payload)
+            if len(payload) % _NUMBER.size or bytes(payload[32 : _ECHO.size]) != bytes([stalled]) + bytes(7):
+                raise FrameError("payload", "has a partial capacity, or an unknown storage state")
+            sizes = tuple(size for (size,) in _NUMBER.iter_unpack(payload[_ECHO.size :]))
             if header.epoch and not header.flags:
                 raise FrameError("epoch", "is not 0, but the flag says that there is none")
-            return Echo(count, sent_ns, header.epoch if header.flags else None, echoed_ns, synced_epoch)
+            return Echo(count, sent_ns, header.epoch if header.flags else None, echoed_ns, synced_epoch, stalled, sizes)
         case Kind.ACK:
             return Ack(header.epoch, header.part, bool(header.flags))
         case Kind.MISSING:

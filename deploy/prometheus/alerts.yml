@@ -153,6 +153,17 @@ groups:
           description: >-
             The undo log has overflowed, so the primary's host has the only consistent disks. Let the resync complete.
 
+      - alert: CheckpointdStorageStalled
+        # The daemons report a stall only after 15 s.
+        expr: max by (domain, uuid, role) (checkpointd_storage_stalled_seconds) > 0
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#storage-hangs"
+          summary: "I/O to a volume of {{ $labels.domain }} on the {{ $labels.role }} has hung for {{ $value | humanizeDuration }}"
+          description: >-
+            On the primary the guest waits for its disk. On the secondary a failover would wait. Check for a full thin pool,
+            a suspended volume, a frozen file system or a lost storage path.
+
       - alert: CheckpointdOutputDropped
         expr: sum by (domain, uuid) (increase(checkpointd_output_dropped_packets_total[5m])) > 0
         labels: {severity: warning}

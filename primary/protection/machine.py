@@ -49,6 +49,9 @@ if TYPE_CHECKING:
 # A standby without an epoch may be silent for so many times --standby-timeout. None of the guest's output waits for it,
 # and where answers are slow, as between hosts that have just booted, a copy that rests at each silence may never end.
 FIRST_COPY = 10
+# ns between two sessions that the standby refuses because of its storage: first, and at most. Each attempt is logged.
+FIRST_RETRY_NS = 1_000_000_000
+LAST_RETRY_NS = 30_000_000_000
 
 
 class Protection:
@@ -89,6 +92,9 @@ class Protection:
         self._told: set[type[e.Event]] = set()
         self._greeted_ns = now  # when the last SayHello went to a standby that was silent
         self._loss = StandbyLoss(now)
+        # When to request a new session after a refusal with the code `storage`; None: no refusal is pending.
+        self._retry_ns: int | None = None
+        self._retry_after_ns = FIRST_RETRY_NS  # doubles with each refusal; reset when a session begins
         # The time of the event in hand, and the instructions that it leads to. Set by handle().
         self.now = now
         self._out: list[e.Instruction] = []
@@ -146,6 +152,8 @@ class Protection:
                 self._tick(event)
             case e.Welcomed():
                 self._welcomed(event)
+            case e.Refused("storage", text):
+                self._wait_for_storage(text)
             case e.Refused():
                 self.ending.refused(event)
             case e.KnownPages():
@@ -225,6 +233,8 @@ class Protection:
         if self.ending.retirement is not None:
             self.ending.tick(self.ending.retirement)
             return
+        if self._retry_ns is not None and self.now >= self._retry_ns:
+            self.begin_anew(self.reason)
         silent = self._listen(event.heard_ns)
         self._watch_progress(event.sent)
         if self._next.phase is not Phase.LAST:  # else END follows, which drops the replica, too
@@ -289,7 +299,23 @@ class Protection:
         elif self._dismissal.word is None:  # else the next tick repeats the order to drop the replica
             self._resume()
 
+    def _wait_for_storage(self, text: str) -> None:
+        """Let the guest run unprotected, and retry later: the standby has no replica, and its storage hangs or is too
+        small.
+        """
+        if self.state is State.RETIRING or self._retry_ns is not None:
+            return
+        if self._retry_after_ns == FIRST_RETRY_NS:
+            self.do(e.Alarm(f"the guest is unprotected until the secondary's storage is usable: {text}"))
+        if self.output.shut:
+            self.open("the secondary has no replica")
+        self.output.no_replica()
+        self.enter(State.CONNECTING, f"waiting for the secondary's storage: {text}")
+        self._retry_ns = self.now + self._retry_after_ns
+        self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
+
     def _begin_session(self, event: e.Welcomed) -> None:
+        self._retry_after_ns = FIRST_RETRY_NS
         if not event.has_replica:
             if self.output.shut:
                 self.open("the secondary has no replica yet, so no answer can be taken back")
@@ -406,6 +432,7 @@ class Protection:
         """Change the state, and reset what has no meaning in the new one (states.py). No other code changes it."""
         self.state = state
         self.reason = reason
+        self._retry_ns = None
         if state is not State.HOLDING:
             self._dismissal.word = None
         if state is not State.RETIRING:

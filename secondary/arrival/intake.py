@@ -140,6 +140,11 @@ class Intake:
         else:
             self._turn_away(session, part, error)
 
+    @property
+    def waits_for_sync(self) -> bool:
+        """Whether a part cannot be acknowledged until the disks' journal has room."""
+        return self._homeless is not None and isinstance(self._homeless[2], JournalFullError)
+
     def disks_synced(self) -> None:
         """Admit the part that waits for room in the disks' journal, if any."""
         if self._homeless is None or not isinstance(self._homeless[2], JournalFullError):

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import logging
 import threading
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import faults
 from checkpointd.authority.volumes import DiskState, Epoch, Undo, Use, Volumes, journal_of
+from checkpointd.block.stall import PendingCalls
 from checkpointd.domain import EndReason
-from checkpointd.errors import StateError
+from checkpointd.errors import StateError, VolumeSizeError
 from checkpointd.secondary.arrival.budget import Reservation
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
 
@@ -33,11 +34,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
+    from checkpointd.block.stall import Stall
     from checkpointd.domain import DomainInfo
     from checkpointd.secondary.arrival.budget import Budget
     from checkpointd.wire.frames import Digester, Octets
     from checkpointd.wire.resume import ResumePoint
 
+    from .files import DirectFile
     from .records import Alike
 
 
@@ -68,6 +71,9 @@ class GuestDisks:
         self.trouble = ""  # why the last sync() has failed; "": it has not
         # Why a region could not be read, by disk and offset, until it can be. The guest would get that error.
         self.unreadable: dict[tuple[str, int], str] = {}
+        self.changed = ""  # the result of the last verify(); cleared when the volumes are closed
+        self.calls = PendingCalls()  # times all I/O to the volumes and the journal
+        self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
         self._uuid = uuid
         self._state_dir = state_dir
         self._journal = journal_of(state_dir, uuid)
@@ -132,6 +138,45 @@ class GuestDisks:
                 self._uuid,
                 reason,
             )
+
+    def verify(self) -> str:
+        """Check that the open volumes are still the replica: not removed, replaced, shrunk or overwritten by another
+        program. Return what was found, and keep it in `changed`; "": nothing. Blocks while the storage does.
+        """
+        store, volumes = self._store, self._volumes
+        if store is None:
+            return ""
+
+        def inspect() -> str:
+            modified = [volume.name for volume in volumes.values() if volume.refresh()]
+            return f"{modified[0]} was modified by another program" if modified else ""
+
+        moved = {volume.name: found for volume in volumes.values() if not (found := volume.is_at_path())}
+        try:
+            problem = store.verify(inspect)
+        except (DiskError, OSError) as error:
+            problem = store.exchanged or f"the guest's volumes cannot be checked: {error}"
+        for name, found in moved.items():
+            problem = f"{name} was {'removed' if found is None else 'replaced'} while the secondary used it"
+        if store is not self._store:  # closed meanwhile, so the result is obsolete
+            return ""
+        self.changed = problem
+        return problem
+
+    @property
+    def stall(self) -> Stall | None:
+        """The call to a volume or the journal that hangs, if any."""
+        return self.calls.stall()
+
+    @property
+    def capacities(self) -> tuple[int, ...]:
+        """The size in bytes of each disk's volume at the last verify(), in the order of DomainInfo.disks."""
+        return tuple(volume.size for volume in self._volumes.values())
+
+    @property
+    def version(self) -> object:
+        """A value that changes whenever the volumes are written to, opened or closed."""
+        return [(volume, volume.writes) for volume in self._volumes.values()]
 
     def digests(self, key: Digester, disk: int, first: int, count: int) -> tuple[int, bytes]:
         """Return what some regions of a disk are, as `epoch` and `digests` of the message Regions. Takes as long as the
@@ -244,7 +289,8 @@ class GuestDisks:
             text, self._broken = self._broken, ""
             self.close()
             raise DiskFailedError(text)
-        paths = self._find(info) if info.disks else {}  # a guest that was started anew may have other volumes
+        with self.calls.timing("the guest's volumes"):
+            paths = self._find(info) if info.disks else {}  # a guest that was started anew may have other volumes
         if self._store is None or (info.disks, paths) != (self._disks, self._paths):
             self.close()
             self._disks, self._paths = info.disks, paths
@@ -288,8 +334,8 @@ class GuestDisks:
         if store is None:
             return
         self._epoch = epoch
-        if self._broken:
-            raise DiskFailedError(self._broken)
+        if self._broken or self.changed:
+            raise DiskFailedError(self._broken or self.changed)
         self._point, self._committed_point = point or self._point, self._committed_point or point
         try:
             for region in alike:
@@ -410,6 +456,8 @@ class GuestDisks:
         """Note that the volumes are the guest's from now on, and close them. Call this right before the guest is
         started, and again if that has failed. Raises StateError.
         """
+        if problem := self.verify():
+            raise DiskError(problem)
         if self._store is not None:
             epoch, self._given = self._replica, self._store.hand_over()
             self._notes.pass_to(self._uuid, Use.GUEST)
@@ -426,6 +474,10 @@ class GuestDisks:
         store = self._store
         if store is None:
             return
+        # A missing volume may come back intact. A copy that has taken its place cannot be trusted.
+        if self.verify() and any(volume.is_at_path() is False for volume in self._volumes.values()):
+            with suppress(DiskError):  # the next session detects the replacement by its samples
+                store.invalidate(self.changed)
         last = Epoch(self._term, max(self._epoch, store.committed.number))
         copied = store.state is DiskState.COPYING and self._is_copied
         if ended and (store.state is DiskState.WHOLE or copied):
@@ -447,6 +499,7 @@ class GuestDisks:
     def close(self) -> None:
         """Close all files. What is committed and not synced is lost, except what is in the journal."""
         store, self._store = self._store, None
+        self._volumes, self.changed = {}, ""
         if store is not None:
             self._left = Left(store.state, store.synced, store.time, store.undo)
             store.close()
@@ -469,21 +522,37 @@ class GuestDisks:
         self._tell(info.name, store.exchanged)
         try:
             self._notes.stand_by(self._uuid, info.name, volumes)
+            self._resize(store, info.disks)
         except BaseException:
+            self._volumes = {}
             store.close()
             raise
         return store
+
+    def _resize(self, store: DiskStore, sizes: Mapping[str, int]) -> None:
+        """Give the disks the sizes of a new session, and grow raw files that are too small. This comes after the store
+        has checked the volumes, because growing would hide that a file was truncated. Raises StateError.
+        """
+        for disk, volume in self._volumes.items():
+            if volume.size < sizes[disk]:
+                if store.exchanged:
+                    store.copy()  # otherwise the next process could take the regrown file for the old epoch
+                try:
+                    volume.grow(sizes[disk])
+                except OSError as error:
+                    raise StateError(f"{volume.name} cannot grow to {sizes[disk]} bytes: {error.strerror}") from error
+        store.resize(sizes)
 
     def _open(self, info: DomainInfo, paths: Mapping[str, Path], *, untouched: bool, booted: bool = False) -> DiskStore:
         """Open journal and volumes. Raises StateError."""
         with ExitStack() as undo:
             volumes = {}
             for disk, size in info.disks.items():
-                volume = undo.enter_context(closing(open_exclusively(paths[disk], f"the guest's disk {disk}")))
-                if volume.size < size:
-                    raise StateError(
-                        f"{volume.name} has {volume.size} bytes, and the guest's disk {disk} {size}: make it as large"
-                    )
+                volume = undo.enter_context(
+                    closing(open_exclusively(paths[disk], f"the guest's disk {disk}", self.calls))
+                )
+                if volume.size < size and not volume.is_raw_file:
+                    raise VolumeSizeError.of(volume.name, volume.size, disk, size)
                 volumes[disk] = volume
             try:
                 make_journal(self._journal, self._area)
@@ -492,8 +561,11 @@ class GuestDisks:
                     f"{self._journal}, which takes {2 * self._area >> 20} MiB, cannot be made ({error.strerror}): make "
                     "room there, or set a smaller disk-journal"
                 ) from error
-            journal = undo.enter_context(closing(open_exclusively(self._journal, "the journal of the guest's disks")))
-            undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit)))
+            journal = undo.enter_context(
+                closing(open_exclusively(self._journal, "the journal of the guest's disks", self.calls))
+            )
+            undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit, self.calls)))
             store = DiskStore(journal, volumes, undo_file, untouched=untouched, booted=booted)
             undo.pop_all()
+        self._volumes = volumes
         return store

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 KEPT: Final = 6  # samples of a disk; those of 16 disks fit the mark, which has 4 KiB
 EACH: Final = 2  # new samples of a disk from each batch, so that the next batch seldom writes to all that are kept
 BEGINNING: Final = 1 << 20  # bytes; partition tables and file systems have something there, and it is read in 10 ms
+SENTINELS: Final = 12  # of a disk; with a check every 2 s the oldest is up to an hour old
 _ZEROS: Final = bytes(SECTOR)
 _BLANK: Final = crc32(_ZEROS)
 _SAMPLE: Final = struct.Struct("<QI")
@@ -106,6 +107,14 @@ class Samples:
                 return volume.name
         return ""
 
+    def within(self, sizes: Mapping[str, int]) -> Samples:
+        """Return the samples that lie inside disks of these sizes (bytes)."""
+        return Samples({disk: [s for s in samples if s.offset < sizes[disk]] for disk, samples in self._disks.items()})
+
+    def newest(self) -> list[tuple[str, Sample]]:
+        """Return the most recently written sample of each disk that has one."""
+        return [(disk, samples[0]) for disk, samples in self._disks.items() if samples]
+
     def pack(self) -> bytes:
         """Return PACKED bytes for each disk, in the order of their names."""
         return b"".join(
@@ -121,6 +130,32 @@ class Samples:
             entries = _SAMPLE.iter_unpack(packed[place * PACKED : (place + 1) * PACKED])
             found[disk] = [Sample(*entry) for entry in entries if any(entry)]
         return cls(found)
+
+
+class Sentinels:
+    """Older samples, kept in memory, that reveal an overwrite of a volume while the guest is busy.
+
+    The journal's samples are replaced within a few batches, so they also match a volume that was restored from a backup
+    a second ago. Slot k is refilled at every 2^(k+1)th check, which keeps samples of all ages from seconds to hours.
+    """
+
+    def __init__(self) -> None:
+        self._slots: dict[tuple[str, int], Sample] = {}
+        self._checks = 0
+
+    def drop(self, writes: WriteSet) -> None:
+        """Remove the samples that these writes overwrite."""
+        self._slots = {key: sample for key, sample in self._slots.items() if _untouched(key[0], [sample], writes)}
+
+    def check(self, volumes: Mapping[str, File], current: Samples) -> str:
+        """Return the name of a volume that differs from a sentinel; "": none does. Then refill from `current`."""
+        for disk, sample in {(disk, sample) for (disk, _), sample in self._slots.items()}:
+            if not _is_there(volumes[disk], sample):
+                return volumes[disk].name
+        self._checks += 1
+        slot = min((self._checks & -self._checks).bit_length(), SENTINELS) - 1
+        self._slots.update({(disk, slot): sample for disk, sample in current.newest()})
+        return ""
 
 
 def _untouched(disk: str, samples: Iterable[Sample], writes: WriteSet) -> list[Sample]:

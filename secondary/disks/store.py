@@ -35,7 +35,7 @@ from checkpointd.errors import StateError
 from checkpointd.wire.resume import ResumePoint
 
 from .journal import Batch, length_of, room
-from .samples import Samples
+from .samples import Samples, Sentinels
 from .undo import UndoLog, UndoLostError
 from .writes import Extent, WriteSet
 
@@ -130,15 +130,21 @@ class DiskStore:
         # Why the volumes are not those that the journal belongs to, so that nothing was written to them. Cleared by
         # copy(). The journal stays as it is until then, because the right ones may come back.
         self.exchanged = ""
+        self._sentinels = Sentinels()
+        self._invalidated = False  # set by invalidate(): nothing is written to the volumes until they are opened again
         with self._files:
             mark = self._read_mark(untouched=untouched)
             self.state = mark.state
+            # Bytes of each disk. Its volume may be larger.
+            self.sizes = mark.disks if mark.disks.keys() == volumes.keys() else _sizes_of(volumes)
             self.name = mark.store  # the primary notes by this name which epoch the volumes have
             self._number = mark.number  # the last one given to a mark or batch
             self.synced = mark.epoch  # the last epoch that changed a disk and is whole on the volumes
             self.time = mark.time  # s since 1970; when the guest's disks were last known to equal `synced`
             if mark.state is not DiskState.UNKNOWN or (booted and not untouched):
                 self._take_up(mark, untouched=untouched, booted=booted)
+            elif untouched:
+                self.exchanged = _invalidated(mark)
             self.committed = self.synced
             self._committed_time = self.time  # when `committed` was current
 
@@ -267,6 +273,52 @@ class DiskStore:
             for file in (self._journal, self._log.file, *self._volumes.values()):
                 file.close()
 
+    # ------------------------------------------------------------ administration
+
+    def resize(self, sizes: Mapping[str, int]) -> None:
+        """Set the size of each disk, in bytes, before a session. The volumes must be at least as large. They keep their
+        epoch; the primary compares the added regions. Raises DiskFailedError.
+        """
+        with self._files:
+            if sizes == self.sizes:
+                return
+            self._finish_batch()
+            self.sizes = dict(sizes)
+            self._samples = self._samples.within(sizes)
+            if self.state is DiskState.WHOLE:
+                self._samples = self._samples.completed(self._volumes)
+                self._put_mark(DiskState.WHOLE, self.synced)
+            elif self.state is DiskState.COPYING:  # the resume point does not cover the added regions
+                self.resume = self._resume_before = None
+                self._mark_copy(None, WriteSet())
+
+    def verify(self, inspect: Callable[[], str]) -> str:
+        """Check between two batches that no other program has shrunk or overwritten a volume, and return what was
+        found; "": nothing. A finding invalidates the replica. `inspect` is called first, while no I/O is in progress.
+        It updates the sizes of the volumes, and returns a finding of its own. Raises DiskFailedError.
+        """
+        with self._files:
+            if self._closed or self._invalidated:
+                return "" if self._closed else self.exchanged
+            problem = inspect() or _shrunk(self.sizes, self._volumes)
+            if not problem and self.state is DiskState.WHOLE and self._batch is None:
+                name = self._samples.stranger(self._volumes, WriteSet())
+                problem = _overwritten(name or self._sentinels.check(self._volumes, self._samples))
+            if problem:
+                self._invalidate(problem)
+            return problem
+
+    def invalidate(self, reason: str) -> None:
+        """Record on stable storage that the volumes are not the replica any more. Every later DiskStore reports them as
+        `exchanged`, until a copy replaces them. Raises DiskFailedError.
+        """
+        with self._files:
+            self._invalidate(reason)
+
+    def _invalidate(self, reason: str) -> None:
+        self.exchanged, self._invalidated, self.undo = reason, True, Undo.NONE
+        self._put_mark(DiskState.UNKNOWN, self.synced)
+
     # ------------------------------------------------------------ copies
 
     def copy(self, point: ResumePoint | None = None) -> None:
@@ -277,6 +329,8 @@ class DiskStore:
         if self.state is DiskState.WHOLE:
             self.sync(final=True)
         with self._files, self._copy_step():
+            if self._invalidated:
+                raise DiskError(self.exchanged)
             if self.state is DiskState.WHOLE:
                 self.undo = Undo.ACTIVE
             elif self.state is not DiskState.COPYING:
@@ -430,20 +484,19 @@ class DiskStore:
         """Return the last mark that is whole. Raises StateError if it is of other disks, though these are said to be
         `untouched`.
         """
-        sizes = {disk: volume.size for disk, volume in self._volumes.items()}
         with _errors_of(self._journal):
             # The last process may have been killed before a sync. What is read here must outlive a power cut, too.
             self._journal.sync()
         slots = _marks(self._journal)
         there = [mark for mark in slots if mark is not None]
         if not there:
-            return Mark(0, DiskState.UNKNOWN, Epoch(0, 0), sizes, os.urandom(16).hex())
+            return Mark(0, DiskState.UNKNOWN, Epoch(0, 0), _sizes_of(self._volumes), os.urandom(16).hex())
         last = max(there, key=lambda mark: mark.number)
         self._slot = slots.index(last)
-        if last.disks != sizes and untouched:
+        if last.disks.keys() != self._volumes.keys() and untouched:
             raise StateError(
-                f"{self._journal.name} is of disks of these sizes: {dict(last.disks)}, and now they are {sizes}: mend "
-                "the configuration, or remove the file to have all disks copied anew"
+                f"{self._journal.name} belongs to the disks {', '.join(last.disks)}, but the guest has "
+                f"{', '.join(self._volumes)}. Correct the guest's configuration"
             )
         return last
 
@@ -455,9 +508,8 @@ class DiskStore:
         if state is not self.state:
             self.state = state if state is DiskState.HANDED_OVER else DiskState.UNKNOWN
         slot = 1 - self._slot
-        sizes = {disk: volume.size for disk, volume in self._volumes.items()}
         when = self.time if when is None else when
-        mark = Mark(self._next_number(), state, epoch, sizes, self.name, self._samples.pack(), when, self.undo)
+        mark = Mark(self._next_number(), state, epoch, self.sizes, self.name, self._samples.pack(), when, self.undo)
         if self.undo is Undo.ACTIVE:
             mark = replace(mark, undo_end=self._log.end)
         if state is DiskState.COPYING and self._resume_stored:
@@ -540,6 +592,7 @@ class DiskStore:
             self._journal.sync()
 
     def _write_volumes(self, writes: WriteSet) -> None:
+        self._sentinels.drop(writes)
         for disk, offset, data in writes.runs():
             with _errors_of(self._volumes[disk]):
                 self._volumes[disk].write(offset, data)
@@ -565,7 +618,7 @@ class DiskStore:
         merged = WriteSet()
         for write in writes:
             volume = self._volumes.get(write.disk)
-            if volume is None or not 0 <= write.offset < write.offset + write.length <= volume.size:
+            if volume is None or not 0 <= write.offset < write.offset + write.length <= self.sizes[write.disk]:
                 raise DiskError(f"{write.disk} has no bytes {write.offset} to {write.offset + write.length}")
             if write.offset % volume.sector or write.length % volume.sector:
                 raise DiskError(
@@ -595,7 +648,7 @@ def what_is_left(journal: File, volumes: Mapping[str, File]) -> Found | None:
         return None
     mark = max(marks, key=lambda mark: mark.number)
     last = _last_batch(journal, mark) if mark.state is DiskState.WHOLE else None
-    exchanged = _exchanged(mark, last, volumes)
+    exchanged = _invalidated(mark) or _exchanged(mark, last, volumes)
     newest = last or mark
     state, undo = (DiskState.UNKNOWN, Undo.NONE) if exchanged else (mark.state, mark.undo)
     return Found(state, newest.epoch, exchanged, newest.time, undo)
@@ -609,7 +662,29 @@ def _samples_of(mark: Mark, last: Batch | None) -> Samples:
 def _exchanged(mark: Mark, last: Batch | None, volumes: Mapping[str, File]) -> str:
     """Say which volume is not the one that the journal with this mark and batch belongs to; "": all are."""
     writes = None if mark.state is DiskState.COPYING else last.writes if last else WriteSet()
-    name = _samples_of(mark, last).stranger(volumes, writes)
+    return _shrunk(mark.disks, volumes) or _overwritten(_samples_of(mark, last).stranger(volumes, writes))
+
+
+def _sizes_of(volumes: Mapping[str, File]) -> dict[str, int]:
+    return {disk: volume.size for disk, volume in volumes.items()}
+
+
+def _shrunk(sizes: Mapping[str, int], volumes: Mapping[str, File]) -> str:
+    """Return a message about a volume that is smaller than its disk; "": there is none."""
+    for disk, volume in volumes.items():
+        if volume.size < sizes.get(disk, 0):
+            return f"{volume.name} was shrunk to {volume.size} bytes, but the replica of {disk} has {sizes[disk]}"
+    return ""
+
+
+def _invalidated(mark: Mark) -> str:
+    """Return a message if DiskStore.invalidate() wrote this mark; otherwise ""."""
+    invalid = mark.state is DiskState.UNKNOWN and mark.number > 0
+    return "a volume was replaced, shrunk or modified by another program while the secondary used it" if invalid else ""
+
+
+def _overwritten(name: str) -> str:
+    """Return a message about the volume `name`, whose samples differ; "" if `name` is."""
     return name and (
         f"{name} does not contain what was written to it here: it was exchanged, restored or changed by somebody else"
     )

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd import faults
-from checkpointd.errors import CheckpointdError, StateError
+from checkpointd.errors import CheckpointdError, StateError, VolumeSizeError
 from checkpointd.hypervisor.port import PAGE_SIZE, NothingWholeError
 from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.secondary.arrival.content import ALIKE, PROGRESS, WRITES
-from checkpointd.secondary.standby.events import CommitDone, CommitFailed, GuestStarted, StartFailed
+from checkpointd.secondary.standby.events import CommitDone, CommitFailed, DisksUnfit, GuestStarted, StartFailed
 
 from .image import ImageFiles, NoRoomError
 from .manifest import ImageManifest
@@ -114,13 +114,15 @@ class ReplicaWorker:
 
     def trouble(self) -> str:
         """Return why an activation is likely to fail though the replica is whole; "": nothing is known."""
-        return self._restorer.trouble() or self.disks.trouble or next(iter([*self.disks.unreadable.values()]), "")
+        disks = self.disks
+        of_disks = disks.changed or disks.trouble
+        return self._restorer.trouble() or of_disks or next(iter([*disks.unreadable.values()]), "")
 
     # ------------------------------------------------------------ jobs of the replica's thread
 
-    def begin(self, hello: Hello) -> str:
+    def begin(self, hello: Hello) -> DisksUnfit | None:
         """Begin a session. Its key is used from now on, its description from its first commit on. Return why this host
-        cannot keep the guest's disks; "": it can, or there are none.
+        cannot keep the guest's disks; None: it can, or there are none.
         """
         self._session = hello.session
         self._described = Description(hello.info, hello.static_records)
@@ -137,8 +139,8 @@ class ReplicaWorker:
         try:
             self.disks.begin(hello.info, hello.term, hello.first_epoch)
         except (CheckpointdError, OSError) as error:
-            return str(error)
-        return ""
+            return DisksUnfit(hello.session, str(error), temporary=isinstance(error, VolumeSizeError))
+        return None
 
     def sync(self) -> str:
         """Begin to write the replica's file, if any, to its disk. Return why an earlier call has failed, or ""."""

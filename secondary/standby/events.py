@@ -191,6 +191,7 @@ class DisksUnfit(Event):
 
     session: int
     text: str
+    temporary: bool = False  # a volume hangs or is too small, so the primary retries instead of exiting
 
 
 @dataclass(frozen=True, slots=True)

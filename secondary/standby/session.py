@@ -197,7 +197,9 @@ class Session:
         if standby.state in (State.SYNCING, State.STANDBY):
             standby.drop_replica(event.text)
             self.epochs, self.why_anew = Epochs.WORTHLESS, event.text
-            standby.order(ev.SendWelcome(event.session, 0, None), ev.SendRefused(event.session, "disks", event.text))
+            if not event.temporary:  # the code `storage` itself tells the engine that there is no replica
+                standby.order(ev.SendWelcome(event.session, 0, None))
+            standby.order(ev.SendRefused(event.session, "storage" if event.temporary else "disks", event.text))
 
     def memory_short(self, event: ev.MemoryShort) -> None:
         standby = self._standby

@@ -20,6 +20,7 @@ from checkpointd.bench.lib import lib as bench
 from checkpointd.bench.scenarios import Size
 from checkpointd.bench.turns import Figure, Goal, Spread, compare, in_turns
 from checkpointd.hypervisor.xen.disks.keeper import start_leg
+from checkpointd.hypervisor.xen.disks.nbd import MARGIN
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.recorder import Recorder, format_memory
 
@@ -60,7 +61,7 @@ def _cost(server: tuple[socket.socket, int], writes: int, size: int) -> float:
     """Return the microseconds of processor time of both ends for one write."""
     end, pid = server
     begun = _used(pid) + time.process_time_ns()
-    assert bench.bench_write(end.fileno(), writes, size, DISK) == 0
+    assert bench.bench_write(end.fileno(), writes, size, MARGIN, DISK) == 0
     return (_used(pid) + time.process_time_ns() - begun) / writes / 1000
 
 
@@ -118,8 +119,8 @@ def _leg() -> Iterator[tuple[tuple[socket.socket, int], Recorder]]:
     """Start a leg for one disk. Yields the kernel's end with the leg's pid, and the engine's end."""
     kernels, legs = socket.socketpair()
     parent, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with kernels, legs, parent, child, _memory() as (writer, recorder), mmap.mmap(-1, mmap.PAGESIZE) as blank:
-        pid = start_leg(writer, child, blank)
+    with kernels, legs, parent, child, _memory() as (writer, recorder):
+        pid = start_leg(writer, child)
         socket.send_fds(parent, [b"\0"], [legs.fileno()])
         try:
             yield (kernels, pid), recorder

@@ -97,6 +97,9 @@ class FakeDisks:
         del self.regions[:regions]
         self._tell()
 
+    def stall(self) -> None:
+        return None
+
     def fileno(self) -> int:
         return self._wanted
 

@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.xen.disks import keeper
-from checkpointd.hypervisor.xen.disks.nbd import DEAD_TIMEOUT, TIMEOUT
+from checkpointd.hypervisor.xen.disks.nbd import DEAD_TIMEOUT, MARGIN, TIMEOUT
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -60,7 +60,7 @@ class Device:
 
     def ask(self, command: int, offset: int = 0, data: bytes | int = b"") -> tuple[int, bytes]:
         """Send a request until it is answered, and return the error and what was read. `data`: a number says how many
-        bytes are meant.
+        bytes are meant. `offset` counts from the start of the disk, as the mirror's table does.
         """
         length = data if isinstance(data, int) else len(data)
         until = time.monotonic() + DEAD_TIMEOUT
@@ -74,7 +74,7 @@ class Device:
                     self._reads[handle] = length
             assert server is not None
             sent = time.monotonic()
-            head = REQUEST.pack(0x25609513, command, handle, offset, length)
+            head = REQUEST.pack(0x25609513, command, handle, MARGIN + offset, length)
             try:
                 with self._sending:
                     server.sendall(head + (data if isinstance(data, bytes) else b""))
@@ -166,9 +166,6 @@ class Kernel:
     def _disconnect(self, index: int) -> None:
         self.devices.pop(index).disconnect()
 
-    def _scan(self, index: int) -> None:
-        assert self.devices[index].ask(READ, 0, 4096) == (0, bytes(4096))
-
 
 class Remote:
     """The devices of a Kernel, as the keeper uses them."""
@@ -196,9 +193,6 @@ class Remote:
 
     def number(self, index: int) -> tuple[int, int]:
         return 43, index
-
-    def scan(self, index: int) -> None:
-        self._ask("scan", index)
 
 
 if __name__ == "__main__":

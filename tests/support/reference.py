@@ -114,6 +114,7 @@ PRIMARY = {
     "sent_bytes": "how much of epochs was sent",
     "staged_bytes": "how much that was before it was made smaller",
     "standby_loss": "`--standby-loss`",
+    "secondary_volumes": "bytes of the secondary's volume for each disk; empty while it has none open",
     "standby_fence": "the program of `--standby-fence-command`",
     "secondary": "`--secondary`",
 }

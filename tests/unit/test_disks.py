@@ -277,11 +277,13 @@ def test_after_an_error_sync_is_called_again(
 def test_a_journal_of_other_disks_is_not_replayed(store: DiskStore, files: dict[str, File]) -> None:
     assert store.state is DiskState.WHOLE
     others = {"xvda": files["xvdb"], "xvdb": files["xvda"]}
-    with pytest.raises(StateError, match="mend the configuration"):
-        DiskStore(files[JOURNAL], others, MemoryLog(), untouched=True)
-    with_others = DiskStore(
-        files[JOURNAL], others, MemoryLog(), untouched=False
-    )  # the guest has got another disk, or lost one
+    with pytest.raises(StateError, match="Correct the guest's configuration"):
+        DiskStore(files[JOURNAL], {"xvda": files["xvda"]}, MemoryLog(), untouched=True)
+    swapped = DiskStore(files[JOURNAL], others, MemoryLog(), untouched=True)
+    assert swapped.state is DiskState.UNKNOWN
+    assert "was shrunk" in swapped.exchanged
+    # The guest has got another disk, or lost one.
+    with_others = DiskStore(files[JOURNAL], others, MemoryLog(), untouched=False)
     assert with_others.state is DiskState.COPYING
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -223,13 +224,15 @@ def test_a_write_that_comes_after_its_epoch_was_acked_is_found(host: Host) -> No
 # ---------------------------------------------------------------- what this host has for them
 
 
-def test_volumes_that_cannot_be_used_are_told_before_a_copy_begins(host: Host) -> None:
+def test_volumes_that_cannot_be_used_are_told_before_a_copy_begins(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(info: DomainInfo = INFO) -> str:
         with pytest.raises(CheckpointdError) as raised:
             host.disks.begin(info, 1, 1)
         return str(raised.value)
 
-    assert f"has {SIZE} bytes" in refused(replace(INFO, disks={"xvda": SIZE + 512}))
+    with monkeypatch.context() as devices:  # a raw file would be grown
+        devices.setattr(stat, "S_ISREG", lambda _: False)
+        assert f"has {SIZE} bytes" in refused(replace(INFO, disks={"xvda": SIZE + 512}))
     other = host.process()
     other.begin(INFO, 1, 1)
     assert "somebody else uses it" in refused()

@@ -158,3 +158,16 @@ def test_a_guest_that_ends_while_its_disks_are_copied_is_not_copied_to_the_end()
     machine.handle(e.Tick(100 * MS), 100 * MS)
     machine.handle(e.WritesLost(), 100 * MS)
     assert e.SayEnd(EndReason.POWEROFF) in machine.handle(e.GuestEnded(EndReason.POWEROFF), 110 * MS)
+
+
+def test_refusal_for_storage_opens_output_and_retries_with_backoff() -> None:
+    machine = p.Protection(replace(BASE, disks=True), 1, 0, output_shut=True, replicated=True)
+    refusal = e.Refused("storage", "/dev/vg/web is too small", 1)
+    assert e.OpenOutput in kinds(machine.handle(refusal, 0))
+    assert machine.state is p.State.CONNECTING
+    assert refusal.text in machine.reason
+    for now, retries in ((SECOND - 1, False), (SECOND, True), (3 * SECOND - 1, False), (3 * SECOND, True)):
+        assert (e.NewSession in kinds(machine.handle(e.Tick(now), now))) == retries
+        assert e.Finish not in kinds(machine.handle(refusal, now))
+    assert only(machine.handle(e.Welcomed(same_standby=False, has_image=False), 4 * SECOND)).copy
+    assert e.NewSession not in kinds(machine.handle(e.Tick(8 * SECOND), 8 * SECOND))

@@ -183,8 +183,10 @@ def test_each_message_has_an_example() -> None:
 def test_fixed_payloads_are_those_of_the_specification() -> None:
     _, beat = encode(Heartbeat(1, 2, 9, 3, 4, 5, 6), session=1, term=0)
     assert beat.hex() == "01000000000000000200000000000000030000000000000004000000050000000600000000000000"
-    _, echo = encode(Echo(1, 2, None, 3, 4), session=1, term=0)
-    assert echo.hex() == "0100000000000000020000000000000003000000000000000400000000000000"
+    _, echo = encode(Echo(1, 2, None, 3, 4, True, (5,)), session=1, term=0)
+    assert (
+        echo.hex() == "010000000000000002000000000000000300000000000000040000000000000001000000000000000500000000000000"
+    )
     _, committed = encode(Committed(9, 5, 6), session=1, term=0)
     assert committed.hex() == "05000000000000000600000000000000"
 
@@ -345,9 +347,9 @@ def test_fixed_payloads_are_checked() -> None:
     assert fault(Kind.COMMITTED, bytes(12) + b"\x01\0\0\0") == "reserved"
     assert fault(Kind.END, b'{"reason":"boredom"}') == "END.reason"
     assert fault(Kind.REFUSED, b'{"code":"NO WAY","text":""}') == "REFUSED.code"
-    echo = Header(Kind.ECHO, 1, 1, epoch=5, length=32)
+    echo = Header(Kind.ECHO, 1, 1, epoch=5, length=40)
     with pytest.raises(FrameError, match="epoch"):
-        decode([pack(echo), bytes(32)], Channel.CONTROL_TO_PRIMARY)
+        decode([pack(echo), bytes(40)], Channel.CONTROL_TO_PRIMARY)
 
 
 def test_the_largest_payload_is_bounded() -> None:

@@ -16,7 +16,7 @@ from fake_xenstore import BACKEND, FakeXenstore
 from scripts import script as program
 
 from checkpointd.authority.terms import TermStore
-from checkpointd.authority.volumes import Use, Volumes
+from checkpointd.authority.volumes import DiskState, Epoch, Mark, Use, Volumes, journal_of
 from checkpointd.errors import HypervisorError, VolumeError
 from checkpointd.hypervisor.xen.disks import rescue, script, tables
 
@@ -30,6 +30,7 @@ class Mapper:
 
     def __init__(self) -> None:
         self.devices: dict[str, tuple[str, str]] = {}
+        self.size: int | None = None  # as requested for the last device
 
     @staticmethod
     def device_name(uuid: str, disk: str) -> str:
@@ -40,9 +41,13 @@ class Mapper:
     def kind(self, name: str) -> str | None:
         return self.devices[name][0] if name in self.devices else None
 
-    def create_linear(self, name: str, volume: str) -> None:
+    def create_linear(self, name: str, volume: str, size: int | None) -> None:
         assert name not in self.devices
+        self.size = size
         self.devices[name] = "linear", volume
+
+    def device_over(self, _volume: Path, _root: Path) -> str | None:
+        return next(iter(self.devices), None)
 
     def number(self, name: str) -> tuple[int, int]:
         return 253, 16 + [*self.devices].index(name)
@@ -179,8 +184,11 @@ def test_a_guest_that_comes_from_another_host_comes_by_a_failover(dom0: Dom0) ->
     activations = dom0.state_dir / "activations"
     activations.mkdir()
     (activations / f"{WEB}.json").touch()
+    mark = Mark(1, DiskState.HANDED_OVER, Epoch(1, 1), {"xvda": 4096}, "0" * 32)
+    journal_of(dom0.state_dir, WEB).write_bytes(mark.render())
     dom0.add()
     assert [note.name for note in dom0.volumes.notes()] == ["web"]
+    assert dom0.mapper.size == 4096, "the size that the guest had, not that of this host's volume"
 
 
 def test_a_boot_loader_reads_the_disk_in_dom0(dom0: Dom0) -> None:

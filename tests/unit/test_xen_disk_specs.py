@@ -60,8 +60,9 @@ def test_both_hosts_find_the_same_disks_in_the_same_order(image: Path) -> None:
     ("theirs", "fault"),
     [
         (specs.Volume(8 * MIB, 512, ""), ""),
-        (specs.Volume(8 * MIB, 4096, ""), ""),  # smaller sectors here do no harm
-        (specs.Volume(9 * MIB, 512, ""), "make them equal"),
+        (specs.Volume(8 * MIB, 4096, ""), "sectors of 512 bytes"),
+        (specs.Volume(7 * MIB, 512, ""), ""),
+        (specs.Volume(9 * MIB, 512, ""), "needs 9437184. Grow it"),
         (specs.Volume(8 * MIB, 256, ""), "sectors of 512 bytes"),
     ],
 )
@@ -76,10 +77,10 @@ def test_a_volume_that_does_not_fit_is_named_with_the_way_out(image: Path, their
 
 def test_every_fault_is_told_at_once(image: Path) -> None:
     text = config(disk("xvda", "/nonexistent/a"), disk("xvdb", image))
-    wanted = {name: specs.Volume(MIB, 512, "") for name in ("xvda", "xvdb", "xvdc")}
+    wanted = {name: specs.Volume(9 * MIB, 512, "") for name in ("xvda", "xvdb", "xvdc")}
     with pytest.raises(HypervisorError) as refusal:
         specs.find_here(text, wanted)
-    assert all(part in str(refusal.value) for part in ("1048576 bytes", "make them equal", "no disk xvdc"))
+    assert all(part in str(refusal.value) for part in ("9437184 bytes", "Grow it", "no disk xvdc"))
     with pytest.raises(HypervisorError, match="xvda, cannot be looked at"):
         specs.measure_all(text)
 

@@ -18,11 +18,11 @@ from processes import until
 from checkpointd.hypervisor.xen.disks import keeper
 from checkpointd.hypervisor.xen.disks.keeper import RING, start_leg
 from checkpointd.hypervisor.xen.disks.leg import Leg
+from checkpointd.hypervisor.xen.disks.nbd import MARGIN
 from checkpointd.native.library import lib
 from checkpointd.native.recorder import REGION_BYTES
 
 if TYPE_CHECKING:
-    import mmap
     import socket
     from collections.abc import Callable, Iterator
     from pathlib import Path
@@ -89,7 +89,12 @@ def test_requests_that_are_no_writes(attach: Callable[..., Leg], kernel: Kernel)
     leg.recorder.begin()
     device = kernel.devices[1]
     assert device.ask(FLUSH) == (0, b"")
-    assert device.ask(READ, 0, 4096) == (errno.EIO, b"")  # the first one since the kernel has looked for partitions
+    assert device.ask(READ, 0, 4096) == (errno.EIO, b"")
+    for offset in (-MARGIN, -4096, DISKS["xvdb"], DISKS["xvdb"] + MARGIN - 4096):
+        assert device.ask(READ, offset, 4096) == (0, bytes(4096))
+    for offset in (-512, DISKS["xvdb"] - 512):  # a read that overlaps the disk must not return zeros for it
+        assert device.ask(READ, offset, 4096) == (errno.EIO, b"")
+    assert device.ask(WRITE_ZEROES, -512, 512) == (errno.EINVAL, b"")
     assert device.ask(TRIM, 0, 1 << 20) == (0, b"")
     assert device.ask(WRITE_ZEROES, 1 << 20, 2 << 20) == (0, b"")
     assert device.ask(WRITE_ZEROES, 1 << 20, (2 << 20) + 1) == (errno.EINVAL, b"")
@@ -178,10 +183,10 @@ def test_the_kernel_gets_no_leg_that_is_not_ready(monkeypatch: pytest.MonkeyPatc
     """
     recorders: list[CData] = []
 
-    def start(recorder: CData, parent: socket.socket, blank: mmap.mmap) -> int:
+    def start(recorder: CData, parent: socket.socket) -> int:
         recorders.append(lib.ck_recorder_state(recorder))
         recorders[-1].busy = 1
-        return start_leg(recorder, parent, blank)
+        return start_leg(recorder, parent)
 
     class Devices:
         def find(self, _: str) -> int | None:
@@ -190,9 +195,6 @@ def test_the_kernel_gets_no_leg_that_is_not_ready(monkeypatch: pytest.MonkeyPatc
         def connect(self, _server: socket.socket, _size: int, _name: str) -> int:
             assert recorders[-1].busy == 2
             return 0
-
-        def scan(self, _: int) -> None:
-            pass
 
         def disconnect(self, _: int) -> None:
             pass

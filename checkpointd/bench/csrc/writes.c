@@ -12,7 +12,7 @@
 
 static uint8_t data[sizeof(struct nbd_request) + MOST];
 
-int bench_write(int socket, uint32_t n, uint32_t bytes, uint64_t disk_bytes)
+int bench_write(int socket, uint32_t n, uint32_t bytes, uint64_t margin, uint64_t disk_bytes)
 {
     struct nbd_reply reply;
 
@@ -21,7 +21,7 @@ int bench_write(int socket, uint32_t n, uint32_t bytes, uint64_t disk_bytes)
     for (uint32_t i = 0; i < n; i++) {
         struct nbd_request request = {
             .magic = htobe32(NBD_REQUEST_MAGIC), .type = htobe32(NBD_CMD_WRITE), .len = htobe32(bytes),
-            .from = htobe64((uint64_t)random() % (disk_bytes / bytes) * bytes),
+            .from = htobe64(margin + (uint64_t)random() % (disk_bytes / bytes) * bytes),
         };
 
         /* The driver, too, sends the data by a call of its own. */

@@ -8,11 +8,13 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+from checkpointd.block.stall import PendingCalls
 from checkpointd.native.recorder import REGION_BYTES, Recorder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from checkpointd.block.stall import Stall
     from checkpointd.hypervisor.embedded.protocol import Message
 
 
@@ -22,13 +24,16 @@ IN_ORDER = 4096  # regions in one order, so that it is no longer than a message 
 class EmbeddedDisks:
     """The recorded disk of one embedded guest, until the domain is closed."""
 
-    def __init__(self, order: Callable[[Message], Message], memory: int, wanted: int, file: int) -> None:
+    def __init__(self, order: Callable[[Message], Message], memory: int, wanted: int, file: int, size: int) -> None:
         """Take over the descriptors: the recorder's memory, the eventfd that says that it is half full, and the disk's
-        file. `order` gives an order to the guest's host. Raises NativeError.
+        file, which may be larger than the disk's `size` in bytes. `order` gives an order to the guest's host. Raises
+        NativeError.
         """
         self._order = order
         self._wanted = wanted
         self._file = file
+        self._size = size
+        self._calls = PendingCalls()
         try:
             self._recorder = Recorder(memory)
         except BaseException:
@@ -52,7 +57,12 @@ class EmbeddedDisks:
 
     def read(self, disk: int, region: int) -> bytes:
         assert disk == 0, "an embedded guest has one disk"
-        return os.pread(self._file, REGION_BYTES, region * REGION_BYTES)
+        at = region * REGION_BYTES
+        with self._calls.timing("the guest's disk file"):
+            return os.pread(self._file, min(REGION_BYTES, self._size - at), at)
+
+    def stall(self) -> Stall | None:
+        return self._calls.stall()  # the scrub reads continuously
 
     def fileno(self) -> int:
         return self._wanted

@@ -57,7 +57,9 @@ class EmbeddedDomain:
         self._disks: EmbeddedDisks | None = None
         try:
             if of_disk:
-                self._disks = EmbeddedDisks(self._call, *of_disk)
+                self._disks = EmbeddedDisks(
+                    self._call, of_disk[0], of_disk[1], of_disk[2], sum(self._info.disks.values())
+                )
             self._arm_faults()
         except BaseException:
             self.close()

@@ -92,7 +92,7 @@ def build(guest: FreshGuest) -> Host:
             disks={volume.NAME: guest.disk} if guest.disk else {},
         )
         if guest.disk:
-            volume.make(namespace, info.uuid, guest.disk)
+            volume.prepare_boot(namespace, info.uuid, guest.disk)
         memory_fd = os.memfd_create(f"checkpointd-guest-{place.domid}", os.MFD_CLOEXEC)
         try:
             os.truncate(memory_fd, guest.memory)

@@ -14,6 +14,7 @@ import os
 from typing import TYPE_CHECKING
 
 from checkpointd.authority import durable
+from checkpointd.block import geometry
 from checkpointd.errors import DomainBusyError, HypervisorError
 from checkpointd.hypervisor.embedded.lib import check, lib
 
@@ -25,22 +26,39 @@ BLOCK: int = lib.DISK_BLOCK  # bytes; a guest reads and writes whole blocks
 
 
 def make(namespace: Path, uuid: str, size: int) -> Path:
-    """Make the disk of a guest, all zero, unless there is one, and return its path. Raises HypervisorError if the disk
-    that is there has another size.
-    """
+    """Create the disk of a guest, all zero, unless it exists, and return its path."""
     path = namespace / f"{uuid}.disk"
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        if (there := os.fstat(fd).st_size) == 0:
+        if os.fstat(fd).st_size == 0:
             os.truncate(fd, size)
-        elif there != size:
-            raise HypervisorError(
-                f"the guest's disk {path} has {there} bytes, not {size}: start the guest with a disk of that size, or "
-                "remove the file if nobody needs its content"
-            )
     finally:
         os.close(fd)
     return path
+
+
+def prepare_boot(namespace: Path, uuid: str, size: int) -> None:
+    """Create or grow the disk of a guest that boots with a disk of `size` bytes. Raises HypervisorError if the file is
+    larger, and DomainBusyError if it would have to grow while it is in use.
+    """
+    path = make(namespace, uuid, size)
+    there = geometry.measure(path).size
+    if there > size:
+        raise HypervisorError(
+            f"the guest's disk {path} has {there} bytes, not {size}, and disks do not shrink. Start the guest with "
+            f"--disk {there}"
+        )
+    if there < size:
+        with path.open("r+b") as file:
+            _lock(file.fileno(), path)
+            file.truncate(size)
+
+
+def _lock(fd: int, path: Path) -> None:
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        raise DomainBusyError(f"another guest runs from the disk {path}: end that one first") from error
 
 
 def forget_writes(namespace: Path, uuid: str) -> None:
@@ -52,28 +70,23 @@ class Volume:
     """A guest's disk, which this process serves until close() or until the process dies."""
 
     def __init__(self, namespace: Path, uuid: str, size: int) -> None:
-        """Open the disk. Raises HypervisorError if there is none of this size, and DomainBusyError if another process
-        serves it.
+        """Open the disk. Raises HypervisorError if there is none of at least this size, and DomainBusyError if another
+        process serves it.
         """
         path = namespace / f"{uuid}.disk"
         self._running, self._writes = path.with_suffix(".running"), path.with_suffix(".writes")
         if not path.exists():
             raise HypervisorError(f"the guest's disk is not here: there is no {path}")
-        make(namespace, uuid, size)  # it is there: this looks at its size
+        if (there := geometry.measure(path).size) < size:
+            raise HypervisorError(f"the guest's disk {path} has {there} bytes, not {size}")
         self._fds = [os.open(path, os.O_RDWR | os.O_CLOEXEC)]
         try:
-            self._lock(path)
+            _lock(self._fds[0], path)
             self._fds.append(self._make_memory(size))
         except BaseException:
             self.close()
             raise
         forget_writes(namespace, uuid)
-
-    def _lock(self, path: Path) -> None:
-        try:
-            fcntl.flock(self._fds[0], fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            raise DomainBusyError(f"another guest runs from the disk {path}: end that one first") from error
 
     def _make_memory(self, size: int) -> int:
         """Make the recorder's memory. It is always a new file: the engine of an earlier host may still read that of

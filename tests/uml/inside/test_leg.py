@@ -14,7 +14,7 @@ from disk_load import Load, Replica, leg_of
 from processes import until
 
 from checkpointd.hypervisor.xen.disks.leg import Leg
-from checkpointd.hypervisor.xen.disks.nbd import Nbd
+from checkpointd.hypervisor.xen.disks.nbd import MARGIN, Nbd
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,9 +37,9 @@ def test_a_device_is_its_disk_until_it_is_freed(leg: Leg) -> None:
         assert index is not None
         assert nbd.is_connected(index)
         assert nbd.number(index) == leg.devices["xvdb"]
-        assert int(Path(f"/sys/block/nbd{index}/size").read_text()) * 512 == DISKS["xvdb"]
+        assert int(Path(f"/sys/block/nbd{index}/size").read_text()) * 512 == DISKS["xvdb"] + 2 * MARGIN
         with open(f"/dev/nbd{index}", "rb") as device, pytest.raises(OSError, match="Input/output"):
-            device.read(512)
+            os.pread(device.fileno(), 512, MARGIN)
         leg.end()
         until(lambda: not nbd.is_connected(index), "a free device")
 
@@ -53,7 +53,7 @@ def test_a_leg_that_dies_or_stands_still_is_replaced_without_an_error(leg: Leg) 
     def write(disk: int, offset: int, data: bytes) -> None:
         with mmap.mmap(-1, len(data)) as aligned:
             aligned.write(data)
-            assert os.pwrite(devices[disk], aligned, offset) == len(data)
+            assert os.pwrite(devices[disk], aligned, MARGIN + offset) == len(data)
         time.sleep(PAUSE)
 
     replica, load = Replica(sizes, leg.recorder), Load(sizes, write)

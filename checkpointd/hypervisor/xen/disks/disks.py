@@ -15,19 +15,22 @@ import os
 import select
 import threading
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.block.stall import DeviceProgress
 from checkpointd.errors import CheckpointdError, HypervisorError
 from checkpointd.hypervisor.xen.disks import sync_log, tables
 from checkpointd.hypervisor.xen.disks.leg import Leg
+from checkpointd.hypervisor.xen.disks.nbd import MARGIN
 from checkpointd.hypervisor.xen.disks.plan import Plan, State, Step
 from checkpointd.native.recorder import REGION_BYTES
 from checkpointd.wire.wake import Wake
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from pathlib import Path
 
+    from checkpointd.block.stall import Stall
     from checkpointd.domain import DomainInfo
     from checkpointd.hypervisor.xen.disks.tables import Device
     from checkpointd.native.recorder import Recorder
@@ -56,7 +59,7 @@ class XenDisks:
         self._legs = [leg]  # the last one lives; all use the memory that the first one has mapped
         try:
             self._disks = [
-                _Disk(leg.recorder, number, info.uuid, disk, leg.devices[disk])
+                _Disk(leg.recorder, number, info.uuid, disk, info.disks[disk], leg.devices[disk])
                 for number, disk in enumerate(info.disks)
             ]
             self._events = tables.Events()
@@ -107,6 +110,9 @@ class XenDisks:
 
     def read(self, disk: int, region: int) -> bytes:
         return self._disks[disk].read(region)
+
+    def stall(self) -> Stall | None:
+        return max(filter(None, [disk.stall() for disk in self._disks]), key=lambda stall: stall.seconds, default=None)
 
     def fileno(self) -> int:
         return self._wanted
@@ -202,8 +208,10 @@ class XenDisks:
 class _Disk:
     """One disk: carries out the steps of its plan."""
 
-    def __init__(self, recorder: Recorder, number: int, uuid: str, name: str, second: Device) -> None:
-        """`number`: the disk's place in the records. `second`: the leg's device for it. Raises HypervisorError."""
+    def __init__(self, recorder: Recorder, number: int, uuid: str, name: str, size: int, second: Device) -> None:
+        """`number`: the disk's place in the records. `size`: in bytes, as announced to the standby. `second`: the leg's
+        device for it. Raises HypervisorError.
+        """
         self.name = name
         self.second = second
         self.left = 0  # bytes that are still to be copied
@@ -222,8 +230,10 @@ class _Disk:
                 f"there is no device {self._device}: give the guest its disk {name} by `script=block-checkpointd`, and "
                 "start the guest anew"
             )
-        self._size = table.sectors * tables.SECTOR
+        self._size = size
         self._volume = tables.volume_of(table)
+        self._stat = Path("/sys/dev/block/{}:{}/stat".format(*tables.number(self._device)))
+        self._progress = DeviceProgress(f"the volume of disk {name}")
         self.plan = Plan(_state_of(table))
 
     @property
@@ -234,6 +244,13 @@ class _Disk:
             f"the volume of the guest's disk {self.name} (/dev/block/{major}:{minor}) has given an error, which the "
             "guest gets, too: see the kernel's log, and protect the guest anew once the volume works"
         )
+
+    def stall(self) -> Stall | None:
+        """See Disks.stall()."""
+        try:
+            return self._progress.observe(self._stat.read_text(encoding="ascii"), time.monotonic())
+        except OSError:  # the guest has ended, and its device is gone
+            return None
 
     @property
     def is_copying(self) -> bool:
@@ -303,7 +320,7 @@ class _Disk:
                 case Step.MARK_ALL:
                     self._recorder.mark_all(self._number)
                 case Step.TO_LINEAR:
-                    tables.exchange(self._device, tables.linear(self._size, self._volume))
+                    tables.exchange(self._device, tables.linear(self._present_size(), self._volume))
                 case Step.TO_MIRROR:
                     self._mirror(None)
                 case Step.COPY_SOME:
@@ -328,8 +345,14 @@ class _Disk:
 
     def _mirror(self, known: Device | None) -> None:
         """Exchange the table for a mirror. `known`: the log of regions that are alike; None: all are."""
-        table = tables.mirrored(self._size, self._volume, self.second, REGION_BYTES, known)
+        if self._present_size() != self._size:  # the mirror would shrink the disk below the guest
+            raise OSError(errno.ESTALE, "it was resized during this session. Restart the primary")
+        table = tables.mirrored(self._size, self._volume, self.second, REGION_BYTES, known, MARGIN)
         tables.exchange(self._device, table)
+
+    def _present_size(self) -> int:
+        table = tables.read(self._device)
+        return table.sectors * tables.SECTOR if table else self._size
 
 
 def _remove_detached(info: DomainInfo) -> None:

@@ -19,7 +19,6 @@ import argparse
 import fcntl
 import json
 import logging
-import mmap
 import os
 import select
 import signal
@@ -34,10 +33,10 @@ from typing import TYPE_CHECKING, Final, Protocol
 from checkpointd.daemon import logs
 from checkpointd.directories import near
 from checkpointd.errors import CheckpointdError, HypervisorError, NativeError
-from checkpointd.hypervisor.xen.disks.nbd import TIMEOUT, Nbd
+from checkpointd.hypervisor.xen.disks.nbd import MARGIN, TIMEOUT, Nbd
 from checkpointd.hypervisor.xen.disks.rescue import LOCK, MEMORY, free, free_if_held
 from checkpointd.interpreter import stay_in_memory
-from checkpointd.native.library import address_of, ffi, lib
+from checkpointd.native.library import ffi, lib
 from checkpointd.native.recorder import format_memory
 
 if TYPE_CHECKING:
@@ -75,7 +74,6 @@ class Devices(Protocol):
     def reconnect(self, index: int, server: socket.socket, name: str) -> None: ...
     def disconnect(self, index: int) -> None: ...
     def number(self, index: int) -> tuple[int, int]: ...
-    def scan(self, index: int) -> None: ...
 
 
 class Keeper:
@@ -95,7 +93,6 @@ class Keeper:
         if status := lib.ck_recorder_map(self._memory, self._wanted, out):
             raise NativeError(f"the memory of the guest's writes cannot be used: {os.strerror(-status)}")
         self._recorder: CData = out[0]
-        self._blank = mmap.mmap(-1, mmap.PAGESIZE)  # its first word is ck_leg_start's `blank`
         self._ends: list[socket.socket] = []  # the leg's ends of the connections, to see whether the kernel hangs up
         self._leg = self._pidfd = -1
         self._started = 0.0
@@ -104,9 +101,7 @@ class Keeper:
             index = devices.find(f"{name} {disk}")
             if index is not None:
                 self._indices[disk] = index
-        fresh = [disk for disk in disks if disk not in self._indices]
         self._start()
-        self._look_for_partitions(fresh)
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         (directory / SOCKET).unlink(missing_ok=True)
         with near(directory / SOCKET) as path:
@@ -156,7 +151,7 @@ class Keeper:
         ours, legs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours:
             with legs:
-                self._leg = start_leg(self._recorder, legs, self._blank)
+                self._leg = start_leg(self._recorder, legs)
             self._pidfd = os.pidfd_open(self._leg)
             self._started = time.monotonic()
             select.select([ours], [], [], READY_TIMEOUT)  # or until the leg is dead
@@ -171,7 +166,7 @@ class Keeper:
             ours, kernels = socket.socketpair()
             with kernels:  # the kernel holds the socket itself
                 if disk not in self._indices:
-                    self._indices[disk] = self._devices.connect(kernels, self._disks[disk], name)
+                    self._indices[disk] = self._devices.connect(kernels, self._disks[disk] + 2 * MARGIN, name)
                     return ours
                 self._devices.reconnect(self._indices[disk], kernels, name)
             if not is_over(ours):
@@ -180,13 +175,6 @@ class Keeper:
             if time.monotonic() > deadline:
                 raise HypervisorError(f"the kernel does not let go of the dead server of disk {disk}")
             time.sleep(TAKEN_LOOK)
-
-    def _look_for_partitions(self, disks: Sequence[str]) -> None:
-        """Have the kernel look for partitions on new devices, and find none."""
-        self._blank[0] = 1
-        for disk in disks:
-            self._devices.scan(self._indices[disk])
-        self._blank[0] = 0
 
     def _replace(self) -> None:
         """Start another leg in place of one that has died or whose connections are broken."""
@@ -221,12 +209,9 @@ class Keeper:
             (self._directory / name).unlink(missing_ok=True)
 
 
-def start_leg(recorder: CData, parent: socket.socket, blank: mmap.mmap) -> int:
-    """Start a leg, and return its pid. The parameters are those of ck_leg_start (csrc/leg.h), which uses the first word
-    of `blank`. Raises HypervisorError.
-    """
-    word = ffi.cast("uint32_t *", address_of(blank))
-    leg: int = lib.ck_leg_start(recorder, parent.fileno(), word, round(PATIENCE * 1e9))
+def start_leg(recorder: CData, parent: socket.socket) -> int:
+    """Start a leg, and return its pid. See ck_leg_start (csrc/leg.h). Raises HypervisorError."""
+    leg: int = lib.ck_leg_start(recorder, parent.fileno(), MARGIN, round(PATIENCE * 1e9))
     if leg < 0:
         raise HypervisorError(f"no process to record the guest's writes: {os.strerror(-leg)}")
     return leg

@@ -5,7 +5,6 @@ Numbers have the names of <linux/nbd-netlink.h>, <linux/nbd.h> and <linux/genetl
 
 from __future__ import annotations
 
-import os
 import struct
 import subprocess
 from pathlib import Path
@@ -37,6 +36,9 @@ TIMEOUT: Final = 1
 # s; the kernel keeps all requests for so long while there is no server. Then they fail, and the mirror holds what the
 # guest writes until the disk gets another table.
 DEAD_TIMEOUT: Final = 30
+# Bytes of zeros before and after the disk on its NBD device. The disk itself cannot be read there. The kernel, udev and
+# LVM probe the first and last few MiB of every block device, and would log I/O errors without these margins.
+MARGIN: Final = 16 << 20
 
 
 class Nbd(Connection):
@@ -109,10 +111,6 @@ class Nbd(Connection):
         """Return the device's major and minor number."""
         major, minor = Path(f"/sys/block/nbd{index}/dev").read_text(encoding="ascii").split(":")
         return int(major), int(minor)
-
-    def scan(self, index: int) -> None:
-        """Let the kernel look for partitions, as it does when a new device is opened first."""
-        os.close(os.open(f"/dev/nbd{index}", os.O_RDONLY | os.O_CLOEXEC))
 
 
 def _served_at(server: socket.socket, name: str) -> bytes:

@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.authority.terms import is_in_use
-from checkpointd.authority.volumes import Volumes, loop_of
+from checkpointd.authority.volumes import Volumes, journal_of, loop_of, read_mark
+from checkpointd.block import geometry
 from checkpointd.errors import HypervisorError, VolumeError
-from checkpointd.hypervisor.xen.disks import tables
+from checkpointd.hypervisor.xen.disks import resize, tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,6 +31,7 @@ _INCOMING: Final = "--incoming"
 # While a backend keeps pages of its guest mapped, the dirty log misses what it reads into them. The kernel looks at
 # this switch when a guest connects to its disk.
 _PERSISTENT_GRANTS: Final = "sys/module/xen_blkback/parameters/feature_persistent"
+_BOOT: Final = "boot"  # replaces the UUID in the name of a device for a boot loader
 _BLOCK_LOCK: Final = "var/run/xen-hotplug/block"  # of Xen's own script for disks (tools/hotplug/Linux/locking.sh)
 
 
@@ -58,11 +60,16 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
 
         received = name.endswith(_INCOMING)
         volumes.open(uuid, name.removesuffix(_INCOMING), disk, target, look, received=received, unchanged=stays)
+        if stays:
+            _grow(uuid, run_dir)
+        elif received:  # the guest's memory knows the size of its disk, and this host's volume may be larger
+            mark = read_mark(journal_of(state_dir, uuid))
+            _make(device, target, root, mark.disks.get(disk) if mark else None)
+        else:
+            _make(device, target, root)
     else:
-        device, stays = tables.device_name("boot", disk), False
         volumes.look(target)
-    if not stays:
-        _make(device, target, root)
+        device = _boot_device(disk, target, root)
     with suppress(FileNotFoundError):  # this kernel has no such switch, so it keeps no pages
         (root / _PERSISTENT_GRANTS).write_text("N\n", encoding="ascii")
     major, minor = tables.number(device)
@@ -84,8 +91,27 @@ def remove(backend: str, state_dir: Path, run_dir: Path) -> None:
     except HypervisorError:
         return  # the guest never got it
     device = os.path.basename(path)
+    if backend.split("/")[2] == "0" and tables.guest_of(device) != _BOOT:
+        return  # the boot loader has only borrowed the guest's device
     if not _is_protected(device, state_dir, run_dir) and _kind(device) is not None:
         tables.remove(device)
+
+
+def _boot_device(disk: str, target: str, root: Path) -> str:
+    """Return the device through which a boot loader in dom0 reads a volume. During a reboot under protection, the
+    guest's own device still holds the volume exclusively, so the boot loader uses that one.
+    """
+    device = tables.device_over(Path(target), root)
+    if device is None:
+        device = tables.device_name(_BOOT, disk)
+        _make(device, target, root)
+    return device
+
+
+def _grow(uuid: str, run_dir: Path) -> None:
+    """Give a guest that reboots under protection the size of its volumes, as a reboot without protection does."""
+    with suppress(HypervisorError):  # the guest boots with the old size, and `checkpointd disk resize` reports why
+        resize.grow(run_dir, uuid)
 
 
 def _is_protected(device: str, state_dir: Path, run_dir: Path) -> bool:
@@ -116,13 +142,13 @@ def _kind(device: str) -> str | None:
         return None
 
 
-def _make(device: str, target: str, root: Path) -> None:
-    """Make the device-mapper device over a volume that nobody else uses."""
+def _make(device: str, target: str, root: Path, size: int | None = None) -> None:
+    """Make the device-mapper device over a volume that nobody else uses. `size`: its bytes; None: the volume's."""
     try:
         if _kind(device) is not None:
             tables.remove(device)  # an earlier domain of the guest has left it
         with _as_device(target, root) as volume:
-            tables.create_linear(device, volume)
+            tables.create_linear(device, volume, size)
     except OSError as error:
         raise HypervisorError(
             f"the kernel gives no device for {target} ({error.strerror}): `modprobe dm-mod`, and see what "
@@ -140,10 +166,12 @@ def _as_device(target: str, root: Path) -> Iterator[str]:
         yield target
         return
     file = os.path.realpath(target)
+    # With direct I/O on a disk with larger sectors, newer kernels would give the loop device that sector size.
+    direct = ["--direct-io=on"] * geometry.allows_direct_io(Path(file))
     with _loop_devices_locked(root):
         try:
-            (loop_device,) = _ask("losetup", "--find", "--show", "--direct-io=on", file)
-        except HypervisorError:  # a file system without direct access, such as tmpfs
+            (loop_device,) = _ask("losetup", "--find", "--show", *direct, file)
+        except HypervisorError:  # a file system without direct access
             (loop_device,) = _ask("losetup", "--find", "--show", file)
     try:
         yield loop_device

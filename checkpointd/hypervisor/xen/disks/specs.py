@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import json
 import os
-import stat
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from checkpointd.errors import HypervisorError
+from checkpointd.block import geometry
+from checkpointd.errors import HypervisorError, VolumeSizeError
+from checkpointd.hypervisor.xen.disks import tables
 from checkpointd.hypervisor.xen.disks.storage import network_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 SCRIPT: Final = "block-checkpointd"
-SECTOR: Final = 512  # bytes; the unit in which the kernel counts, and the sector size that a loop device has
 
 
 class Volume(NamedTuple):
@@ -45,24 +45,19 @@ def paths_of(config: str) -> dict[str, Path]:
 
 def measure(path: Path, root: Path = Path("/")) -> Volume:
     """Look at a volume. Raises OSError. `root` has the folders sys and proc."""
-    found = path.stat()
-    storage = network_name(path, root)
-    if not stat.S_ISBLK(found.st_mode):
-        return Volume(found.st_size // SECTOR * SECTOR, SECTOR, storage)
-    device = root / f"sys/dev/block/{os.major(found.st_rdev)}:{os.minor(found.st_rdev)}"
-    queue = device / "queue"
-    if not queue.exists():  # a partition has that of its disk
-        queue = device.resolve().parent / "queue"
-    sectors = int((device / "size").read_text(encoding="ascii"))
-    return Volume(sectors * SECTOR, int((queue / "logical_block_size").read_text(encoding="ascii")), storage)
+    return Volume(*geometry.measure(path, root), network_name(path, root))
 
 
 def measure_all(config: str) -> dict[str, Volume]:
-    """Look at the volumes of a guest that runs here. Raises HypervisorError."""
+    """Measure the disks of a guest that runs here, as the guest sees them: a volume may have grown below its disk.
+    Raises HypervisorError.
+    """
     found = {}
     for disk, path in paths_of(config).items():
         try:
-            found[disk] = measure(path)
+            device = tables.device_over(path)
+            seen = geometry.of_device(*tables.number(device)) if device else geometry.measure(path)
+            found[disk] = Volume(*seen, network_name(path, geometry.ROOT))
         except OSError as error:
             raise HypervisorError(f"{path}, the guest's disk {disk}, cannot be looked at: {error.strerror}") from error
     return found
@@ -87,16 +82,17 @@ def parse(text: str) -> dict[str, Volume]:
 
 def find_here(config: str, theirs: Mapping[str, Volume], root: Path = Path("/")) -> dict[str, Path]:
     """Return this host's volume for each disk of a guest that runs on another host. Raises HypervisorError, with every
-    fault, if one is missing or does not fit.
+    fault, if one is missing or does not fit; VolumeSizeError if growing them is enough. A volume may be larger.
     """
     paths = paths_of(config)
     faults = [fault for disk, volume in theirs.items() if (fault := _fault(disk, volume, paths.get(disk), root))]
     if faults:
-        raise HypervisorError(f"this host cannot keep the guest's disks: {'; and '.join(faults)}")
+        kind = VolumeSizeError if all(isinstance(fault, VolumeSizeError) for fault in faults) else HypervisorError
+        raise kind(f"this host cannot keep the guest's disks: {'; and '.join(map(str, faults))}")
     return {disk: paths[disk] for disk in theirs}
 
 
-def _fault(disk: str, theirs: Volume, path: Path | None, root: Path) -> str:
+def _fault(disk: str, theirs: Volume, path: Path | None, root: Path) -> str | VolumeSizeError:
     """Say why `path` cannot hold a replica of a disk, and what to do; "": it can."""
     if path is None:
         return f"the configuration that came has no disk {disk}"
@@ -112,11 +108,11 @@ def _fault(disk: str, theirs: Volume, path: Path | None, root: Path) -> str:
             f"{path} is the same storage on both hosts ({ours.storage}), where the old host may write on after a "
             "failover: give each host a volume of its own"
         )
-    if ours.size != theirs.size:
-        return f"{path} has {ours.size} bytes, and {disk} has {theirs.size}: make them equal"
-    if ours.sector > theirs.sector:
+    if ours.sector != theirs.sector:  # the guest would misread its partition table after a failover
         return (
             f"{path} has sectors of {ours.sector} bytes, and {disk} has sectors of {theirs.sector}: use a disk with "
             "the same, or a raw file on both hosts"
         )
+    if ours.size < theirs.size:
+        return VolumeSizeError.of(str(path), ours.size, disk, theirs.size)
     return ""

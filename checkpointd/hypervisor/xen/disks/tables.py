@@ -16,7 +16,13 @@ import signal
 import stat
 import struct
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from checkpointd.block import geometry
+from checkpointd.block.volume import loop_of
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 CONTROL: Final = "/dev/mapper/control"
 SECTOR: Final = 512  # bytes
@@ -34,7 +40,6 @@ _NOFLUSH: Final = 1 << 11  # writes that the old table could not finish go to th
 # Tells udev, with each change, to make /dev/mapper/NAME and to leave the device alone otherwise. Else LVM would find
 # the guest's volume groups, and activate them in dom0. (DM_UDEV_* of libdevmapper, in the upper half of the cookie.)
 _UDEV: Final = (0x40 | 0x2 | 0x4 | 0x8) << 16
-_BLKGETSIZE64: Final = 0x80081272
 
 
 Device = tuple[int, int]  # major and minor number
@@ -66,11 +71,11 @@ def guest_of(name: str) -> str:
     return name.removeprefix("ckpt-").rpartition("-")[0]
 
 
-def create_linear(name: str, volume: str) -> Device:
+def create_linear(name: str, volume: str, size: int | None = None) -> Device:
     """Make a device that is a block device as it is, and return its major and minor number. Raises OSError: EBUSY if
-    the name is taken, or if somebody has the volume for himself.
+    the name is taken, or if somebody has the volume for himself. `size`: bytes to use of it; None: all.
     """
-    device, size = number_of(volume), size_of(volume)
+    device, size = number_of(volume), size or size_of(volume)
     _call(_CREATE, name)
     try:
         exchange(name, linear(size, device))
@@ -85,15 +90,17 @@ def linear(size: int, volume: Device) -> Table:
     return Table(size // SECTOR, "linear", "{}:{} 0".format(*volume))
 
 
-def mirrored(size: int, volume: Device, second: Device, region: int, log: Device | None) -> Table:
+def mirrored(size: int, volume: Device, second: Device, region: int, log: Device | None, offset: int = 0) -> Table:
     """Return the table by which each write goes to a volume and to a second device. `region`: bytes; the kernel copies
     so much at a time. `log`: says which regions are still to be copied (sync_log.py); None: the devices are alike.
+    `offset`: where the disk starts on the second device, in bytes.
 
     With `handle_errors` the kernel holds writes that one of the devices has refused until another table comes.
     """
     sectors = region // SECTOR
     known = f"core 2 {sectors} nosync" if log is None else "disk 2 {}:{} {}".format(*log, sectors)
-    return Table(size // SECTOR, "mirror", "{} 2 {}:{} 0 {}:{} 0 1 handle_errors".format(known, *volume, *second))
+    devices = "{}:{} 0 {}:{} {}".format(*volume, *second, offset // SECTOR)
+    return Table(size // SECTOR, "mirror", f"{known} 2 {devices} 1 handle_errors")
 
 
 def volume_of(table: Table) -> Device:
@@ -191,11 +198,27 @@ def path_of(device: Device) -> str:
 
 def size_of(path: str) -> int:
     """Return how many bytes the block device at a path has. Raises OSError."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        return int.from_bytes(fcntl.ioctl(fd, _BLKGETSIZE64, bytes(8)), "little")
-    finally:
-        os.close(fd)
+    return geometry.of_device(*number_of(path)).size
+
+
+def device_over(volume: Path, root: Path = geometry.ROOT) -> str | None:
+    """Return the name of the topmost device of checkpointd over a volume or raw file; None: there is none. `root`
+    contains sys. Raises OSError.
+    """
+    status = volume.stat()
+    if stat.S_ISBLK(status.st_mode):
+        device = root / f"sys/dev/block/{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
+    elif loop := loop_of(volume, root / "sys/block"):
+        device = root / "sys/block" / loop
+    else:
+        return None
+    top = None
+    while holder := next(device.glob("holders/dm-*"), None):
+        name = (holder / "dm/name").read_text(encoding="utf-8").rstrip("\n")
+        if not name.startswith("ckpt-"):
+            break
+        device, top = holder, name
+    return top
 
 
 class Events:

@@ -1,0 +1,159 @@
+"""The storage administration actions of `checkpointd disk`: resize and freeze (docs/disks.md)."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.cli.daemons import gather, is_called
+from checkpointd.daemon import roster
+from checkpointd.daemon.history import utc
+from checkpointd.daemon.orders import ask
+from checkpointd.errors import CheckpointdError, DaemonError, NoSuchDomainError, StateError, UsageError, VolumeSizeError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from pathlib import Path
+
+    from checkpointd.cli.daemons import Guest
+
+RENEW: Final = 1.0  # s between two renewals of a freeze, whose lease is 5 s
+CAPACITY_TIMEOUT: Final = 6.0  # s; the secondary measures its volumes every 2 s, and reports with the next heartbeat
+RESIZE_TIMEOUT: Final = 300.0  # s; the primary needs a second, and minutes on an overloaded host
+POLL: Final = 0.2  # s
+
+
+def freeze(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) -> int:
+    """Run `command` while the secondary on this host keeps the guest's volumes at one epoch, and return its exit code.
+
+    Raises StateError if the volumes cannot be frozen, or changed while the command ran; UsageError; DaemonError.
+    """
+    found = _daemon_of(run_dir, "secondary", guest)
+    if found is None:
+        raise StateError(f"no secondary on this host has a replica of {guest}. See `checkpointd status`")
+    entry, uuid = found[0], found[1]["uuid"]
+    frozen = ask(entry, "freeze", guest=uuid, timeout_ns=timeout_ns)
+    token = frozen["token"]
+    try:
+        code = _run(command, lambda: ask(entry, "renew-freeze", guest=uuid, token=token))
+    except BaseException:
+        with suppress(CheckpointdError):  # the lease expires
+            ask(entry, "thaw", guest=uuid, token=token)
+        raise
+    try:
+        ask(entry, "thaw", guest=uuid, token=token)
+    except DaemonError as error:
+        raise DaemonError(f"{error}. The snapshot may be inconsistent. Delete it, and retry") from error
+    # Not on stdout, which may carry the backup itself.
+    print(f"{guest}: the volumes held epoch {frozen['epoch']}, current at {utc(frozen['time'])}", file=sys.stderr)
+    return code
+
+
+def _run(command: Sequence[str], renew: Callable[[], object]) -> int:
+    """Run a command, call `renew` until it exits, and return its exit code as a shell would. Raises UsageError."""
+    try:
+        process = subprocess.Popen(command)
+    except OSError as error:
+        raise UsageError(f"cannot run {command[0]}: {error.strerror}") from error
+    while True:
+        try:
+            code = process.wait(RENEW)
+        except subprocess.TimeoutExpired:
+            with suppress(CheckpointdError):  # the thaw reports whether the snapshot is valid
+                renew()
+        else:
+            return code if code >= 0 else 128 - code
+
+
+def resize(run_dir: Path, guest: str) -> int:
+    """Grow the disks of a running Xen guest to the size of their volumes on this host, and return the exit code.
+
+    The guest's primary, if it has one, ends its session, grows the disks, and starts a new session. Raises
+    VolumeSizeError, with nothing changed, if a volume of the secondary is too small; HypervisorError; DaemonError.
+    """
+    from checkpointd.hypervisor.xen.disks import resize as disks  # only now: `freeze` works without Xen
+
+    primary = _daemon_of(run_dir, "primary", guest)
+    uuid = primary[1]["uuid"] if primary else _xen_uuid(run_dir, guest)
+    sizes = disks.sizes(uuid)
+    if not sizes:
+        raise NoSuchDomainError(
+            f"{guest} has no disk with `script=block-checkpointd` on this host. An embedded guest's disk grows when "
+            "the guest is started with a larger --disk"
+        )
+    wanted = {disk: size.volume for disk, size in sizes.items() if size.disk < size.volume}
+    if not wanted:
+        print(f"{guest}: every disk already has the size of its volume. Grow the volume, then repeat this command")
+        return 0
+    if primary is None:
+        disks.grow(run_dir, uuid)
+    else:
+        _require_capacity(primary[0], wanted)
+        ask(primary[0], "resize")
+        if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
+            raise DaemonError(f"the primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. See its log")
+    for disk, size in wanted.items():
+        print(f"{guest}: {disk} has grown from {sizes[disk].disk} to {size} bytes")
+    if primary is not None:
+        print("The primary resyncs now. The guest is protected again once `checkpointd status` shows `protected`")
+    return 0
+
+
+def _require_capacity(primary: roster.Entry, wanted: Mapping[str, int]) -> None:
+    """Raise VolumeSizeError if a volume of the secondary is smaller than `wanted` (bytes by disk)."""
+    short: dict[str, int] = {}
+
+    def fits() -> bool:
+        there = ask(primary, "status")["secondary_volumes"]
+        short.clear()
+        short.update({disk: size for disk, size in there.items() if size < wanted.get(disk, 0)})
+        return not short
+
+    if not _wait(fits, CAPACITY_TIMEOUT):
+        faults = (f"{size} bytes for {disk}, which needs {wanted[disk]}" for disk, size in short.items())
+        raise VolumeSizeError(
+            f"the secondary's volume is too small: it has {', and '.join(faults)}. Nothing was changed. Grow it "
+            "on the secondary, then repeat this command"
+        )
+
+
+def _wait(condition: Callable[[], bool], timeout: float) -> bool:
+    deadline = time.monotonic() + timeout
+    while not condition():
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL)
+    return True
+
+
+def _daemon_of(run_dir: Path, role: str, guest: str) -> tuple[roster.Entry, Guest] | None:
+    """Return the daemon of this role that has the guest (name or UUID), and the guest's status; None: there is none.
+    Raises UsageError if the name is ambiguous, and DaemonError if a daemon that may have the guest does not respond.
+    """
+    daemons = [daemon for daemon in gather(run_dir) if daemon["role"] == role]
+    found = [(daemon, domain) for daemon in daemons for domain in daemon["domains"] if is_called(domain, [guest])]
+    if len(found) > 1:
+        raise UsageError(f"{len(found)} guests are called {guest}. Use its UUID")
+    if found:
+        daemon, domain = found[0]
+        return roster.Entry(**{name: daemon[name] for name in roster.Entry.__slots__}), domain
+    for daemon in daemons:
+        if daemon["trouble"]:
+            raise DaemonError(daemon["trouble"])
+    return None
+
+
+def _xen_uuid(run_dir: Path, guest: str) -> str:
+    """Return the UUID of the Xen domain named `guest`, or `guest` itself if there is none."""
+    from checkpointd.hypervisor.xen import versions
+
+    if not versions.is_dom0():
+        return guest
+    from checkpointd.hypervisor.xen.devices import Allowances
+    from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
+
+    domains = XenHypervisor(run_dir, Allowances(disk=False, output=False, untested=True)).domains()
+    return next((info.uuid for info in domains if info.name == guest), guest)
