@@ -9,6 +9,10 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+# Generations of a guest that are stored and sent (authority/ownership.py). A copy that has missed more boots than this
+# counts as unrelated, and needs `checkpointd discard`.
+GENERATIONS_MAX = 256
+
 MAX_PAGES: Final = "max_pages"  # key in DomainInfo.config: the memory limit that the administrator has configured
 # Frames (8 GiB) that a p2m may span in addition to twice the guest's memory limit. PVH and HVM guests have special
 # pages just below 4 GiB, continue their RAM above the MMIO hole, and map grant tables and video RAM behind it.
@@ -118,6 +122,16 @@ class DomainInfo:
     def in_term(self, term: int) -> DomainInfo:
         """Return this description, with `activated_in` set to `term`."""
         return replace(self, config={**self.config, "term": term})
+
+
+def identity_of(info: DomainInfo) -> str:
+    """Return a name for this domain that no other domain ever has, not even after a reboot of its host."""
+    return domain_identity(info.host, info.domid)
+
+
+def domain_identity(host: HostIdentity, domid: int) -> str:
+    """Return the identity_of() a domain that is still being created."""
+    return f"{host.boot_id} {host.pid} {host.start_time} {domid}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -118,7 +118,7 @@ class DaemonError(CheckpointdError):
 
 
 class VolumeError(CheckpointdError):
-    """A guest may not have a disk on this host: it is a replica, or the guest may run on another host."""
+    """A volume cannot be used: it is missing, in use, or belongs to another guest."""
 
     exit_code = 18
 
@@ -133,6 +133,18 @@ class VolumeSizeError(HypervisorError):
             f"{path} on the secondary has {size} bytes, but the guest's disk {disk} needs {needed}. Grow it there: "
             f"`lvextend --size {needed}b {path}`, or for a raw file `fallocate --length {needed} {path}`"
         )
+
+
+class OwnershipError(CheckpointdError):
+    """The guest may not run on this host: another host may have newer data, or may start it."""
+
+    exit_code = 19
+
+
+class SplitBrainError(CheckpointdError):
+    """Both hosts have data of the guest that the other does not have. Nothing was overwritten."""
+
+    exit_code = 20
 
 
 class StuckError(CheckpointdError):

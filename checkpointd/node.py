@@ -4,29 +4,21 @@ from __future__ import annotations
 
 import logging
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from checkpointd import native
+from checkpointd import native, start_gate
+from checkpointd.authority.ownership import Ownership, PeerAddress, Side
 from checkpointd.authority.processes import ProcessWatch
-from checkpointd.authority.terms import (
-    Epochs,
-    HeldError,
-    Role,
-    StandbyAddress,
-    TermRecord,
-    TermStore,
-    identity_of,
-    read_record,
-)
-from checkpointd.authority.volumes import Use, Volumes
+from checkpointd.authority.records import DaemonLock, Epochs, HeldError
 from checkpointd.daemon import heap, logs, signals, systemd
 from checkpointd.daemon.config import PRIMARY_METRICS_BASE
 from checkpointd.daemon.health import HealthServer, ListenError
 from checkpointd.daemon.history import Change, History
 from checkpointd.daemon.orders import OrderServer
 from checkpointd.daemon.roster import Registration
+from checkpointd.domain import identity_of
 from checkpointd.errors import DomainBusyError, HypervisorError, KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.hypervisor.port import Contact, EndReason
 from checkpointd.hypervisor.xen import versions
@@ -38,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
+    from checkpointd.authority.records import OwnershipStore
     from checkpointd.daemon.config import CommonOptions, PrimaryOptions, SecondaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.hypervisor.port import Domain, DomainInfo, Hypervisor
@@ -154,29 +147,30 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         info = _find(hypervisor, options, lambda: wish.told)
         if options.to is not None:
             ending = _record(options, options.to, hypervisor, info, writer, wish, on_progress)
-            _settle(hypervisor, info, ending)
+            _log_ending(ending)
+            hypervisor.settle(info, ending.guest)
             return ending.exit_code
-        terms = _hold_terms(options.state_dir, info)
-        stack.callback(terms.close)
+        stack.enter_context(lock_guest(options.state_dir, info))
+        records = hypervisor.records(options.state_dir)
         context = new_context()
         stack.callback(context.term)
         alone = ""
         while True:
-            ending = _protect(options, hypervisor, info, terms, context, writer, wish, on_progress, alone=alone)
-            _settle(hypervisor, info, ending)
-            if not ending.replicated:
-                _note_the_end(terms, info)
+            ending = _protect(options, hypervisor, info, records, context, writer, wish, on_progress, alone=alone)
+            _log_ending(ending)
+            _store_ending(records, info, ending)
+            if ending.taken_over:  # no toolstack action either: nothing may be started here
+                return ending.exit_code
+            if ending.guest is EndReason.REBOOT:
+                start_gate.wait(records, info.uuid, log.error, lambda: wish.told)
+            hypervisor.settle(info, ending.guest)
             alone = ending.text if ending.later_term is not None and not ending.replicated else ""
-            if ending.taken_over:
-                Volumes(options.state_dir).pass_to(info.uuid, Use.TAKEN)
             if ending.resize and not wish.told:
                 info = _resized(hypervisor, options.run_dir, info)
-                continue
-            if ending.taken_over or (ending.later_term is None and ending.guest is not EndReason.REBOOT):
-                return ending.exit_code
-            if ending.later_term is not None:
-                terms.store(replace(terms.load(info.uuid), term=ending.later_term))
+            elif ending.later_term is not None:
                 log.info("protecting it in term %d", ending.later_term)
+            elif ending.guest is not EndReason.REBOOT:
+                return ending.exit_code
             elif (found := _after_reboot(hypervisor, info, lambda: wish.told)) is not None:
                 info = found
                 log.info("the guest has rebooted: protecting it as domain %d", info.domid)
@@ -199,10 +193,10 @@ def _resized(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainI
     return hypervisor.find(domid=info.domid, uuid=info.uuid)
 
 
-def _hold_terms(state_dir: Path, info: DomainInfo) -> TermStore:
-    """Open the record of this guest's terms, which one engine holds at a time. Raises DomainBusyError, StateError."""
+def lock_guest(state_dir: Path, info: DomainInfo) -> DaemonLock:
+    """Keep other primaries from this guest. Raises DomainBusyError, StateError."""
     try:
-        return TermStore(state_dir / "terms" / "primary" / info.uuid)
+        return DaemonLock(state_dir, info.uuid)
     except HeldError as error:
         raise DomainBusyError(
             f"an engine (pid {error.holder}) protects {info.name} already, or a copy of it with the same UUID. "
@@ -220,16 +214,18 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
     except NoSuchDomainError:
         if uuid is None:
             raise  # a domid alone does not say which guest to wait for
-        record = read_record(options.state_dir / "terms" / "primary" / uuid, uuid)
+        record = hypervisor.records(options.state_dir).load(uuid)
         if not record.term:
             raise  # never protected here
     if (left := hypervisor.ended(uuid)) is not None:
         info, reason = left
         log.warning("domain %d (%s) has ended while it had no engine: %s", info.domid, info.name, reason)
+        if reason is EndReason.REBOOT:
+            start_gate.wait(hypervisor.records(options.state_dir), uuid, log.error, stopped)
         hypervisor.settle(info, reason)
     # A toolstack may be creating the guest anew, and there is no domain for a while. Do not wait if the last engine has
     # ended in order: it has seen to that.
-    _await_domain(hypervisor, uuid, stopped, GAP if left or record.role is Role.PRIMARY else 0.0)
+    _await_domain(hypervisor, uuid, stopped, GAP if left or record.standby is not None else 0.0)
     return hypervisor.find(uuid=uuid)
 
 
@@ -248,23 +244,31 @@ def _await_domain(
     return None
 
 
-def _note_the_end(terms: TermStore, info: DomainInfo) -> None:
-    """Record that no standby has a replica of the guest. Otherwise the next engine would assume that the old standby
-    has one, and would have to tell it if protection fails to begin.
-    """
-    try:
-        terms.store(replace(terms.load(info.uuid), role=Role.NONE))
-    except StateError as error:
-        log.warning("%s", error)  # then the next engine assumes that there is a replica
-
-
-def _settle(hypervisor: Hypervisor, info: DomainInfo, ending: Ending) -> None:
-    """Log how an engine has ended, and do the toolstack's part of the guest's end. After a failover leave that out,
-    because nothing may be started here.
-    """
+def _log_ending(ending: Ending) -> None:
     log.log(logging.ERROR if ending.exit_code else logging.INFO, "%s", ending.text)
-    if not ending.taken_over:
-        hypervisor.settle(info, ending.guest)
+
+
+def _store_ending(records: OwnershipStore, info: DomainInfo, ending: Ending) -> None:
+    """Store in the ownership record how an engine has ended. Raises StateError if a later term cannot be stored."""
+
+    def ended(record: Ownership) -> Ownership:
+        if record.domain != identity_of(info):
+            return record  # a failover within this host, or the guest's next domain, has changed it since
+        if ending.taken_over:
+            return record.superseded()
+        record = replace(record, conflict=ending.split_brain or record.conflict)
+        if ending.replicated:
+            return record.in_term(ending.later_term or 0)
+        if ending.later_term is not None:
+            return record.standalone(ending.later_term, inherit=True)
+        return replace(record, standby=None)
+
+    try:
+        records.update(info.uuid, ended)
+    except StateError as error:
+        if ending.later_term is not None:
+            raise
+        log.warning("%s", error)  # the next engine and the start gate then assume that there is a replica
 
 
 def _after_reboot(
@@ -286,7 +290,7 @@ def _protect(
     options: PrimaryOptions,
     hypervisor: Hypervisor,
     info: DomainInfo,
-    terms: TermStore,
+    records: OwnershipStore,
     context: Context,
     writer: logs.Writer,
     wish: _Wish,
@@ -307,25 +311,29 @@ def _protect(
     with ExitStack() as stack:
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
         stack.callback(domain.close)
-        before = record_of(terms, options.state_dir, info)
-        left = before.role is Role.PRIMARY  # an engine before this one did not see to its end
-        if left and before.domain not in ("", identity_of(info)):
-            # The guest has rebooted, and a standby may still start it as it was before. So nothing leaves until the
-            # standby says that it has no replica.
+        before = records.load(info.uuid)
+        left = before.standby is Side.PEER  # an engine before this one did not see to its end
+        if left and before.domain != identity_of(info):
+            # This domain has bypassed the start gate, and a standby may still start an earlier one.
+            # So nothing leaves until the standby reports that it has no replica.
             domain.output.hold()
         for risk in domain.unsafe:
             log.warning("%s", risk)
-        standby = StandbyAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
-        if left and before.standby is not None and before.standby != standby:
+        standby = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
+        if left and before.peer is not None and before.peer != standby:
             raise UsageError(
-                f"the secondary at {before.standby.host} may have a replica of this guest and would start it, "
-                f"but --secondary names {options.secondary}. Name the old one again and end this primary in order; or "
-                f"see that the old one's host is off, `checkpointd confirm {info.name}`, and start this again"
+                f"the secondary at {before.peer.host} may have a replica of this guest and would start it, "
+                f"but --secondary names {options.secondary}. Name the old one again and stop this primary; or make "
+                f"sure that the old one's host is off, run `checkpointd standalone {info.name} --force`, and retry"
             )
-        record = _term_of(terms, options.state_dir, info, standby)
+        volumes = start_gate.probe_running(hypervisor.volume_paths(domain.info))
+        record = records.update(
+            info.uuid,
+            lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(standby, domain.info.disks),
+        )
         if alone:
             domain.output.open()
-        epochs = Epochs(terms, info.uuid)
+        epochs = Epochs(records, info.uuid)
         metrics = PrimaryMetrics(info.name, info.uuid, list(State))
         metrics.follow_logs(lambda: writer.lost)
         service = PrimaryService(
@@ -335,6 +343,7 @@ def _protect(
             first_epoch=epochs.first,
             replicated=left,
             alone=alone,
+            generations=record.generations,
             reserve=epochs.reserve,
             control=lambda deliver, fatal: ControlLink(
                 context,
@@ -351,16 +360,14 @@ def _protect(
             metrics=metrics,
             introduce=lambda session: domain.guard.introduce(Contact(session, record.term, endpoint, keys)),
         )
-        return _run_engine(
-            stack,
-            options,
-            info,
-            service,
-            metrics,
-            wish,
-            on_progress,
-            orders={"confirm": service.confirm, "resize": service.resize},
-        )
+
+        def changed(change: Change) -> None:
+            if change.state == State.PROTECTED and record.conflict:  # the peer's copy was discarded
+                with suppress(StateError):
+                    records.update(info.uuid, lambda old: replace(old, conflict=""))
+
+        orders: dict[str, Callable[..., Any]] = {"standalone": service.standalone, "resize": service.resize}
+        return _run_engine(stack, options, info, service, metrics, wish, on_progress, orders=orders, on_state=changed)
 
 
 def _record(
@@ -402,9 +409,10 @@ def _run_engine(
     on_progress: Callable[[int, int], None] | None,
     *,
     orders: dict[str, Callable[..., Any]] | None = None,
+    on_state: Callable[[Change], None] = lambda change: None,
 ) -> Ending:
     """Run an engine until it ends. Meanwhile take orders, serve metrics, and write each change of its state to the
-    history. `orders`: those beside `status`.
+    history. `orders`: those beside `status`. `on_state` gets each change, too.
     """
     engine.on_progress = on_progress
     history = stack.enter_context(History(options.state_dir))
@@ -412,6 +420,7 @@ def _run_engine(
     def tell(change: Change) -> None:
         history.add(change)
         systemd.notify(systemd.status(change.state))
+        on_state(change)
 
     engine.on_state = tell
     port = options.metrics.port
@@ -433,41 +442,6 @@ def _run_engine(
     except Exception as error:
         history.add(Change("primary", info.name, info.uuid, engine.status()["state"], "failed", str(error)))
         raise
-
-
-def record_of(terms: TermStore, state_dir: Path, info: DomainInfo) -> TermRecord:
-    """Return the guest's record of terms, as it holds for the domain `info`. If a standby of this host has started that
-    domain, the guest's term is that of the activation, and no standby has a replica of it: the replica has become the
-    guest.
-
-    An embedded guest carries its term (DomainInfo.activated_in), because the old guest may be on the same machine, in
-    another namespace, and must stay in its own term. Xen is one hypervisor a machine: there the record of this
-    machine's standby tells.
-    """
-    own, came = terms.load(info.uuid), _activation_of(state_dir, info)
-    if came.term <= own.term:
-        return own
-    return TermRecord(info.uuid, came.term, Role.NONE, max(own.next_epoch, came.next_epoch))
-
-
-def _term_of(terms: TermStore, state_dir: Path, info: DomainInfo, standby: StandbyAddress | None = None) -> TermRecord:
-    """Return the record of the term in which `standby` is to protect the guest, after it is on stable storage."""
-    now = record_of(terms, state_dir, info)
-    record = TermRecord(
-        info.uuid, max(now.term, 1), Role.PRIMARY, now.next_epoch, standby=standby, domain=identity_of(info)
-    )
-    if record != terms.load(info.uuid):
-        terms.store(record)
-    return record
-
-
-def _activation_of(state_dir: Path, info: DomainInfo) -> TermRecord:
-    """Read the record of the activation by which the guest came here; term 0: it came by none."""
-    activated = read_record(state_dir / "terms" / "secondary", info.uuid)
-    its_own = info.host.is_machine or activated.term == info.activated_in
-    if activated.role is Role.SECONDARY_ACTIVE and its_own:
-        return activated
-    return TermRecord(info.uuid, info.activated_in)
 
 
 def initiator_keys(options: PrimaryOptions) -> tuple[Any, Endpoint]:
@@ -508,17 +482,15 @@ def run_secondary(options: SecondaryOptions) -> int:
             disk=False, output=False, untested=options.unsafe_untested_xen, settings=options.allow_guest_settings or ()
         )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
-        if not Activations(options.state_dir / "activations").left():  # else a guest may run nowhere until we start it
+        # With an unfinished failover a guest may run nowhere until this secondary starts it.
+        if not Activations(hypervisor.records(options.state_dir)).left():
             hypervisor.require_standby()
-        terms = TermStore(options.state_dir / "terms" / "secondary")
-        stack.callback(terms.close)
+        stack.enter_context(DaemonLock(options.state_dir))
         context = new_context()
         stack.callback(context.term)
         metrics = SecondaryMetrics(list(State))
         metrics.follow_logs(lambda: writer.lost)
-        service = SecondaryService(
-            options, hypervisor, keys=_acceptor_keys(options), context=context, terms=terms, metrics=metrics
-        )
+        service = SecondaryService(options, hypervisor, keys=_acceptor_keys(options), context=context, metrics=metrics)
         stack.callback(service.close)  # before context.term(), which waits for every socket
         _serve(
             stack,
@@ -529,7 +501,12 @@ def run_secondary(options: SecondaryOptions) -> int:
             domid=None,
             metrics=metrics.text,
             ready=service.not_ready,
-            orders={"status": service.status, "confirm": service.confirm, **service.disk_orders()},
+            orders={
+                "status": service.status,
+                "failover": service.failover,
+                "release": service.release,
+                **service.disk_orders(),
+            },
         )
         stack.enter_context(_stopping(STANDBY_ENDS)).serving(service.stop)
         service.on_ready = lambda: systemd.notify(systemd.READY)

@@ -6,6 +6,7 @@ import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from checkpointd.authority.arbiter import Reason
 from checkpointd.native import DigestKey
 from checkpointd.wire import messages
 from checkpointd.wire.messages import SEED_BYTES
@@ -53,12 +54,13 @@ class SecondaryPeer:
         synced: Callable[[int], None],
         told: Callable[[messages.Regions], object],
         fences: bool,
+        generations: tuple[str, ...] = (),
     ) -> None:
         """`part_bytes`: how many bytes of the secondary's memory one part may take. `watch` gets the secondary's
         process, and returns a Fence that sees whether this process has exited. `introduce` gets the number of each
         session before the session's first message is sent. `synced` gets each epoch that is on the secondary's disks,
         also after a power cut. `told` gets the secondary's answers about regions of these disks. `fences`: this host
-        may have the secondary's switched off.
+        may have the secondary's switched off. `generations`: see Hello.
         """
         self._domain = domain
         self._term = term
@@ -69,7 +71,9 @@ class SecondaryPeer:
         self._synced = synced
         self._told = told
         self._fences = fences
+        self._generations = generations
         self.welcome: messages.Welcome | None = None  # the last one, of whatever session; None: there was none
+        self.split_brain = ""  # the text of the secondary's refusal, if that is the reason
         self._process: HostIdentity | None = None  # the one that took the last session
         self._watched: Fence | None = None  # sees whether that process has exited
         # The session in which the secondary said last that it has an epoch. None: it has not said so, or has given the
@@ -96,6 +100,7 @@ class SecondaryPeer:
             first_epoch=first_epoch,
             resume=resume,
             fences=self._fences,
+            generations=self._generations,
         )
 
     def hear(self, session: int, message: messages.Message) -> Word | None:
@@ -129,6 +134,7 @@ class SecondaryPeer:
             case messages.Welcome() as welcome:
                 return self._welcomed(welcome)
             case messages.Refused() as refusal:
+                self.split_brain = refusal.text if refusal.code == Reason.SPLIT_BRAIN else ""
                 return e.Refused(refusal.code, refusal.text, refusal.term)
             case messages.Ack(epoch, part):
                 return e.Acked(epoch, part)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import faults
-from checkpointd.authority.terms import LATER
+from checkpointd.authority.ownership import LATER
 from checkpointd.daemon import runbook
 from checkpointd.daemon.failure import Report, Trail
 from checkpointd.daemon.history import Change
@@ -79,6 +79,7 @@ class Ending:
     replicated: bool = False  # a standby may still have a replica
     taken_over: bool = False  # the secondary runs the guest, and the guest here stays paused
     resize: bool = False  # the guest's disks are to be grown, and another engine is to protect it
+    split_brain: str = ""  # the secondary's description, if it has refused the session for that
 
 
 def _last_word(step: e.SayRetire | e.SayEnd) -> messages.Retire | messages.End:
@@ -99,6 +100,7 @@ class PrimaryService:
         first_epoch: int,
         replicated: bool,
         alone: str = "",
+        generations: tuple[str, ...] = (),
         reserve: Callable[[int], None],
         control: Callable[[Callable[[messages.Message], None], Callable[[BaseException], None]], ControlLink],
         bulk: Callable[[ControlLink], BulkLink],
@@ -108,7 +110,7 @@ class PrimaryService:
     ) -> None:
         """`term`: the term in which the guest lives here. `first_epoch`: the first epoch's number, above every number
         used before. `replicated`: an earlier engine may have left a replica with a standby. `alone`: see
-        Protection. `reserve`: see Stager.
+        Protection. `generations`: see Hello. `reserve`: see Stager.
         `watch`, `introduce`: see SecondaryPeer. `control` makes the control link; it gets a function that takes the
         link's messages, and one that takes its fatal errors. `bulk` makes the bulk link.
         """
@@ -146,6 +148,7 @@ class PrimaryService:
             synced=lambda epoch: self._stager.synced(epoch),
             told=self._compare,
             fences=options.standby_fence_command is not None,
+            generations=generations,
         )
         self._taker = EpochTaker(
             domain.table,
@@ -207,12 +210,12 @@ class PrimaryService:
         self._resize = True
         self.stop()
 
-    def confirm(self, guest: str) -> str:
+    def standalone(self, guest: str) -> int:
         """Let the guest go on without its secondary, because an operator has seen that the secondary's host is off.
         run() returns, so that another engine protects the guest in a later term.
 
-        `guest` is the guest's UUID. Returns a sentence that tells the operator what happens now. Raises FenceError
-        while the secondary is heard, or if `guest` is another guest.
+        `guest` is the guest's UUID. Returns the ns since the secondary's last message; 0: there was none. Raises
+        FenceError while the secondary is heard, or if `guest` is another guest.
         """
         if guest != self._domain.info.uuid:
             raise FenceError(f"this primary protects {self._domain.info.name} and no other guest")
@@ -223,7 +226,7 @@ class PrimaryService:
                 f"the secondary at {self._options.secondary} is heard, so its host is not off: nothing is changed"
             )
         self._events.put(e.StandbyOff(self._term + LATER, heard_ns))
-        return f"{self._domain.info.name} goes on without its secondary, unprotected until another one is there"
+        return silent_ns if heard_ns else 0
 
     def status(self) -> dict[str, Any]:
         """Return the state and the figures of protection, for people and programs. Any thread may call this."""
@@ -466,7 +469,9 @@ class PrimaryService:
                     self._domain.guard.entrust(_last_word(unanswered))
                 guest, left = self._domain.ended(), self._machine.output.replicated
                 resize = self._resize and guest is None and later_term is None and code <= 1  # 1: RETIRE had no reply
-                self._ending = Ending(code, text, guest, later_term, left, self._taken_over, resize)
+                self._ending = Ending(
+                    code, text, guest, later_term, left, self._taken_over, resize, self._peer.split_brain
+                )
         return None
 
     def _compare(self, answer: messages.Regions) -> None:

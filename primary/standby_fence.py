@@ -7,7 +7,7 @@ import time
 from typing import TYPE_CHECKING
 
 from checkpointd.authority.command import CommandFence, unusable, whom
-from checkpointd.authority.terms import LATER
+from checkpointd.authority.ownership import LATER
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import ROUND_TRIPS_LOST
 from checkpointd.turns import Turns, uptime_ns

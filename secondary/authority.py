@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import logging
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd import faults
-from checkpointd.authority.activations import PROOF_KEPT, Activation, Phase
+from checkpointd.authority.activations import PROOF_KEPT
 from checkpointd.authority.fence import FenceResult, HostView
+from checkpointd.authority.ownership import Activation, Phase, Side
 from checkpointd.authority.processes import boot_id
-from checkpointd.authority.terms import Role, TermRecord, identity_of
 from checkpointd.errors import CheckpointdError, StateError
 
 from .standby import events as ev
@@ -18,8 +20,10 @@ if TYPE_CHECKING:
 
     from checkpointd.authority.activations import Activations
     from checkpointd.authority.fence import Fence
-    from checkpointd.authority.terms import TermStore
+    from checkpointd.authority.ownership import Ownership
     from checkpointd.hypervisor.port import DomainInfo
+
+log = logging.getLogger(__name__)
 
 # s; a look at a host on this machine takes a millisecond; this bounds one that hangs.
 PROBE_TIMEOUT = 1.0
@@ -33,7 +37,6 @@ class Authority:
     def __init__(
         self,
         uuid: str,
-        terms: TermStore,
         activations: Activations,
         make_fence: Callable[[DomainInfo, str], Fence],
         fence_timeout: float,
@@ -41,7 +44,7 @@ class Authority:
     ) -> None:
         """`fence_timeout`: in seconds. `clock` gives monotonic ns."""
         self._uuid = uuid
-        self._terms = terms
+        self._records = activations.records
         self._activations = activations
         self._make_fence = make_fence
         self._fence_timeout = fence_timeout
@@ -49,13 +52,15 @@ class Authority:
         self._fence: Fence | None = None
         self._why_none = "no session has begun"  # why there is no fence. begin() sets it when one cannot be made
         self._name = self._address = ""  # name of the session's guest, and where its primary is
-        self._domain = ""  # the guest's domain there, as identity_of() has it
+        # When an operator last ran `failover --force`, by `clock`; None: never. Any thread may set it. It counts only
+        # if the primary has sent nothing since.
+        self.forced_ns: int | None = None
 
     def begin(self, info: DomainInfo, address: str) -> str:
         """Make the fence for a new session, while the primary is heard. Return why it could not be made, or ""."""
         self.close()
         self.forget()  # the guest lives on its old host, so an activation that an earlier process began is void
-        self._name, self._address, self._domain = info.name, address, identity_of(info)
+        self._name, self._address = info.name, address
         try:
             self._fence = self._make_fence(info, address)
         except (CheckpointdError, OSError) as error:
@@ -73,16 +78,15 @@ class Authority:
         return fence.check() if fence is not None else ""
 
     def trouble(self) -> str:
-        """Return why a failover could not begin: there is no fence, or the disk has no room for the new term or the
-        activation's note. "": nothing is known.
+        """Return why a failover could not begin: there is no fence, or the disk has no space for the ownership
+        record. "": nothing is known.
 
-        Called while the primary is heard. To try the disk, the record of the present term is written again, unchanged.
+        Called while the primary is heard. To try the disk, the record is written again, unchanged.
         """
         if self._fence is None:
             return self._why_none
         try:
-            self._activations.rehearse(self._uuid)
-            self._terms.store(self._terms.load(self._uuid))
+            self._records.update(self._uuid, lambda record: record, always=True)
         except CheckpointdError as error:
             return str(error)
         return self._fence.trouble()
@@ -95,7 +99,7 @@ class Authority:
         view = HostView(None, None, self._why_none)
         if self._fence is not None:
             view = self._fence.probe(PROBE_TIMEOUT)
-        if view.alive is None and self._activations.is_confirmed(self._uuid, heard_ns):
+        if view.alive is None and self._is_forced(heard_ns):
             view = HostView(False, None, f"the guest runs no more on {self._address}, as an operator has confirmed")
         return ev.ProbeDone(attempt, view, self._clock())
 
@@ -121,7 +125,7 @@ class Authority:
         """
         faults.point("secondary.before-fence")
         result = FenceResult(False, self._why_none)
-        confirmed = self._activations.is_confirmed(self._uuid, heard_ns)
+        confirmed = self._is_forced(heard_ns)
         if (outrun_ns or doubt) and not confirmed:
             why = f"{doubt}. So epoch {epoch}, which is what is here, may be wrong"
             if not doubt:
@@ -129,7 +133,7 @@ class Authority:
                     f"{self._address} is silent, and the guest may have run on there for {outrun_ns // 1_000_000_000} "
                     f"s or more after epoch {epoch}, which is what is here"
                 )
-            why += ". If that host is lost, see that it is off, and `checkpointd confirm` starts the guest from there"
+            why += ". If that host is lost, make sure that it is off, and run `checkpointd failover GUEST --force`"
             return ev.FenceDone(attempt, FenceResult(False, why), self._clock())
         if self._fence is not None or confirmed:
             activation = Activation(self._uuid, self._name, self._address, term, epoch, Phase.FENCING, boot_id())
@@ -157,17 +161,30 @@ class Authority:
         return ev.FenceDone(attempt, result, self._clock())
 
     def store_term(self, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
+        def changed(record: Ownership) -> Ownership:
+            record = replace(record, next_epoch=max(record.next_epoch, step.next_epoch))
+            # A primary's term changes no ownership: that waits until its session may overwrite the volumes.
+            return record.failed_over(step.term) if step.owner is Side.LOCAL else record.in_term(step.term)
+
         try:
-            active = step.role is Role.SECONDARY_ACTIVE
-            taken_from = self._domain if active else ""
-            self._terms.store(TermRecord(self._uuid, step.term, step.role, step.next_epoch, taken_from))
-            if active:
+            self._records.update(self._uuid, changed)
+            if step.owner is Side.LOCAL:
                 faults.point("secondary.after-term")
-            else:
-                self.forget()  # the guest has lived on elsewhere
         except CheckpointdError as error:
             return ev.TermFailed(str(error), self._clock())
-        return ev.TermStored(step.term, step.role)
+        return ev.TermStored(step.term, step.owner)
+
+    def store_conflict(self, name: str, text: str) -> None:
+        """Store that a primary of the guest `name` was refused for the split brain `text`; "": that is resolved. A
+        failure is logged.
+        """
+        try:
+            self._records.update(self._uuid, lambda record: replace(record, conflict=text, name=record.name or name))
+        except StateError as error:
+            log.error("%s: %s", self._uuid, error)
+
+    def _is_forced(self, since_ns: int) -> bool:
+        return self.forced_ns is not None and self.forced_ns > since_ns
 
     def forget(self) -> None:
         """Remove the note of this guest's activation, because none is unfinished any more."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.terms import identity_of
-from checkpointd.domain import same_host
+from checkpointd.authority import arbiter
+from checkpointd.authority.arbiter import Ancestry
+from checkpointd.authority.ownership import Source
+from checkpointd.domain import identity_of, same_host
 from checkpointd.wire import messages
 
 from .standby import events as ev
@@ -14,6 +16,7 @@ from .standby.hellos import is_served
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from checkpointd.authority.ownership import Ownership
     from checkpointd.wire.peers import Peer
 
     from .shared import Link
@@ -28,13 +31,12 @@ class Callers:
     thread, except what watch() returns.
     """
 
-    def __init__(self, machine: Standby, link: Link, domain: str) -> None:
-        """`domain`: the domain from which this side took the guest over, as identity_of() names it; "": it has not."""
+    def __init__(self, machine: Standby, link: Link) -> None:
         self.peer: Peer | None = None  # the control connection of the session
         self.hello: messages.Hello | None = None  # of the session; None: none has begun
         self._machine = machine
         self._link = link
-        self._domain = domain  # of the session's guest, or before any session as __init__() got it
+        self._stored_term = 0  # in the ownership record, at the last HELLO
         self._bulk_peer: Peer | None = None  # the connection by which the session's last frame came
         self._offered: dict[int, tuple[Peer, messages.Hello]] = {}  # by session: HELLOs that are not answered
 
@@ -52,13 +54,19 @@ class Callers:
         """Note that a frame of the session has come by this connection."""
         self._bulk_peer = peer
 
-    def ask(self, peer: Peer, hello: messages.Hello, *, guest_here: bool) -> ev.HelloReceived:
+    def ask(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> ev.HelloReceived:
         """Keep a HELLO until it is answered. Return the event that tells the state machine of it."""
         again = hello.session in self._offered
         self._offered[hello.session] = (peer, hello)
         if len(self._offered) > OFFERS:
             del self._offered[next(iter(self._offered))]
         old, domain = self.hello, identity_of(hello.info)
+        self._stored_term = record.term
+        relation = arbiter.ancestry(
+            self.session_copy or Source(record.generations, record.domain), Source(hello.generations, domain)
+        )
+        superseded = relation is Ancestry.DESCENDANT and hello.term < max(record.term, self._machine.term)
+        conflict = relation is not Ancestry.ANCESTOR and not superseded
         return ev.HelloReceived(
             hello.session,
             hello.term,
@@ -68,17 +76,27 @@ class Callers:
             same_guest=old is None
             or (old.info.nr_pfns, old.info.disks, identity_of(old.info))
             == (hello.info.nr_pfns, hello.info.disks, domain),
-            came_since=self._domain not in ("", domain),
+            came_since=not superseded,
+            split_brain=arbiter.split_brain(hello.info.name, relation, "its memory").text if conflict else "",
+            stored_term=record.term,
             first_epoch=hello.first_epoch,
             again=again,
             protected_from="" if old is None or same_host(old.info.host, hello.info.host) else self._where(),
             other_machine=self.peer is not None and self.peer.key != peer.key,
         )
 
+    @property
+    def session_copy(self) -> Source | None:
+        """The ancestry of the replica of the guest's memory; None: there is none. It does not depend on the ownership
+        record, which may have been lost since the session began.
+        """
+        if self.hello is None or not self._machine.has_replica or self._machine.taken_over:
+            return None
+        return Source(self.hello.generations, identity_of(self.hello.info))
+
     def begin(self, session: int) -> tuple[Peer, messages.Hello]:
         """Make this session the current one, as the state machine has decided. Return its connection and its HELLO."""
         self.peer, self.hello = self._offered[session]
-        self._domain = identity_of(self.hello.info)
         return self.peer, self.hello
 
     def welcome(self, session: int) -> messages.Hello:
@@ -93,7 +111,7 @@ class Callers:
         offered = self._offered.pop(session, None)
         peer = offered[0] if offered else self.peer
         if peer is not None:
-            term = self._machine.term
+            term = max(self._machine.term, self._stored_term)
             self._link.send(peer, messages.Refused(session, term, code, text), session=session, term=term)
 
     def send(self, message: messages.FromSecondary) -> None:
@@ -117,7 +135,8 @@ class Callers:
         """Return from where the guest is protected as another domain than `domain`, which identity_of() has named; "":
         no such engine is heard.
         """
-        return self._where() if self._domain != domain and is_served(self._machine) else ""
+        other = self.hello is not None and identity_of(self.hello.info) != domain
+        return self._where() if other and is_served(self._machine) else ""
 
     def _where(self) -> str:
         """Return the text that tells people where the session's guest lives."""

@@ -12,7 +12,10 @@ import time
 from typing import TYPE_CHECKING, Any, assert_never
 
 from checkpointd import faults
+from checkpointd.authority.arbiter import Reason
 from checkpointd.authority.fence import FenceResult
+from checkpointd.authority.ownership import Side
+from checkpointd.errors import StateError
 from checkpointd.native import DigestKey
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Header, Kind
@@ -21,7 +24,6 @@ from .arrival.intake import Intake
 from .authority import Authority
 from .callers import Callers
 from .disks.freeze import Freezer
-from .disks.last import LastDisks
 from .disks.monitor import VolumeMonitor
 from .disks.syncing import Syncing
 from .jobs import Jobs, nothing
@@ -34,10 +36,10 @@ from .standby import events as ev
 from .story import Story
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
+    from pathlib import Path
 
-    from checkpointd.authority.activations import Activation
-    from checkpointd.authority.terms import TermRecord
+    from checkpointd.authority.ownership import Activation, Ownership
     from checkpointd.daemon.history import Change
     from checkpointd.daemon.metrics import StandbyMetrics
     from checkpointd.wire.frames import Octets
@@ -61,7 +63,7 @@ class Driver:
 
     def __init__(
         self,
-        record: TermRecord,
+        record: Ownership,
         around: SharedServices,
         link: Link,
         worker: ReplicaWorker,
@@ -78,7 +80,7 @@ class Driver:
         self.machine = Standby(Policy(limits.engine_restart_ns, limits.fence_timeout_ns), record, left)
         self.story = Story(self.uuid, self.machine, name, left, last)
         self.signs = LifeSigns(self.uuid, self.machine, around)
-        self.callers = Callers(self.machine, link, record.taken_from)
+        self.callers = Callers(self.machine, link)
         self._around = around
         self._paused = limits.activate_paused
         self._link = link
@@ -88,7 +90,7 @@ class Driver:
         self._authority_jobs = Jobs(f"authority-{self.uuid[:8]}", link.post)
         self._disk_jobs = Jobs(f"disks-{self.uuid[:8]}", link.post)
         self._authority = Authority(
-            self.uuid, around.terms, around.activations, around.make_fence, limits.fence_timeout_ns / 1e9, around.clock
+            self.uuid, around.activations, around.make_fence, limits.fence_timeout_ns / 1e9, around.clock
         )
         self._rehearsal = Rehearsal(
             f"look-{self.uuid[:8]}",
@@ -115,7 +117,6 @@ class Driver:
         self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs, self._volume_changed)
         self.freezer = Freezer(worker.disks, self._disk_jobs, link.post, around.clock)
         self._stalled = False  # an alarm has reported the present stall of the guest's storage
-        self.last_disks = LastDisks(self.machine, worker.disks, self._replica_jobs, link.post, self._give_up)
         # Answers that wait until the disks of a new session are open, by their type. None: no session waits for that.
         self._late: dict[type[ev.Instruction], ev.Instruction] | None = None
         # The volumes may lack what the guest, which has ended in order, wrote last. Its engine waits for that.
@@ -128,13 +129,15 @@ class Driver:
         self.parting = Parting(self.machine, self.story, lambda session: self._send(messages.RetireWanted(session)))
         self._metrics.state(str(self.machine.state))
         self._metrics.follow_ready(lambda: not self.not_ready())
+        self._metrics.follow_split_brain(self._has_conflict)
 
     # ------------------------------------------------------------ from the wire
 
-    def hello(self, peer: Peer, hello: messages.Hello, *, guest_here: bool) -> None:
+    def hello(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> None:
+        self.story.name = self.story.name or hello.info.name
         if hello.session == self.machine.session.number:
             self.signs.hear()
-        event = self.callers.ask(peer, hello, guest_here=guest_here)
+        event = self.callers.ask(peer, hello, record, guest_here=guest_here)
         stall = self._worker.disks.stall
         if stall and self.machine.state is State.RETIRED and hello.term == self.machine.term:
             self.callers.refuse(hello.session, "storage", str(stall))  # a session would only queue more blocked jobs
@@ -279,7 +282,7 @@ class Driver:
             case ev.SendWelcome(session, last_epoch, replica):
                 self._welcome(session, last_epoch, replica)
             case ev.SendRefused(session, code, text):
-                self.callers.refuse(session, code, text)
+                self._refuse(session, code, text)
             case ev.SendAck(epoch, part, final):
                 faults.point("secondary.before-ack")
                 self._intake.acked(epoch, part, final=final)
@@ -325,6 +328,9 @@ class Driver:
                     return self._authority.fence(attempt, term, last, heard, outrun_ns, doubt, back, may)
 
                 self._authority_jobs.do(fence, self._fenced)
+            case ev.StoreTerm(owner=Side.LOCAL):
+                # The owner's disks must have every acked write, also if this process dies right after the swap.
+                self._replica_jobs.do(self._worker.settle, lambda error: self._settled(step, error))
             case ev.StoreTerm():
                 self._authority_jobs.do(lambda: self._authority.store_term(step), self.handle)
             case ev.StartGuest(epoch):
@@ -343,6 +349,48 @@ class Driver:
                     log.error("%s: the last events, for a report to its developers:\n%s", self.story.called, events)
             case _:
                 assert_never(step)
+
+    def _settled(self, step: ev.StoreTerm, error: str) -> None:
+        if error:
+            self.handle(ev.TermFailed(error, self._around.clock()))
+        else:
+            self._authority_jobs.do(lambda: self._authority.store_term(step), self.handle)
+
+    def _refuse(self, session: int, code: str, text: str) -> None:
+        """Refuse an engine. A split brain is stored first, so that `status` shows it once that engine has exited."""
+        if code != Reason.SPLIT_BRAIN:
+            self.callers.refuse(session, code, text)
+            return
+        if text != self._alarm:
+            self._raise_alarm(text)
+        self.store_conflict(text, lambda: self.callers.refuse(session, code, text))
+
+    def store_conflict(self, text: str, then: Callable[[], object]) -> None:
+        """Store the description of a split brain; "": it is resolved. Then call `then` on the acceptor's thread."""
+        name = self.story.name
+        self._authority_jobs.do(lambda: self._authority.store_conflict(name, text), lambda _: nothing(then()))
+
+    def _has_conflict(self) -> bool:
+        try:
+            return self._around.records.load(self.uuid).conflict != ""
+        except StateError:
+            return False  # not_ready() reports a record that cannot be read
+
+    def force(self, now_ns: int) -> None:
+        """Let an operator's confirmation at `now_ns` replace the fence. From any thread."""
+        self._authority.forced_ns = now_ns
+
+    def release(self, reason: str, *, replica: bool, then: Callable[[bool], None]) -> None:
+        """Drop all that this process has of the guest, for an operator. `replica`: a replica of its memory too. `then`
+        gets whether that was possible, once the volumes are closed and the failover is forgotten.
+        """
+        if not self.machine.releasable or (self.machine.has_replica and not replica):
+            then(False)
+            return
+        self.handle(ev.ReleaseRequested(reason))
+        self._replica_jobs.do(
+            lambda: not self._worker.disks.are_open, lambda closed: self._authority_jobs.do(lambda: closed, then)
+        )
 
     def _heard_ns(self) -> int:
         """Return when the primary was heard last."""
@@ -365,7 +413,9 @@ class Driver:
         self._intake.begin(hello)
         self.signs.begin(hello.info.host, fences=hello.fences)
         self._late = {} if hello.info.disks else None
-        self._replica_jobs.do(lambda: self._worker.begin(hello), lambda unfit: self._begun(session, unfit))
+        self._replica_jobs.do(
+            lambda: self._worker.begin(hello, peer.address), lambda unfit: self._begun(session, unfit)
+        )
         self._rehearsal.begin(hello.info, peer.address)
 
     def _begun(self, session: int, unfit: ev.DisksUnfit | None) -> None:
@@ -379,9 +429,12 @@ class Driver:
         for step in late.values():
             self._perform(step)
 
-    def recall_disks(self) -> None:
+    def recall_disks(self, record: Ownership) -> None:
         """Find out for status what an earlier process has left on the guest's volumes."""
-        self._replica_jobs.do(self._worker.disks.recall, lambda _: self._metrics.disks(self._worker.disks.status()))
+        disks = self._worker.disks
+        self._replica_jobs.do(
+            lambda: disks.recall(record.name, record.replicas), lambda _: self._metrics.disks(disks.status())
+        )
 
     def _tell_regions(self, wanted: messages.RegionsWanted) -> None:
         hello = self.callers.hello
@@ -493,6 +546,11 @@ class Driver:
         return self.parting.may_end(self._around.clock(), is_over=self.is_over, ask=ask)
 
     @property
+    def volumes(self) -> Collection[Path]:
+        """The volumes that this process has open for the guest."""
+        return self._worker.disks.paths.values()
+
+    @property
     def lives_on(self) -> str:
         """The machine of the session's guest, by its boot ID; "": no session has begun."""
         return "" if self.callers.hello is None else self.callers.hello.info.host.machine
@@ -557,7 +615,9 @@ class Driver:
             "unverified": self._worker.unverified(hello.info) if hello and self.machine.state in LOOKED_AT else [],
             "replica_bytes": self._worker.octets,
             "disks": self._worker.disks.status(),
-            "confirmable": self.machine.confirmable or self.last_disks.are_all_there_is,
+            "confirmable": self.machine.confirmable,
+            "host_dir": str(self._around.records.host_dir.absolute()),
+            "suspect": self.machine.doubt or None,
             "no_fence": self._rehearsal.no_fence or None,
             "alarm": self._alarm or None,
             "warm": self._worker.warm(),

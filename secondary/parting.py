@@ -39,8 +39,8 @@ def at_end(machine: Standby) -> str:
     elif machine.unproved:
         why = (
             f"its old host is silent, so that epoch {epoch} may be all there is. Mend the fence, or see "
-            "that the host is off and say so (`checkpointd confirm`), and the guest is started within a second: "
-            f"{machine.reason}"
+            "that the host is off and run `checkpointd failover GUEST --force`, which starts the guest within a "
+            f"second: {machine.reason}"
         )
     elif machine.state is State.ACTIVATING:
         why = f"it is being started from epoch {epoch}"

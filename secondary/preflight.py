@@ -8,19 +8,23 @@ import time
 from typing import TYPE_CHECKING
 
 import checkpointd
+from checkpointd.authority import arbiter
 from checkpointd.authority.command import FenceCheck, unusable, whom
-from checkpointd.authority.volumes import Use, Volumes, journal_of
+from checkpointd.authority.ownership import Source
+from checkpointd.authority.volumes import journal_of
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.domain import DomainInfo, HostIdentity
-from checkpointd.errors import HypervisorError
+from checkpointd.errors import CheckpointdError, HypervisorError, SplitBrainError
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
 from checkpointd.output import shared_link
 from checkpointd.wire.checks import UNSAFE, UNTESTED, UNUSABLE, Checked, hex_words
 
+from .consent import Consent
 from .fences import Way, way_to_fence
 from .replica import DISK_LEFT
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
     from pathlib import Path
 
     from checkpointd.daemon.config import SecondaryOptions
@@ -53,7 +57,8 @@ class Preflights:
         *,
         guest_here: bool,
         protected_from: str,
-        claim: str,
+        replica: Source | None,
+        held: Collection[Path],
         replica_problem: str,
     ) -> None:
         """Begin to answer `check`, unless another one is being answered. For the other arguments see answer()."""
@@ -68,7 +73,8 @@ class Preflights:
                 peer.address,
                 guest_here=guest_here,
                 protected_from=protected_from,
-                claim=claim,
+                replica=replica,
+                held=held,
                 replica_problem=replica_problem,
             )
             self._link.post(lambda: send(checked))
@@ -88,14 +94,16 @@ def answer(
     *,
     guest_here: bool,
     protected_from: str = "",
-    claim: str = "",
+    replica: Source | None = None,
+    held: Collection[Path] = (),
     replica_problem: str = "",
 ) -> Checked:
     """Try what a failover would need, with --fence-check, and return what was found. This takes seconds, and longer if
     something hangs.
 
     `address`: of the primary's machine. `guest_here`: a domain of this guest runs on this host already.
-    `protected_from`: where another domain with the guest's UUID is protected from; "": nowhere. `claim`: see Story.
+    `protected_from`: where another domain with the guest's UUID is protected from; "": nowhere. `replica`: the
+    ancestry of the replica of the guest's memory here, if any. `held`: the volumes that this process has open for it.
     `replica_problem`: see Driver.replica_problem().
     """
     try:
@@ -103,6 +111,7 @@ def answer(
     except HypervisorError as error:
         log.warning("a preflight asks, and the hypervisor does not say what it has: %s", error)
         capacity = Capacity(available_memory(), 0)
+    split_brain, volume_error = _overwrite(check, options, hypervisor, replica, held)
     return Checked(
         release=checkpointd.__version__,
         hypervisor=hypervisor.name,
@@ -117,23 +126,36 @@ def answer(
         fence=_fence(check, options, hypervisor, address),
         guest_here=guest_here,
         starts_at_boot=hypervisor.starts_at_boot(check.uuid, check.name),
-        lacking=hypervisor.lacks(check.config) or _without_disks(check, options, hypervisor) or replica_problem,
+        lacking=hypervisor.lacks(check.config)
+        or _without_disks(check, options, hypervisor)
+        or volume_error
+        or replica_problem,
         unverified="; ".join(hypervisor.unverified(check.config)),
         clock_ns=time.time_ns(),
         unannounced=hypervisor.unannounced(check.config),
         protected_from=protected_from,
-        claim=claim or _disks_in_use(check.uuid, options.state_dir),
+        split_brain=split_brain,
         emulator=capacity.emulator,
         shared_link=shared_link.describe(address),
     )
 
 
-def _disks_in_use(uuid: str, state_dir: Path) -> str:
-    """Say that the guest was given its disks on this host since they were a replica; "": it was not."""
-    note = Volumes(state_dir).note(uuid)
-    if note is None or note.use is not Use.GUEST:
-        return ""
-    return "the guest was started on this side since, or may be, and its newer disks are here"
+def _overwrite(
+    check: Check, options: SecondaryOptions, hypervisor: Hypervisor, replica: Source | None, held: Collection[Path]
+) -> tuple[str, str]:
+    """Return why a session could not overwrite this host's copy of the guest: a split brain, and any other cause."""
+    source = Source(check.generations, check.domain)
+    if replica and (relation := arbiter.ancestry(replica, source)) is not arbiter.Ancestry.ANCESTOR:
+        return arbiter.split_brain(check.name, relation, "its memory").text, ""
+    host = HostIdentity(check.boot_id, 0, 0)
+    info = DomainInfo(check.uuid, 0, check.name, 0, 0, hypervisor.name, host, {"xl": check.config or "{}"}, check.disks)
+    try:
+        Consent(hypervisor.records(options.state_dir), hypervisor, check.uuid).check(info, source, held)
+    except SplitBrainError as error:
+        return str(error), ""
+    except CheckpointdError as error:
+        return "", str(error)
+    return "", ""
 
 
 def _without_disks(check: Check, options: SecondaryOptions, hypervisor: Hypervisor) -> str:
@@ -146,7 +168,7 @@ def _without_disks(check: Check, options: SecondaryOptions, hypervisor: Hypervis
         hypervisor.volumes(DomainInfo(check.uuid, 0, check.name, 0, 0, hypervisor.name, host, config))
     except HypervisorError as error:
         return str(error)
-    journal = journal_of(options.state_dir, check.uuid)
+    journal = journal_of(hypervisor.records(options.state_dir).host_dir, check.uuid)
     needed, free = 2 * options.disk_journal, _free(options.state_dir)
     if not journal.exists() and free < needed:
         return (

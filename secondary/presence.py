@@ -6,7 +6,7 @@ import logging
 import threading
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.terms import identity_of
+from checkpointd.domain import identity_of
 from checkpointd.errors import CheckpointdError
 
 if TYPE_CHECKING:

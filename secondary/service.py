@@ -11,27 +11,31 @@ memory.
 from __future__ import annotations
 
 import logging
+import queue
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import faults
+from checkpointd.authority import arbiter
 from checkpointd.authority.activations import Activations
+from checkpointd.authority.ownership import Source
 from checkpointd.authority.processes import identify
-from checkpointd.authority.terms import Role, identity_of
 from checkpointd.daemon import history
 from checkpointd.daemon.failure import Report
 from checkpointd.directories import make_private, refuse_copy_on_write
-from checkpointd.errors import CheckpointdError, FenceError, StateError
+from checkpointd.domain import identity_of
+from checkpointd.errors import CheckpointdError, FenceError, OwnershipError, StateError
 from checkpointd.turns import uptime_ns
 from checkpointd.wire import messages
 from checkpointd.wire.acceptor import Acceptor
 
 from .admission import Admission, refusal_code
 from .arrival.budget import Budget
+from .consent import Consent
 from .disks.guest import GuestDisks
-from .disks.left import whole_replicas
 from .driver import Driver
 from .fences import ended_by_fence, fence_of
 from .preflight import Preflights
@@ -45,9 +49,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from fractions import Fraction
 
-    from checkpointd.authority.activations import Activation
     from checkpointd.authority.fence import Fence
-    from checkpointd.authority.terms import TermRecord, TermStore
+    from checkpointd.authority.ownership import Activation, Ownership
     from checkpointd.daemon.config import SecondaryOptions
     from checkpointd.daemon.failure import Trail
     from checkpointd.daemon.history import Change
@@ -74,6 +77,7 @@ TICKS_IN_SILENCE = 10
 # ns; an engine that is heard and makes no progress for so long is an alarm. The primary gives protection up after 60 s
 # (--give-up-after), so an operator hears of it well before.
 STUCK_NS = 20_000_000_000
+RELEASE_TIMEOUT = 4.0  # s; volumes are synced and closed in a moment, and the operator's command waits for 5 s
 CLOSERS = 8  # drivers that are closed at the same time when the daemon ends
 NS = 1_000_000_000
 
@@ -90,18 +94,17 @@ class SecondaryService:
         *,
         context: Context,
         keys: KeyStore,
-        terms: TermStore,
         metrics: SecondaryMetrics,
         make_fence: Callable[[DomainInfo, str], Fence] | None = None,
         clock: Callable[[], int] = uptime_ns,
     ) -> None:
         self._options = options
         self._hypervisor = hypervisor
-        self._terms = terms
+        self._records = records = hypervisor.records(options.state_dir)
         self._metrics = metrics
         self._clock = clock
         self._budget = Budget(options.epoch_memory)
-        self._activations = Activations(options.state_dir / "activations")
+        self._activations = Activations(records)
         self._presence = Presence(hypervisor, clock)
         self._admission = Admission(hypervisor, in_memory=options.image == "memory")
         self._keeper = ImageKeeper(options.keep_images) if options.keep_images else None
@@ -122,7 +125,7 @@ class SecondaryService:
                 activate_paused=options.activate_paused,
             ),
             budget=self._budget,
-            terms=terms,
+            records=records,
             activations=self._activations,
             make_fence=make_fence or (lambda info, address: fence_of(options, hypervisor, info, address)),
             identity=identify(),
@@ -155,29 +158,21 @@ class SecondaryService:
         self._preflights = Preflights(options, hypervisor, self._acceptor)
         with ExitStack() as undo:
             undo.callback(self.close)
-            self._take_up({activation.uuid: activation for activation in left})
+            self._take_up(records.records())
             undo.pop_all()
 
-    def _take_up(self, left: dict[str, Activation]) -> None:
-        """Go on with the guests that an earlier process took over, and with the activations that it did not finish.
-        Show the others whose disks are here as one whole epoch: they may be all that is left of a guest.
+    def _take_up(self, records: list[Ownership]) -> None:
+        """Continue with the guests that an earlier process took over, and with the failovers that it did not finish.
+        Also show those with a split brain, or with a replica of their disks: that may be all that is left of a guest.
         """
-        taken_over = [record for record in self._terms.records() if record.role is Role.SECONDARY_ACTIVE]
-        names = self._presence.names() if taken_over else {}
-        kept = whole_replicas(self._options.state_dir)
-        last = history.last_of("secondary", self._options.state_dir) if taken_over or left or kept else {}
-        for record in taken_over:
-            self._add(record, names.get(record.uuid, ""), left.pop(record.uuid, None), last.get(record.uuid))
-        for uuid, activation in left.items():
-            if activation.is_ahead_of(record := self._terms.load(uuid)):
-                self._add(record, activation.name, activation, last.get(uuid))
-            else:
-                self._activations.forget(uuid)  # the guest has lived on in another term
-        for uuid, name in kept.items():
-            if uuid not in self._drivers:
-                self._add(self._terms.load(uuid), name, None, last.get(uuid))
-        for driver in self._drivers.values():
-            driver.recall_disks()
+        shown = [each for each in records if each.promoted or each.activation or each.replicas or each.conflict]
+        names = self._presence.names() if any(record.promoted for record in shown) else {}
+        last = history.last_of("secondary", self._options.state_dir) if shown else {}
+        for record in records:
+            Consent(self._records, self._hypervisor, record.uuid).end()  # no replica of memory outlives its process
+        for record in shown:
+            name = names.get(record.uuid) or record.name or (record.activation.name if record.activation else "")
+            self._add(record, name, record.activation, last.get(record.uuid)).recall_disks(record)
 
     @property
     def ports(self) -> tuple[int, int]:
@@ -220,24 +215,31 @@ class SecondaryService:
             "unsafe": [*self._options.unsafe, *armed],
         }
 
-    def confirm(self, guest: str) -> str:
-        """Take an operator's word that the old host of `guest`, a UUID, is off. Return a text that tells the operator
-        what happens next. From any thread. Raises FenceError, StateError.
+    def failover(self, guest: str) -> None:
+        """Start `guest`, a UUID, from its replica without a fence, because an operator confirms that its old host is
+        off. From any thread. Raises FenceError if the standby is not waiting for that.
         """
-        now_ns = self._clock()  # first: a word is of no use if the old host speaks after it
+        now_ns = self._clock()  # first: a later heartbeat must void this confirmation
         driver = self._drivers.get(guest)
-        if driver is not None and driver.last_disks.are_all_there_is:
-            if not driver.last_disks.free():
-                raise FenceError(f"the disks of {driver.story.called} are still in use here: see `checkpointd status`")
-            return f"{driver.story.called} may be started from its disks here"
         if driver is None or not driver.machine.confirmable:
             raise FenceError(f"{guest} does not wait for its old host to be stopped: see `checkpointd status`")
-        self._activations.confirm(guest, now_ns)
-        doubt = driver.machine.doubt
-        warning = f". That epoch may be wrong: {doubt}" if doubt else ""
-        return (
-            f"{driver.story.called} may go on here from epoch {driver.machine.session.replica_epoch}. A fence that is "
-            f"under way is waited for; `checkpointd status` says how far it is{warning}"
+        driver.force(now_ns)
+
+    def release(self, guest: str, reason: str, replica: bool) -> None:
+        """Close the volumes of `guest`, a UUID, and drop what is here of its memory, for `failover --force` and
+        `discard`. `replica`: even a complete replica. From any thread but the acceptor's. Raises OwnershipError.
+        """
+        driver = self._drivers.get(guest)
+        if driver is None:
+            return
+        released: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._acceptor.post(lambda: driver.release(reason, replica=replica, then=released.put))
+        with suppress(queue.Empty):
+            if released.get(timeout=RELEASE_TIMEOUT):
+                return
+        raise OwnershipError(
+            f"The secondary still uses its copy of {driver.story.called} (state {driver.machine.state}), so ownership "
+            "is unchanged. Stop the guest's primary, check `checkpointd status`, and retry"
         )
 
     def disk_orders(self) -> dict[str, Callable[..., Any]]:
@@ -272,6 +274,9 @@ class SecondaryService:
         if isinstance(message, messages.Check):
             self._check(peer, header, message)
             return
+        if isinstance(message, messages.StartRequest):
+            self._start_request(peer, header, message)
+            return
         driver = self._of(peer, header)
         if driver is not None:
             driver.control(peer, message)
@@ -288,9 +293,32 @@ class SecondaryService:
             check,
             guest_here=self._lives_beside(check.uuid, check.domain) is not False,
             protected_from=driver.callers.protected_from(check.domain) if driver else "",
-            claim=driver.story.claim if driver else "",
+            replica=driver.callers.session_copy if driver else None,
+            held=driver.volumes if driver else (),
             replica_problem=driver.replica_problem() if driver else "",
         )
+
+    def _start_request(self, peer: Peer, header: Header, request: messages.StartRequest) -> None:
+        """Answer the start gate of the guest's other host. Without a reply that gate stays closed."""
+        driver = self._drivers.get(request.uuid)
+        running = self._lives_beside(request.uuid, request.domain)
+        try:
+            record = self._records.load(request.uuid)
+        except StateError as error:
+            log.error("%s", error)
+            return
+        refusal = arbiter.objection(
+            record,
+            Source(request.generations, request.domain),
+            running=running is not False,
+            replica=driver is not None and (driver.machine.has_replica or driver.machine.state is State.ACTIVATING),
+        )
+        reply = messages.StartReply(refusal.reason, refusal.text) if refusal else messages.StartReply()
+        send = partial(self._acceptor.send, peer, reply, session=header.session, term=header.term)
+        if request.discarded and driver is not None and record.conflict:
+            driver.store_conflict("", send)
+        else:
+            send()
 
     def _refuse_watcher(self, peer: Peer, header: Header, message: messages.EngineLost) -> None:
         """Tell a watcher whose session is over that this side runs its guest, if it does."""
@@ -338,16 +366,17 @@ class SecondaryService:
             if here is None:  # a wrong answer would pause the guest there, or let it run twice
                 self._unanswered[uuid] = (peer, hello)
                 return
-            if here and not (driver and driver.machine.taken_over):
-                self._admission.refuse_copy(hello.info)
-            driver = driver or self._take_in(uuid)
+            record = self._records.load(uuid)
+            if here and not (record.generations or (driver and driver.machine.taken_over)):
+                self._admission.refuse_copy(hello.info)  # otherwise the two copies' ancestry gives the reason
+            driver = driver or self._take_in(record)
         except CheckpointdError as error:
             log.error("%s: refused: %s", uuid, error)
             refused = messages.Refused(hello.session, hello.term, refusal_code(error), str(error))
             self._acceptor.send(peer, refused, session=hello.session, term=hello.term)
             return
         self._metrics.name(uuid, hello.info.name)
-        driver.hello(peer, hello, guest_here=here)
+        driver.hello(peer, hello, record, guest_here=here)
 
     def _is_elsewhere_on_this_host(self, driver: Driver | None, info: DomainInfo, *, told: bool) -> bool | None:
         """Return whether a guest that asks for protection runs on this host in another domain; None: the hypervisor
@@ -384,7 +413,7 @@ class SecondaryService:
         return sum(other.ram_pages for other in self._drivers.values() if other is not driver)
 
     def _add(
-        self, record: TermRecord, name: str = "", left: Activation | None = None, last: Change | None = None
+        self, record: Ownership, name: str = "", left: Activation | None = None, last: Change | None = None
     ) -> Driver:
         """Make the driver of a guest. `name`: the guest's, if it is known before its primary says it. `left`: the
         guest's activation that an earlier process did not finish. `last`: the guest's last change of state in that
@@ -397,12 +426,13 @@ class SecondaryService:
             record.uuid,
             GuestDisks(
                 record.uuid,
-                self._options.state_dir,
+                self._records.host_dir,
                 self._options.disk_journal,
                 self._budget,
                 self._hypervisor.volumes,
                 undo_limit=self._options.disk_undo_log,
             ),
+            Consent(self._records, self._hypervisor, record.uuid),
             image_dir=self._options.image_dir,
             keeper=self._keeper,
             clock=self._clock,
@@ -414,7 +444,7 @@ class SecondaryService:
         self._drivers[record.uuid] = driver
         return driver
 
-    def _take_in(self, uuid: str) -> Driver:
+    def _take_in(self, record: Ownership) -> Driver:
         """Make the driver of one more guest. If there are too many, first close those whose protection is over and
         whose engine is silent. Raises CheckpointdError if there is no room.
         """
@@ -424,7 +454,7 @@ class SecondaryService:
                 driver.close()
         if len(self._drivers) >= MAX_DOMAINS:
             raise CheckpointdError(f"this secondary has {MAX_DOMAINS} guests already")
-        return self._add(self._terms.load(uuid))
+        return self._add(record)
 
     def _state_changed(self, change: Change) -> None:
         if self.on_state:

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from checkpointd.authority.activations import Activations
     from checkpointd.authority.fence import Fence
-    from checkpointd.authority.terms import TermStore
+    from checkpointd.authority.records import OwnershipStore
     from checkpointd.daemon.history import Change
     from checkpointd.hypervisor.port import DomainInfo, HostIdentity
     from checkpointd.turns import Contact, Turns
@@ -48,7 +48,7 @@ class SharedServices:
 
     limits: Limits
     budget: Budget
-    terms: TermStore
+    records: OwnershipStore
     activations: Activations
     make_fence: Callable[[DomainInfo, str], Fence]  # gets the guest, and its primary's address
     identity: HostIdentity  # of this daemon's process

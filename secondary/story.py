@@ -13,7 +13,7 @@ from checkpointd.daemon.history import Change, utc
 from .standby import ACTIVATED, State
 
 if TYPE_CHECKING:
-    from checkpointd.authority.activations import Activation
+    from checkpointd.authority.ownership import Activation
     from checkpointd.wire.messages import Hello
 
     from .standby import Standby
@@ -67,18 +67,6 @@ class Story:
     def reason(self) -> str:
         """Why the guest is in its state, or how it was taken over."""
         return self._activation or self._machine.reason
-
-    @property
-    def claim(self) -> str:
-        """Why the guest must not be started from its own disks on its old host, for people there; "": nothing on this
-        side speaks against it.
-        """
-        machine = self._machine
-        if machine.taken_over:
-            return f"this side took the guest over in term {machine.term}, and has its newer disks"
-        if machine.committed is not None:
-            return f"this side has epoch {machine.committed} of the guest, and may start it from there"
-        return ""
 
     def status(self, hello: Hello | None, detector: Detector | None, now: int) -> dict[str, Any]:
         """Return what `checkpointd status` shows of this guest. `hello` and `detector` are the session's, `now` the

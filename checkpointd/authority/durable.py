@@ -6,6 +6,7 @@ import os
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
 _TEMPORARY = ".new"
@@ -25,9 +26,9 @@ class FileSystem(Protocol):
 REAL: Final = cast("FileSystem", os)
 
 
-def put(directory: Path, name: str, data: bytes, *, files: FileSystem = REAL) -> None:
+def put(directory: Path, name: str, data: bytes | Callable[[int], bytes], *, files: FileSystem = REAL) -> None:
     """Write a file, which replaces the old one whole or not at all. Once this returns, no crash brings the old one
-    back. Raises OSError.
+    back. `data` may be a function of the new file's descriptor. Raises OSError.
 
     The order of steps makes that sure: write a temporary file, fsync it, rename it over the file, fsync the directory.
     """
@@ -35,7 +36,7 @@ def put(directory: Path, name: str, data: bytes, *, files: FileSystem = REAL) ->
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
     fd = files.open(path + _TEMPORARY, flags, 0o600)
     try:
-        view = data
+        view = data(fd) if callable(data) else data
         while view:
             view = view[files.write(fd, view) :]
         files.fsync(fd)

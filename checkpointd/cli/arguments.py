@@ -36,6 +36,25 @@ def add_state_dir(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_override(parser: argparse.ArgumentParser, force: str = "") -> None:
+    """Add the arguments of a command that changes a guest's ownership. `force`: the help of --force, if it has that."""
+    parser.add_argument("guest", help="the guest's name or UUID")
+    if force:
+        parser.add_argument("--force", action="store_true", help=f"{force} (required)")
+    parser.add_argument("--namespace", metavar="NAME", help="of an embedded guest, if it has a record in several")
+    add_run_dir(parser)
+    add_state_dir(parser)
+
+
+def require_force(args: argparse.Namespace) -> None:
+    """Raise UsageError unless --force was given."""
+    if not args.force:
+        raise UsageError(
+            f"checkpointd cannot verify that the other host of {args.guest} is off, so nothing is changed. Make sure "
+            f"of it (`checkpointd {args.command} --help`), and add --force"
+        )
+
+
 def add_untested_xen(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--unsafe-untested-xen",

@@ -7,10 +7,12 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.authority.volumes import Volumes, refusal
+from checkpointd.authority import arbiter
+from checkpointd.authority.arbiter import Reason, Refusal
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.daemon import roster
 from checkpointd.daemon.orders import ask
-from checkpointd.errors import CheckpointdError, DaemonError
+from checkpointd.errors import CheckpointdError, DaemonError, UsageError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -30,6 +32,25 @@ def gather(run_dir: Path) -> list[Daemon]:
     """Ask all daemons that are listed in `run_dir` for their status. Raises DaemonError if the list cannot be read."""
     with ThreadPoolExecutor(ASKED_AT_ONCE) as pool:
         return list(pool.map(_ask, roster.running(run_dir)))
+
+
+def serving(run_dir: Path, role: str, guest: str) -> tuple[Daemon, Guest] | None:
+    """Return the daemon of this role that has a guest, by name or UUID, and the guest's status; None: there is none.
+    Raises DaemonError if such a daemon does not respond, and UsageError if the name is ambiguous.
+    """
+    daemons = [daemon for daemon in gather(run_dir) if daemon["role"] == role]
+    found = [(daemon, domain) for daemon in daemons for domain in daemon["domains"] if is_called(domain, [guest])]
+    if len(found) > 1:
+        raise UsageError(f"{len(found)} guests are called {guest}, so nothing is changed. Name it by its UUID")
+    for daemon in daemons:
+        if daemon["trouble"] and not found:
+            raise DaemonError(f"{daemon['trouble']}. Nothing is changed: retry")
+    return found[0] if found else None
+
+
+def order(daemon: Daemon, command: str, **arguments: Any) -> Any:
+    """Send a command to a daemon that gather() has found, and return its reply. Raises what orders.ask() raises."""
+    return ask(roster.Entry(**{name: daemon[name] for name in roster.Entry.__slots__}), command, **arguments)
 
 
 def refuse_if_elsewhere(run_dir: Path) -> None:
@@ -73,20 +94,20 @@ def held_alone(run_dir: Path, daemons: list[Daemon]) -> list[Guest]:
     )
 
 
-def closed_disks(state_dir: Path, daemons: list[Daemon]) -> list[Guest]:
-    """Return the guests that may not be started from their disks on this host, each with the reason in `why`. One that
-    a daemon here protects or stands by for is not among them.
+def blocked(state_dir: Path, daemons: list[Daemon]) -> list[Guest]:
+    """Return the guests that have a split brain, or that may not start from their disks on this host, each with `code`
+    (an arbiter.Reason) and `why`. A guest that a daemon here protects or stands by for is listed only for the former.
     """
-    known = {guest.get("uuid") for daemon in daemons for guest in daemon["domains"] if guest.get("state") not in OVER}
-    volumes = Volumes(state_dir)
-    try:
-        return [
-            {"uuid": note.uuid, "domain": note.name, "why": why}
-            for note in volumes.notes()
-            if note.uuid not in known and (why := refusal(volumes.claims(note.uuid)))
-        ]
-    except (OSError, CheckpointdError):  # another user's, who may read them
-        return []
+    served = {guest.get("uuid") for daemon in daemons for guest in daemon["domains"] if guest.get("state") not in OVER}
+    found = []
+    with suppress(OSError, CheckpointdError):  # the state directory is another user's
+        for record in (record for records in OwnershipStore.all_in(state_dir) for record in records.records()):
+            refusal = Refusal(Reason.SPLIT_BRAIN, record.conflict) if record.conflict else None
+            if refusal is None and record.volumes and record.uuid not in served:
+                refusal = arbiter.may_start(record, arbiter.Start(""), None)
+            if refusal is not None:
+                found.append({"uuid": record.uuid, "domain": record.name, "code": refusal.reason, "why": refusal.text})
+    return found
 
 
 def _held_on_xen(run_dir: Path) -> list[Guest]:

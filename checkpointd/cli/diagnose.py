@@ -57,7 +57,7 @@ NODES: Final = re.compile(
     r"|multi-queue-max-queues|physical-device(-path)?|vifname|script) = "
 )
 # Small records in the state directory that say who may run which guest.
-RECORDS: Final = ("terms/*/*.term", "activations/*", "disks/*.json")
+RECORDS: Final = ("guests/*.json", "embedded/*/guests/*.json")
 
 # The names of options whose values are commands, however they are written.
 _IS_COMMAND: Final = re.compile(r".*[-_](command|check)", re.IGNORECASE)
@@ -245,7 +245,7 @@ def _ours() -> Iterator[str]:
 def status(host: Host) -> str:
     daemons = fleet.gather(host.run_dir)
     found = {"daemons": daemons, "held": fleet.held_alone(host.run_dir, daemons)}
-    return json.dumps({**found, "closed_disks": fleet.closed_disks(host.state_dir, daemons)}, indent=1)
+    return json.dumps({**found, "blocked": fleet.blocked(host.state_dir, daemons)}, indent=1)
 
 
 def events(host: Host) -> str:

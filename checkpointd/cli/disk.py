@@ -1,26 +1,30 @@
-"""checkpointd disk: give guests their disks, and show who may have them. Called by deploy/xen/block-checkpointd."""
+"""checkpointd disk: list and assign the volumes of guests. Xen's hotplug scripts call it too (deploy/xen)."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
+from uuid import UUID
 
-from checkpointd.authority.volumes import Volumes, refusal
+from checkpointd.authority import arbiter
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.cli import arguments
 
 if TYPE_CHECKING:
     import argparse
 
 DESCRIPTION = """\
-Show the disks that guests of this host have by `script=block-checkpointd`, and whether a guest may open them here.
+Manage the volumes that hold the disks of guests on this host. See docs/disks.md.
 
+  checkpointd disk assign GUEST VOLUME...
+      On the secondary's host: allow the secondary to keep the guest's replica on these volumes, named as in the guest's
+      configuration. It writes to no other volume, and overwrites an assigned one only if it is blank, or after
+      `checkpointd discard`. Embedded guests need no assignment.
   checkpointd disk resize GUEST
       On the guest's host: grow the running guest's disks to the size of their volumes, and protect it again.
   checkpointd disk freeze GUEST [--timeout 30] -- COMMAND...
       On the secondary's host: keep the volumes at one epoch while COMMAND takes a snapshot of them. The exit code is
-      not 0 if COMMAND fails or the snapshot may be inconsistent.
-
-Xen's toolstack calls `add` and `remove` by that script, as it attaches a disk and detaches it. There is no need to call
-them by hand. docs/disks.md says how a guest with disks is protected."""
+      not 0 if COMMAND fails or the snapshot may be inconsistent."""
 GUEST = "name or UUID of the guest"
 
 
@@ -33,14 +37,21 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         arguments.add_run_dir(added)
         return added
 
-    action("list", "show all volumes, and whether a guest may open them")
+    action("list", "show each volume, its content, and whether its guest may start here")
+    for added in (
+        action("assign", "let the secondary keep a guest's replica on volumes"),
+        action("unassign", "take volumes away from a guest, without changing their content"),
+    ):
+        added.add_argument("guest", help="the guest's UUID, or its name if this host knows the guest already")
+        added.add_argument("volume", nargs="+", type=Path, help="a block device or raw file")
     action("resize", "grow a running guest's disks to the size of their volumes").add_argument("guest", help=GUEST)
     freeze = action("freeze", "keep a replica's volumes at one epoch while a command takes a snapshot")
     freeze.add_argument("guest", help=GUEST)
     freeze.add_argument("program", nargs="+", metavar="COMMAND", help="the command and its arguments, after --")
     freeze.add_argument("--timeout", type=float, default=30, help="seconds until the freeze ends (default: 30)")
-    for name, text in (("add", "give a guest a disk"), ("remove", "take it back")):
-        action(name, text).add_argument("backend", help="the disk's node in xenstore: backend/vbd/DOMID/NUMBER")
+    for name, text in (("add", "attach a disk"), ("remove", "detach a disk"), ("vif", "admit a network interface")):
+        added = action(name, f"for Xen's hotplug scripts: {text}")
+        added.add_argument("backend", help="the device's node in xenstore, such as backend/vbd/4/51712")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -51,14 +62,41 @@ def run(args: argparse.Namespace) -> int:
             return storage.resize(args.run_dir, args.guest)
         return storage.freeze(args.run_dir, args.guest, args.program, round(args.timeout * 1e9))
     if args.action == "list":
-        volumes = Volumes(args.state_dir)
-        for note in volumes.notes():
-            why = refusal(volumes.claims(note.uuid))
-            for disk, path in note.volumes.items():
-                print(f"{note.name} {disk} {path}: {why or 'may be opened here'}")
-        return 0
-    from checkpointd.hypervisor.xen.disks import script  # only now: `list` works without Xen
+        _list(args.state_dir)
+    elif args.action in ("assign", "unassign"):
+        _assign(args)
+    else:
+        from checkpointd.hypervisor.xen.disks import script  # only now: the other actions work without Xen
 
-    act = script.add if args.action == "add" else script.remove
-    act(args.backend, args.state_dir, args.run_dir)
+        if args.action == "vif":
+            script.admit_vif(args.backend, args.state_dir)
+        else:
+            (script.add if args.action == "add" else script.remove)(args.backend, args.state_dir, args.run_dir)
     return 0
+
+
+def _list(state_dir: Path) -> None:
+    for records in OwnershipStore.all_in(state_dir):
+        for record in filter(lambda record: record.volumes, records.records()):
+            generation = record.generations[-1] if record.generations else "unknown"
+            print(f"{record.called}: term {record.term}, owner {record.owner or 'unknown'}, generation {generation}")
+            for volume in record.volumes:
+                print(f"  {volume.disk or '-'} {volume.path}: {volume.content}")
+            if refusal := arbiter.may_start(record, arbiter.Start(""), None):
+                print(f"  {refusal.text}")
+
+
+def _assign(args: argparse.Namespace) -> None:
+    from checkpointd import overrides  # only now: the hotplug scripts must start quickly
+
+    records = OwnershipStore(args.state_dir)
+    try:
+        guest = overrides.Guest(records, records.load(str(UUID(args.guest))))
+    except ValueError:
+        guest = overrides.find(args.state_dir, args.guest, None, lambda guest: guest.records.namespace is None)
+    for path in (volume.absolute() for volume in args.volume):
+        if args.action == "assign":
+            print(overrides.assign(guest.records, guest.record.uuid, path))
+        else:
+            overrides.unassign(guest, path)
+            print(f"{path} is no longer assigned to {guest.word}.")

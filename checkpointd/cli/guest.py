@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from checkpointd.cli import arguments
 from checkpointd.daemon import units
 from checkpointd.daemon.config import NAMESPACE
 from checkpointd.daemon.settings import integer
@@ -95,6 +96,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="DIR",
         help="directory of its socket and its input log (default: that of the daemons)",
     )
+    arguments.add_state_dir(parser)
     parser.add_argument(
         "--output-limit",
         type=units.parse_size,
@@ -215,6 +217,7 @@ def _run(args: argparse.Namespace) -> int:
             address=args.listen,
             output_limit=args.output_limit,
             paused=args.paused,
+            state_dir=str(args.state_dir.absolute()),
         )
     )
     print(f"guest ended: {reason}", flush=True)

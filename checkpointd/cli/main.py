@@ -27,7 +27,10 @@ COMMANDS = {
     "save": "save a running guest to a file",
     "restore": "start a guest from the last whole epoch of a recording",
     "release": "let a guest go on that a dead engine has left suspended",
-    "confirm": "say that a lost host is off, where nothing can prove it",
+    "failover": "start a guest from its replica here, without a fence",
+    "standalone": "let a guest continue or boot here without its peer",
+    "discard": "resolve a split brain: let this host's copy of a guest be overwritten",
+    "disk": "list, assign and manage the volumes of guests",
     "guest": "run an embedded guest, where there is no Xen",
     "check": "look whether a guest can be protected, and what is in the way",
     "status": "show the daemons of this machine and the guests they protect",
@@ -41,8 +44,6 @@ COMMANDS = {
     "demo": "protect a guest, kill its host, and prove that nothing was lost",
     "bench": "measure what protection costs, as ratios",
 }
-# Not on the first screen of help: Xen's toolstack calls it.
-HIDDEN = ("disk",)
 
 INTERRUPTED = 128 + signal.SIGINT
 PIPE_CLOSED = 128 + signal.SIGPIPE
@@ -84,9 +85,9 @@ def build_parser(command: str | None) -> Parser:
         parser.epilog = f"`checkpointd COMMAND --help` tells more.\n\nexit codes:\n{table}\n  128+n  Ended by signal n."
     parser.add_argument("--version", action="version", version=f"checkpointd {__version__}")
     subparsers = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
-    if command in COMMANDS or command in HIDDEN:
+    if command in COMMANDS:
         module = importlib.import_module(f"checkpointd.cli.{command}")
-        module.add_arguments(subparsers.add_parser(command, help=COMMANDS.get(command), description=module.DESCRIPTION))
+        module.add_arguments(subparsers.add_parser(command, help=COMMANDS[command], description=module.DESCRIPTION))
     else:
         for name, text in COMMANDS.items():
             subparsers.add_parser(name, help=text)

@@ -13,6 +13,7 @@ import textwrap
 import time
 from typing import TYPE_CHECKING, Any
 
+from checkpointd.authority.arbiter import Reason
 from checkpointd.cli import arguments
 from checkpointd.cli import daemons as fleet
 from checkpointd.daemon import runbook
@@ -65,7 +66,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--exit-code",
         action="store_true",
-        help="end with exit code 1 if no daemon runs, one is not ready, or a guest is unprotected after a failover",
+        help="end with exit code 1 if no daemon runs, one is not ready, or a guest has a split brain or is unprotected "
+        "after a failover",
     )
     arguments.add_run_dir(parser)
     arguments.add_state_dir(parser)
@@ -81,7 +83,8 @@ def run(args: argparse.Namespace) -> int:
         time.sleep(LOOK_EVERY)
     daemons, held = _look(args)
     _show(args, daemons, held)
-    return 0 if (fleet.all_well(daemons) and not held) or not args.exit_code else 1
+    split_brain = any(guest["code"] == Reason.SPLIT_BRAIN for guest in _blocked(args, daemons))
+    return 0 if (fleet.all_well(daemons) and not held and not split_brain) or not args.exit_code else 1
 
 
 def _look(args: argparse.Namespace) -> tuple[list[Daemon], list[Guest]]:
@@ -92,26 +95,27 @@ def _look(args: argparse.Namespace) -> tuple[list[Daemon], list[Guest]]:
     if not args.guest:
         return daemons, held
     found = fleet.only(args.guest, daemons), [guest for guest in held if fleet.is_called(guest, args.guest)]
-    if not any(found) and not _closed(args, daemons):
+    if not any(found) and not _blocked(args, daemons):
         raise NoSuchDomainError(f"no daemon here knows {' or '.join(args.guest)}: `checkpointd status` shows all")
     return found
 
 
-def _closed(args: argparse.Namespace, daemons: list[Daemon]) -> list[Guest]:
-    closed = fleet.closed_disks(args.state_dir, daemons)
-    return [guest for guest in closed if not args.guest or fleet.is_called(guest, args.guest)]
+def _blocked(args: argparse.Namespace, daemons: list[Daemon]) -> list[Guest]:
+    blocked = fleet.blocked(args.state_dir, daemons)
+    return [guest for guest in blocked if not args.guest or fleet.is_called(guest, args.guest)]
 
 
 def _show(args: argparse.Namespace, daemons: list[Daemon], held: list[Guest]) -> None:
-    closed = _closed(args, daemons)
+    blocked = _blocked(args, daemons)
     if args.json:
-        print(json.dumps({"schema": SCHEMA, "daemons": daemons, "held": held, "closed_disks": closed}), flush=True)
+        print(json.dumps({"schema": SCHEMA, "daemons": daemons, "held": held, "blocked": blocked}), flush=True)
         return
     if not daemons:
         print(f"no daemon is running (none has its name in {args.run_dir})", file=sys.stderr)
     lines = page(daemons, held, time.time()) if daemons or held else []
-    for guest in closed:
-        lines += wrapped(f"{called(guest)} may not start from its disks here: {guest['why']}")
+    shown = [domain.get("not_ready") or "" for daemon in daemons for domain in daemon["domains"]]
+    for guest in (guest for guest in blocked if not any(guest["why"] in text for text in shown)):
+        lines += wrapped(f"{called(guest)}: {guest['why']}")
     if lines:
         print("\n".join(lines), flush=True)
 
@@ -155,7 +159,7 @@ def page(daemons: list[Daemon], held: list[Guest], now: float) -> list[str]:
         notes.append(
             f"{name}: its users get no answers, because its engine has ended and its secondary has not given it up. "
             f"Protect it again: checkpointd primary {guest['options']}. Or, if the secondary will not come back, "
-            f"see that its host is off, and say so here: checkpointd confirm {shlex.quote(name)}"
+            f"make sure that its host is off, and run here: checkpointd standalone {shlex.quote(name)} --force"
         )
     if hidden:
         notes.append(f"{hidden} more whose protection ended over an hour ago: see --json")

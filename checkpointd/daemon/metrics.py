@@ -295,6 +295,7 @@ class StandbyMetrics(GuestMetrics):
         self._ready = self._gauge(
             "ready", "0: a failover of the guest to this standby would fail now; status says why."
         )
+        self._split_brain = self._gauge("split_brain", "1: a primary was refused, because both copies have changed.")
         self._failovers = each(self._counter("failovers", "Guests activated.", "reason"), FAILOVER_REASONS)
         self._fences = each(self._counter("fence_attempts", "Attempts to fence.", "result"), FENCE_RESULTS)
         self._not_held = self._counter(
@@ -345,6 +346,10 @@ class StandbyMetrics(GuestMetrics):
     def follow_ready(self, ready: Callable[[], bool]) -> None:
         """Have each scrape call `ready`, which tells whether the guest could be run here now, or need not be."""
         self._ready.set_function(ready)
+
+    def follow_split_brain(self, unresolved: Callable[[], bool]) -> None:
+        """Have each scrape call `unresolved`, which returns whether the guest's record has a split brain."""
+        self._split_brain.set_function(unresolved)
 
     def failover(self, reason: str) -> None:
         """Count an activation of the guest. `reason` is one of FAILOVER_REASONS."""

@@ -24,8 +24,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from checkpointd.authority.activations import Activation, Activations
+    from checkpointd.authority.activations import Activations
     from checkpointd.authority.fence import Fence
+    from checkpointd.authority.ownership import Activation
+    from checkpointd.authority.records import OwnershipStore
     from checkpointd.block.stall import Stall
     from checkpointd.native import Bitmap
     from checkpointd.native.recorder import Recorder
@@ -221,6 +223,19 @@ class Hypervisor(Protocol):
         """The function that makes the fence of a guest, where the guest's host is a process on this machine (embedded).
         None: the guest's host is a whole machine (Xen), which only a command of the operator's can fence.
         """
+        ...
+
+    @property
+    def creates_volumes(self) -> bool:
+        """Whether volumes() creates a missing volume. Otherwise the administrator creates and assigns each one."""
+        ...
+
+    def records(self, state_dir: Path) -> OwnershipStore:
+        """Return the ownership records of this host."""
+        ...
+
+    def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
+        """Return the path that each of `info.disks` has on this host, whether or not a volume exists there."""
         ...
 
     # ------------------------------------------------------------ guests that run here

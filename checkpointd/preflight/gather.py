@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
 import checkpointd
-from checkpointd import native, node
+from checkpointd import native, node, start_gate
 from checkpointd.authority.command import unusable
 from checkpointd.authority.processes import boot_id
-from checkpointd.authority.terms import identity_of
 from checkpointd.daemon import orders, roster
 from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.domain import identity_of
 from checkpointd.errors import CheckpointdError
 from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.port import EndReason
@@ -70,6 +70,7 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
         native.self_test()
     except CheckpointdError as error:
         facts = replace(facts, native_trouble=error)
+    generations: tuple[str, ...] = ()
     try:
         facts = replace(facts, here=measure(kind))
         # Accept any release of Xen here: judge.py says whether tests have run on it.
@@ -80,7 +81,9 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
     else:
         libraries = xen_libraries() if kind == "xen" else ()
         facts = replace(facts, libraries=libraries, domain=_domain(hypervisor, options))
-    return _other_side(facts, options, timeout)
+        if isinstance(facts.domain, DomainFacts):
+            generations = _generations(hypervisor, options.state_dir, facts.domain.info)
+    return _other_side(facts, options, timeout, generations)
 
 
 def _trouble_of(standby_fence: tuple[str, ...] | None) -> str | None:
@@ -115,6 +118,12 @@ def _with_status(engine: Engine, info: DomainInfo, run_dir: Path) -> Engine:
                 status = orders.ask(entry, "status")
                 return replace(engine, pid=entry.pid, secondary=status.get("secondary"), problem=status["not_ready"])
     return engine
+
+
+def _generations(hypervisor: Hypervisor, state_dir: Path, info: DomainInfo) -> tuple[str, ...]:
+    """Return the generations that a primary of this domain would send. Raises StateError."""
+    volumes = start_gate.probe_running(hypervisor.volume_paths(info))
+    return start_gate.adopted(hypervisor.records(state_dir).load(info.uuid), info, volumes).generations
 
 
 def _embedded_domain(info: DomainInfo) -> DomainFacts:
@@ -187,7 +196,7 @@ def _state(flags: int, *, attached: bool) -> str:
 # -------------------------------------------------------------------- the other side
 
 
-def _other_side(facts: Facts, options: PrimaryOptions, timeout: float) -> Facts:
+def _other_side(facts: Facts, options: PrimaryOptions, timeout: float, generations: tuple[str, ...]) -> Facts:
     try:
         keys, endpoint = node.initiator_keys(options)
     except CheckpointdError as error:
@@ -197,7 +206,16 @@ def _other_side(facts: Facts, options: PrimaryOptions, timeout: float) -> Facts:
     if info:
         config = str(info.config.get("xl", ""))
         volumes = str(info.config.get("volumes", ""))
-        check = replace(check, uuid=info.uuid, name=info.name, config=config, domain=identity_of(info), volumes=volumes)
+        check = replace(
+            check,
+            uuid=info.uuid,
+            name=info.name,
+            config=config,
+            domain=identity_of(info),
+            volumes=volumes,
+            disks=dict(info.disks),
+            generations=generations,
+        )
     context = new_context()
     try:
         answered = ask(context, endpoint, keys, check, timeout)

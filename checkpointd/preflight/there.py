@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.units import format_duration
-from checkpointd.errors import CheckpointdError, FenceError, RefusedError, WireError
+from checkpointd.errors import CheckpointdError, FenceError, RefusedError, SplitBrainError, WireError
 from checkpointd.hypervisor.port import PAGE_SIZE
 from checkpointd.preflight.items import MIB, PER_PFN, Item, Verdict, mib, refused, version_item
 from checkpointd.wire.checks import UNSAFE, UNTESTED, UNUSABLE, Checked, parse_words
@@ -211,6 +211,8 @@ def _emulator(facts: Facts, checked: Checked) -> Item:
 
 
 def _there(checked: Checked) -> Item:
+    if checked.split_brain:
+        return refused("guest there", checked.split_brain, "see `checkpointd runbook split brain`", SplitBrainError)
     if checked.protected_from:
         return refused(
             "guest there",

@@ -5,7 +5,7 @@ Pure. Neither message belongs to a guest's session, and the secondary keeps noth
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.wire import fields
@@ -22,6 +22,7 @@ UNUSABLE: Final = "UNUSABLE"
 UNTESTED: Final = "not tried: there is no --fence-check"  # Checked.fence ends with this if the fence may not work
 NAME_MAX: Final = 256
 WORD_MAX: Final = 64
+DISKS_MAX: Final = 16  # of one guest (csrc/recorder.h)
 LACKING_MAX: Final = 1024  # characters; more than a person reads
 FEATURES_MAX: Final = 4096  # characters; a word of 32 bits takes 9, and Xen 4.20 has 19 words
 
@@ -34,10 +35,12 @@ class Check:
     name: str
     boot_id: str  # of the host that has the guest, which is the one that asks: see HostIdentity
     config: str = ""  # the toolstack's own description of a Xen guest; at most as long as a HELLO may bring
-    # The guest's domain on the host that asks, as authority.terms.identity_of() names it; "": there is no guest.
+    # The guest's domain on the host that asks, as domain.identity_of() names it; "": there is no guest.
     domain: str = ""
     # The volumes of the disks that are part of a Xen guest's epochs, as the adapter there describes them; "": none is.
     volumes: str = ""
+    disks: dict[str, int] = field(default_factory=dict)  # as in DomainInfo
+    generations: tuple[str, ...] = ()  # as a HELLO would have them
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,9 +66,7 @@ class Checked:
     unannounced: str = ""
     # If the secondary already protects another domain with the guest's UUID: where that lives, for a person. Else "".
     protected_from: str = ""
-    # Why the guest must not be started from its disks on the host that asks: it runs on this side, has run here, or may
-    # be started here. "": nothing speaks against it.
-    claim: str = ""
+    split_brain: str = ""  # why the secondary would refuse to replace its copy of the guest; "": it would not
     emulator: str = ""  # version of the device model (QEMU) that HVM guests get there, such as "7.2.22"; "": none
     shared_link: str = ""  # how guests of this host share its link to the host that asks; "": they do not
     unverified: str = ""  # what a failover needs on that host and cannot be tested in advance; "": nothing
@@ -94,6 +95,8 @@ def decode_check(document: Fields) -> Check:
         document.text("config", fields.SETTING_MAX),
         document.text("domain", NAME_MAX),
         document.text("volumes", fields.SETTING_MAX),
+        document.sizes("disks", DISKS_MAX),
+        document.generations("generations"),
     )
     document.done()
     return check
@@ -112,7 +115,7 @@ def as_sent(checked: Checked) -> Checked:
         unverified=fields.one_line(checked.unverified, LACKING_MAX),
         unannounced=fields.one_line(checked.unannounced, LACKING_MAX),
         protected_from=fields.one_line(checked.protected_from, LACKING_MAX),
-        claim=fields.one_line(checked.claim, LACKING_MAX),
+        split_brain=fields.one_line(checked.split_brain, LACKING_MAX),
         shared_link=fields.one_line(checked.shared_link, LACKING_MAX),
     )
 
@@ -137,7 +140,7 @@ def decode_checked(document: Fields) -> Checked:
         unverified=document.text("unverified", LACKING_MAX),
         unannounced=document.text("unannounced", LACKING_MAX),
         protected_from=document.text("protected_from", LACKING_MAX),
-        claim=document.text("claim", LACKING_MAX),
+        split_brain=document.text("split_brain", LACKING_MAX),
         emulator=document.text("emulator", WORD_MAX),
         shared_link=document.text("shared_link", LACKING_MAX),
     )

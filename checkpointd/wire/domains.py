@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.domain import DomainInfo, HostIdentity
 from checkpointd.wire import checks, fields
+from checkpointd.wire.checks import DISKS_MAX as DISKS_MAX
 from checkpointd.wire.resume import PACKED_MAX, ResumePoint
 
 if TYPE_CHECKING:
@@ -16,7 +17,6 @@ if TYPE_CHECKING:
 
 PFNS_MAX: Final = 1 << 36  # 256 TiB of guest
 DOMID_MAX: Final = 0x7FEF  # the last domid of an ordinary domain; those above are Xen's own
-DISKS_MAX: Final = 16  # of one guest (csrc/recorder.h)
 _STORE: Final = re.compile(r"[0-9a-f]{32}")
 _HEX: Final = re.compile(r"([0-9a-f]{2})+")
 

@@ -10,6 +10,7 @@ import binascii
 import json
 from typing import TYPE_CHECKING, NoReturn
 
+from checkpointd.domain import GENERATIONS_MAX
 from checkpointd.wire.frames import I64_MAX, FrameError
 
 if TYPE_CHECKING:
@@ -162,6 +163,13 @@ class Fields:
             if type(size) is not int or size <= 0:
                 self.fail(f"{field}.{name}", "is no size in bytes")
         return found  # type: ignore[return-value]  # checked just now
+
+    def generations(self, field: str) -> tuple[str, ...]:
+        """Take a list of at most GENERATIONS_MAX generation identifiers (1..64 characters each)."""
+        value = self._take(field)
+        if not isinstance(value, list) or len(value) > GENERATIONS_MAX or not all(type(each) is str for each in value):
+            self.fail(field, f"is not a list of at most {GENERATIONS_MAX} texts")
+        return tuple(self._checked_text(field, each, 64, 1) for each in value)
 
     def ranges(self, field: str, entries: int, high: int) -> tuple[tuple[int, int], ...]:
         """Take a list of at most `entries` pairs [first, last] in 0..high, ascending and with a gap between any two."""

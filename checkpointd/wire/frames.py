@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Octets: TypeAlias = bytes | bytearray | memoryview
 
 MAGIC: Final = 0x314B4843  # "CHK1" as bytes
-VERSION: Final = 13
+VERSION: Final = 14
 HEADER_BYTES: Final = 64
 FLAG: Final = 1  # the only flag that there is; section 3 of the specification says what it means for each kind
 NO_DIGEST: Final = bytes(16)
@@ -69,6 +69,7 @@ class Kind(IntEnum):
     ENGINE_LOST = 0x06
     REGIONS_WANTED = 0x07
     CHECK = 0x20
+    START_REQUEST = 0x21
 
     WELCOME = 0x41
     REFUSED = 0x42
@@ -82,6 +83,7 @@ class Kind(IntEnum):
     RETIRE_WANTED = 0x4A
     REGIONS = 0x4B
     CHECKED = 0x60
+    START_REPLY = 0x61
 
     PAGES = 0x81
     ZERO = 0x82
@@ -165,6 +167,8 @@ _SHAPES: Final = {
     Kind.REGIONS: _shape("epoch", low=24, high=8 + 16 * REGIONS_MAX, unit=16, offset=8),
     Kind.CHECK: _json(),
     Kind.CHECKED: _json(),
+    Kind.START_REQUEST: _json(),
+    Kind.START_REPLY: _json(),
     Kind.PAGES: _shape(_IN_PART, low=16, high=BULK_PAYLOAD_MAX, unit=8),
     Kind.ZERO: _shape(_IN_PART, low=8, high=BULK_PAYLOAD_MAX, unit=8),
     Kind.GONE: _shape(_IN_PART, low=8, high=BULK_PAYLOAD_MAX, unit=8),

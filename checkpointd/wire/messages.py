@@ -59,6 +59,7 @@ class Hello:
     # The primary may have the secondary's host switched off once that is silent (--standby-fence-command), so the two
     # take turns (checkpointd/turns.py).
     fences: bool = False
+    generations: tuple[str, ...] = ()  # the ancestry of the guest's data, oldest first (authority/ownership.py)
 
     # The seed is secret and the records are long: neither belongs in a log.
     def __repr__(self) -> str:
@@ -239,7 +240,25 @@ class Regions:
     digests: bytes  # 16 bytes for each region, under the session's key; or IN_MEMORY, or UNREADABLE
 
 
-FromPrimary: TypeAlias = Hello | Heartbeat | Query | Retire | End | Check | EngineLost | RegionsWanted
+@dataclass(frozen=True, slots=True)
+class StartRequest:
+    """Asks whether the secondary objects to the guest running on the sender's host. It belongs to no session."""
+
+    uuid: str
+    generations: tuple[str, ...]  # of the sender's copy
+    domain: str = ""  # identity_of() that copy's domain; "": it does not run
+    discarded: bool = False  # an operator has discarded that copy, which resolves a split brain
+
+
+@dataclass(frozen=True, slots=True)
+class StartReply:
+    """The secondary answers StartRequest."""
+
+    code: str = ""  # a value of authority.arbiter.Reason; "": it has no objection
+    text: str = ""  # for a person
+
+
+FromPrimary: TypeAlias = Hello | Heartbeat | Query | Retire | End | Check | EngineLost | RegionsWanted | StartRequest
 FromSecondary: TypeAlias = (
     Welcome
     | Refused
@@ -253,6 +272,7 @@ FromSecondary: TypeAlias = (
     | EngineLostHeard
     | RetireWanted
     | Regions
+    | StartReply
 )
 Message: TypeAlias = FromPrimary | FromSecondary
 
@@ -325,6 +345,10 @@ def encode(message: Message, *, session: int, term: int) -> list[bytes]:
             kind, payload = Kind.CHECK, checks.encode_check(message)
         case Checked():
             kind, payload = Kind.CHECKED, checks.encode_checked(message)
+        case StartRequest():
+            kind, payload = Kind.START_REQUEST, fields.dumps(asdict(message))
+        case StartReply(code, text):
+            kind, payload = Kind.START_REPLY, fields.dumps({"code": code, "text": fields.one_line(text, TEXT_MAX)})
         case _:
             assert_never(message)
     header = Header(kind, session, term, epoch, part, flags=flags, length=len(payload))
@@ -391,6 +415,13 @@ def decode_payload(header: Header, payload: Octets) -> Message:
             return checks.decode_check(_json(header, payload))
         case Kind.CHECKED:
             return checks.decode_checked(_json(header, payload))
+        case Kind.START_REQUEST:
+            return _decode_start_request(_json(header, payload))
+        case Kind.START_REPLY:
+            document = _json(header, payload)
+            reply = StartReply(document.text("code", 32), document.text("text", TEXT_MAX))
+            document.done()
+            return reply
         case Kind.ENGINE_LOST_HEARD:
             return EngineLostHeard(header.session)
         case Kind.RETIRE_WANTED:
@@ -414,6 +445,8 @@ def _as_sent(message: Message) -> Message:
             return EngineLost(guest_uuid, guest, fields.one_line(detail, TEXT_MAX))
         case Refused(session, term, code, text):
             return Refused(session, term, code, fields.one_line(text, TEXT_MAX))
+        case StartReply(code, text):
+            return StartReply(code, fields.one_line(text, TEXT_MAX))
         case Check(name=name):
             return replace(message, name=fields.one_line(name, checks.NAME_MAX))
         case Checked():
@@ -461,6 +494,17 @@ def _decode_engine_lost(document: fields.Fields) -> EngineLost:
     return lost
 
 
+def _decode_start_request(document: fields.Fields) -> StartRequest:
+    request = StartRequest(
+        domains.decode_uuid(document),
+        document.generations("generations"),
+        document.text("domain", checks.NAME_MAX),
+        document.boolean("discarded"),
+    )
+    document.done()
+    return request
+
+
 def _left_guest(document: fields.Fields) -> LeftGuest:
     try:
         return LeftGuest(document.text("guest", 32))
@@ -478,6 +522,7 @@ def _encode_hello(hello: Hello) -> bytes:
             "first_epoch": hello.first_epoch,
             "resume": hello.resume,
             "fences": hello.fences,
+            "generations": hello.generations,
         }
     )
 
@@ -493,6 +538,7 @@ def _decode_hello(header: Header, document: fields.Fields) -> Hello:
         first_epoch=document.integer("first_epoch", 1),
         resume=document.boolean("resume"),
         fences=document.boolean("fences"),
+        generations=document.generations("generations"),
     )
     document.done()
     return hello

@@ -38,7 +38,7 @@ groups:
           description: >-
             Packets leave once the standby has their epoch. `checkpointd status` on the guest's host says what is in the way. Start
             the standby if it does not run; mend the network if it cannot be reached. If its host is off and will not come back, say
-            so on the guest's host: `checkpointd confirm {{ $labels.domain }}`.
+            so on the guest's host: `checkpointd standalone {{ $labels.domain }} --force`.
 
       - alert: CheckpointdOutputLeftShut
         # Only the exporter can say so: the engine has ended. One that is restarted takes the guest up within the minute.
@@ -51,7 +51,17 @@ groups:
           summary: "Users of {{ $labels.domain }} get no answers: its engine has ended and left its output shut"
           description: >-
             Start its primary again. If its standby is off and will not come back, say so on the guest's host:
-            `checkpointd confirm {{ $labels.domain }}`.
+            `checkpointd standalone {{ $labels.domain }} --force`.
+
+      - alert: CheckpointdSplitBrain
+        expr: max by (domain, uuid, instance) (checkpointd_split_brain) == 1
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#split-brain"
+          summary: "{{ $labels.domain }} has a split brain: two copies have changed, and it cannot be protected between them"
+          description: >-
+            Nothing was overwritten. `checkpointd status` on {{ $labels.instance }} describes it. Choose the copy to keep, stop the
+            other one, and run `checkpointd discard {{ $labels.domain }}` on its host.
 
       - alert: CheckpointdFailover
         # The event. Whether the guest is protected again says CheckpointdUnprotected.
@@ -86,7 +96,7 @@ groups:
           summary: "The old {{ $labels.domain }} could not be stopped, so {{ $labels.instance }} did not start the new one"
           description: >-
             Do not restart the standby: it may have the only copy. Mend the fence, or see that the old host is off and say so on
-            the standby: `checkpointd confirm {{ $labels.domain }}`.
+            the standby: `checkpointd standalone {{ $labels.domain }} --force`.
 
       - alert: CheckpointdStandbyNotReady
         expr: >-

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import HostLostError, ProtectionLostError, RefusedError
+from checkpointd.authority.arbiter import Reason
+from checkpointd.errors import HostLostError, ProtectionLostError, RefusedError, SplitBrainError
 from checkpointd.hypervisor.port import EndReason
 
 from . import events as e
@@ -103,7 +104,7 @@ class Ending:
             self._machine.do(e.PauseGuest())
             text = f"refused: {event.text}; the guest stays paused here: destroy it once you have seen it run there"
         elif event.code == "returned" and self.retirement is None:
-            text = "the secondary once took this guest over, and has no other copy of it now"
+            text = "the secondary knows a later term of this guest, and has no newer copy of it"
             self.finish(0, text, later_term=event.term + 1)
             return
         else:
@@ -111,7 +112,7 @@ class Ending:
             if self.retirement is None or not self.retirement.guest_ended:
                 shut = ", its output shut until an engine protects it" if self._machine.output.shut else ""
                 text += f"; the guest runs on here, unprotected{shut}"
-        self.finish(RefusedError.exit_code, text)
+        self.finish((SplitBrainError if event.code == Reason.SPLIT_BRAIN else RefusedError).exit_code, text)
 
     def standby_off(self, event: e.StandbyOff) -> None:
         """End, because the standby's host is off. Another engine goes on with the guest, in a later term, so that no

@@ -46,7 +46,7 @@ def trouble(
     if waits and heard:
         return f"{why}. They do once the secondary has a whole epoch{', or after --hold-limit' * limited}"
     if waits or (state is State.HOLDING and not heard):
-        off = f"see that its host is off, and say so here: checkpointd confirm {shlex.quote(guest)}"
+        off = f"make sure that its host is off, and run here: checkpointd standalone {shlex.quote(guest)} --force"
         if fences:
             return (
                 f"{why}. They do once the secondary at {secondary} is started, or --standby-fence-command has switched "

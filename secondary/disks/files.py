@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.authority.durable import fsync_directory, make_directory
-from checkpointd.authority.volumes import AREAS, BLOCK, loop_of
+from checkpointd.authority.volumes import AREAS, BLOCK
 from checkpointd.block import geometry
 from checkpointd.block.stall import PendingCalls
+from checkpointd.block.volume import loop_of
 from checkpointd.errors import StateError
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import faults
-from checkpointd.authority.volumes import DiskState, Epoch, Undo, Use, Volumes, journal_of
+from checkpointd.authority.volumes import DiskState, Epoch, journal_of
 from checkpointd.block.stall import PendingCalls
 from checkpointd.domain import EndReason
 from checkpointd.errors import StateError, VolumeSizeError
@@ -75,9 +75,7 @@ class GuestDisks:
         self.calls = PendingCalls()  # times all I/O to the volumes and the journal
         self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
         self._uuid = uuid
-        self._state_dir = state_dir
         self._journal = journal_of(state_dir, uuid)
-        self._notes = Volumes(state_dir)  # which say who may open the volumes
         self._area = area
         self._undo_limit = undo_limit
         self._undo_lost = ""  # the last value of DiskStore.undo_lost that was logged
@@ -208,10 +206,9 @@ class GuestDisks:
         return self._store is not None
 
     @property
-    def have_replica(self) -> bool:
-        """Whether the volumes are open, and an operator could force a boot from them (Mark.has_replica)."""
-        store = self._store
-        return store is not None and (store.state is DiskState.WHOLE or store.undo is not Undo.NONE)
+    def paths(self) -> Mapping[str, Path]:
+        """The volumes that are open, by disk."""
+        return self._paths if self._store else {}
 
     @property
     def synced(self) -> SyncedDisks | None:
@@ -261,28 +258,32 @@ class GuestDisks:
 
     # ------------------------------------------------------------ a session
 
-    def recall(self) -> None:
-        """Find out what an earlier process has left, for status()."""
-        found = look(self._state_dir, self._uuid)
+    def recall(self, name: str, volumes: Mapping[str, str]) -> None:
+        """Find out for status() what an earlier process has left of the guest `name` on these volumes, by disk."""
+        found = look(self._journal, volumes)
         if found is not None:
             self._left = found
-            self._tell(found.name, found.exchanged)
+            self._tell(name, found.exchanged)
 
     def _tell(self, name: str, exchanged: str) -> None:
         """Log once that volumes of the guest `name` are not the right ones; "": they are."""
         if exchanged and exchanged != self._exchanged:
-            log.warning(
-                "%s (%s): %s. So all its disks here will be compared with those of its host, and what differs copied. "
-                "Until then it cannot be started here",
-                name,
-                self._uuid,
-                exchanged,
-            )
+            log.warning("%s (%s): %s. The guest cannot be started from its disks here", name, self._uuid, exchanged)
         self._exchanged = exchanged
 
-    def begin(self, info: DomainInfo, term: int, first_epoch: int) -> None:
-        """Open the volumes for a session, unless they are open. Raises StateError or HypervisorError, whose text tells
-        people what to do.
+    def begin(
+        self,
+        info: DomainInfo,
+        term: int,
+        first_epoch: int,
+        *,
+        untouched: bool = True,
+        booted: bool = False,
+        approve: Callable[[bool], object] = lambda exchanged: None,
+    ) -> None:
+        """Open the volumes for a session, unless they are open. `untouched`: only the secondary has written to them
+        since the last session. `booted`: see DiskStore. `approve` is called before any volume changes, with whether one
+        was found exchanged; it raises to refuse the session. Raises StateError or HypervisorError otherwise.
         """
         self._fits = False
         if self._broken:
@@ -291,11 +292,21 @@ class GuestDisks:
             raise DiskFailedError(text)
         with self.calls.timing("the guest's volumes"):
             paths = self._find(info) if info.disks else {}  # a guest that was started anew may have other volumes
-        if self._store is None or (info.disks, paths) != (self._disks, self._paths):
+        reopen = self._store is None or not untouched or (info.disks, paths) != (self._disks, self._paths)
+        if reopen:
             self.close()
             self._disks, self._paths = info.disks, paths
-            if info.disks:
-                self._store = self._open_for_session(info, paths)
+        if reopen and info.disks:
+            store = self._store = self._open(info, paths, untouched=untouched, booted=booted)
+            try:
+                self._tell(info.name, store.exchanged)
+                approve(store.exchanged != "")
+                self._resize(store, info.disks)
+            except BaseException:
+                self.close()
+                raise
+        else:
+            approve(False)
         self._term, self._first, self._epoch = term, first_epoch, 0
         self._closed = self._seen = self._copied = 0
         self._given = self._owed = None
@@ -310,6 +321,10 @@ class GuestDisks:
             self._fit(self._store)
             self._from_nothing = self._store.state is not DiskState.WHOLE and self._regions.lacking > 0
         self._fits = True
+
+    def refuse(self) -> None:
+        """Admit no epoch until the next begin(), because the session may not write to the volumes."""
+        self._fits = False
 
     def admit(
         self,
@@ -460,20 +475,20 @@ class GuestDisks:
             raise DiskError(problem)
         if self._store is not None:
             epoch, self._given = self._replica, self._store.hand_over()
-            self._notes.pass_to(self._uuid, Use.GUEST)
             self.close()
             self._replica = epoch
 
-    def end(self, ended: EndReason | None = None) -> None:
+    def end(self, ended: EndReason | None = None) -> bool:
         """Sync and close the volumes, because nothing will be started from the replica. Raises StateError.
 
         `ended`: the guest has ended in order, and all that it wrote after the last epoch is here. Then the volumes
-        become what its disks are. After an error they stay open, and the next call tries again. Unless the guest
-        reboots on its own host, it may be started anew from them.
+        become what its disks are. After an error they stay open, and the next call tries again.
+
+        Returns whether the volumes have the guest's final state. One that was saved or migrated may still be writing.
         """
         store = self._store
         if store is None:
-            return
+            return False
         # A missing volume may come back intact. A copy that has taken its place cannot be trusted.
         if self.verify() and any(volume.is_at_path() is False for volume in self._volumes.values()):
             with suppress(DiskError):  # the next session detects the replacement by its samples
@@ -488,13 +503,11 @@ class GuestDisks:
             elif ended and self._owed:
                 store.commit(last)
             store.sync(final=True)
-            if self._owed not in (None, EndReason.REBOOT):
-                store.hand_over()
-                self._notes.pass_to(self._uuid, Use.FREE)
-            self._owed = None
+            final, self._owed = self._owed not in (None, EndReason.MOVED), None
         finally:
             if self._owed is None:
                 self.close()
+        return final
 
     def close(self) -> None:
         """Close all files. What is committed and not synced is lost, except what is in the journal."""
@@ -510,24 +523,6 @@ class GuestDisks:
         self.trouble = ""
 
     # ------------------------------------------------------------ files
-
-    def _open_for_session(self, info: DomainInfo, paths: Mapping[str, Path]) -> DiskStore:
-        """Open the volumes, and keep all guests from them from now on."""
-        volumes = {disk: str(paths[disk]) for disk in info.disks}
-        note = self._notes.claims(self._uuid).note
-        untouched = note is not None and note.use in (Use.STANDBY, Use.FREE) and note.volumes == volumes
-        booted = note is not None and note.use in (Use.GUEST, Use.TAKEN) and note.volumes == volumes
-        # First the mark, then the note. Until there is a mark, only the note tells that a guest has had the volumes.
-        store = self._open(info, paths, untouched=untouched, booted=booted)
-        self._tell(info.name, store.exchanged)
-        try:
-            self._notes.stand_by(self._uuid, info.name, volumes)
-            self._resize(store, info.disks)
-        except BaseException:
-            self._volumes = {}
-            store.close()
-            raise
-        return store
 
     def _resize(self, store: DiskStore, sizes: Mapping[str, int]) -> None:
         """Give the disks the sizes of a new session, and grow raw files that are too small. This comes after the store

@@ -15,7 +15,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd import faults
-from checkpointd.errors import CheckpointdError, StateError, VolumeSizeError
+from checkpointd.authority.arbiter import Reason
+from checkpointd.authority.ownership import Phase
+from checkpointd.errors import CheckpointdError, SplitBrainError, StateError, VolumeSizeError
 from checkpointd.hypervisor.port import PAGE_SIZE, NothingWholeError
 from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.secondary.arrival.content import ALIKE, PROGRESS, WRITES
@@ -29,11 +31,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from checkpointd.authority.activations import Activation, Activations
+    from checkpointd.authority.activations import Activations
+    from checkpointd.authority.ownership import Activation
     from checkpointd.authority.volumes import Epoch
     from checkpointd.hypervisor.port import DomainInfo, EndReason, Restorer
     from checkpointd.secondary.arrival.budget import Budget
     from checkpointd.secondary.arrival.content import Part, ReducedPages
+    from checkpointd.secondary.consent import Consent
     from checkpointd.secondary.disks.guest import GuestDisks
     from checkpointd.wire.frames import Octets
     from checkpointd.wire.messages import Hello
@@ -61,12 +65,14 @@ class ReplicaWorker:
         activations: Activations,
         uuid: str,
         disks: GuestDisks,
+        consent: Consent,
         *,
         image_dir: Path | None,
         keeper: ImageKeeper | None,
         clock: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         self.disks = disks
+        self._consent = consent
         self._budget = budget
         self._restorer = restorer
         self._activations = activations
@@ -120,9 +126,9 @@ class ReplicaWorker:
 
     # ------------------------------------------------------------ jobs of the replica's thread
 
-    def begin(self, hello: Hello) -> DisksUnfit | None:
-        """Begin a session. Its key is used from now on, its description from its first commit on. Return why this host
-        cannot keep the guest's disks; None: it can, or there are none.
+    def begin(self, hello: Hello, address: str) -> DisksUnfit | None:
+        """Begin a session with the primary at `address`. Its key is used from now on, its description from its first
+        commit on. Return why this host cannot be the guest's standby; None: it can.
         """
         self._session = hello.session
         self._described = Description(hello.info, hello.static_records)
@@ -137,9 +143,11 @@ class ReplicaWorker:
                 self._restorer.discard()
                 self._forget(remove=True)
         try:
-            self.disks.begin(hello.info, hello.term, hello.first_epoch)
+            self._consent.begin(hello, address, self.disks)
         except (CheckpointdError, OSError) as error:
-            return DisksUnfit(hello.session, str(error), temporary=isinstance(error, VolumeSizeError))
+            self.disks.refuse()
+            code = Reason.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
+            return DisksUnfit(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
         return None
 
     def sync(self) -> str:
@@ -235,7 +243,17 @@ class ReplicaWorker:
         yet, and then call this again; "": it is.
         """
         try:
-            self.disks.end(ended)
+            final = self.disks.end(ended)
+        except StateError as error:
+            self._consent.end()
+            return str(error)
+        self._consent.end(final=final)
+        return ""
+
+    def settle(self) -> str:
+        """Sync every committed write to the volumes, before a failover stores its term. Return the error, or ""."""
+        try:
+            self.disks.settle(self._replica.epoch if self._replica else None)
         except StateError as error:
             return str(error)
         return ""
@@ -269,14 +287,12 @@ class ReplicaWorker:
             left = self._activations.load(self._uuid)
             if left is None:
                 return StartFailed(
-                    f"its note is gone from {self._activations.path(self._uuid)}: if that is on purpose, start this "
-                    "secondary anew",
-                    self._clock(),
+                    "its ownership record has no failover any more: restart this secondary", self._clock()
                 )
             try:
                 domid = self._restorer.resume(left)
             except NothingWholeError as error:
-                if not self._take_up(left):
+                if left.phase is Phase.FINISHED or not self._take_up(left):
                     raise
                 log.error("%s: building it anew from its image on disk: %s", self._uuid, error)
             else:

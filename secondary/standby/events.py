@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from checkpointd.authority.fence import FenceResult, HostView
-    from checkpointd.authority.terms import Role
+    from checkpointd.authority.ownership import Side
     from checkpointd.hypervisor.port import EndReason
 
 # ---------------------------------------------------------------- events
@@ -26,15 +26,16 @@ class HelloReceived(Event):
     resume: bool
     guest_here: bool  # this host has a domain with the guest's UUID, and it is not the engine's own
     same_guest: bool = True  # the engine's domain is that of the replica, and as large; else the guest has rebooted
-    came_since: bool = (
-        False  # the engine's domain is surely another than the last session's, or than the one taken over
-    )
+    came_since: bool = False  # the engine's data is not an ancestor of this host's, as that of a superseded guest is
     first_epoch: int = 1  # of this session: an engine's epochs have higher numbers than those of all engines before it
     again: bool = False  # the engine has asked before, and was not answered
     # Where the guest of the last session lives, for people, if that is another host than this one's; else "". A guest
     # that reboots keeps its host: an embedded one its process, one of Xen its machine.
     protected_from: str = ""
     other_machine: bool = False  # the engine's key is not that of the last session's primary
+    # Describes the split brain if the engine's data neither descends from this host's nor was superseded by it.
+    split_brain: str = ""
+    stored_term: int = 0  # in the ownership record, where this host's primary or an operator may have raised it
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +113,7 @@ class TermStored(Event):
     """A new term of the guest is on stable storage."""
 
     term: int
-    role: Role
+    owner: Side
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,11 +188,21 @@ class ImageLost(Event):
 
 @dataclass(frozen=True, slots=True)
 class DisksUnfit(Event):
-    """The disks of a guest whose session has begun cannot be kept here: a volume is missing, in use or broken."""
+    """The disks of a guest whose session has begun cannot be kept here: a volume is missing, in use or broken, or
+    must not be overwritten.
+    """
 
     session: int
     text: str
     temporary: bool = False  # a volume hangs or is too small, so the primary retries instead of exiting
+    code: str = "disks"  # of the REFUSED message
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseRequested(Event):
+    """An operator discards this host's copy of the guest, or starts the guest from its disks."""
+
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,8 +303,10 @@ class Fence:
 
 @dataclass(frozen=True, slots=True)
 class StoreTerm:
+    """Store a term: the later one of a primary (PEER), or that of a failover (LOCAL), once the disks are synced."""
+
     term: int
-    role: Role
+    owner: Side
     next_epoch: int
 
 

@@ -12,6 +12,13 @@ if TYPE_CHECKING:
     from .machine import Standby
 
 
+def is_split_brain(standby: Standby, hello: ev.HelloReceived) -> bool:
+    """Return whether this engine would displace a replica, a session or a running guest that is not its ancestor. The
+    volumes are checked later, because that needs I/O (secondary/consent.py).
+    """
+    return hello.split_brain != "" and (standby.has_replica or hello.guest_here)
+
+
 def has_been_followed(standby: Standby, hello: ev.HelloReceived) -> bool:
     """Return whether a later engine has the session, and lives. This HELLO was then still on its way when its engine
     died.
@@ -50,32 +57,24 @@ def is_served(standby: Standby) -> bool:
 
 def refusal(standby: Standby, hello: ev.HelloReceived) -> tuple[str, str] | None:
     """Return why the engine is not let in, as code and text of REFUSED. None: it is let in."""
-    if (
-        standby.state in ACTIVATED
-        and hello.term <= standby.term
-        and hello.came_since
-        and not hello.guest_here
-        and not hello.resume
-    ):
-        return "returned", (
-            f"this side took the guest over in term {standby.term}, and has no other copy than yours, which a later "
-            "term is for"
-        )
+    term = max(standby.term, hello.stored_term)
+    used = hello.term < term or (hello.term == standby.term and standby.state in ACTIVATED)
+    if used and hello.came_since and not (hello.guest_here or hello.resume or standby.takeover.is_fenced):
+        return "returned", f"this host knows term {term} of the guest, and has no newer copy: continue in a later term"
     if hello.term < standby.term:
         return _of_an_earlier_term(standby, hello)
     replica = standby.session.replica_epoch
     if hello.other_machine and hello.term == standby.term and not standby.taken_over and replica is not None:
         return "busy", (
             f"the engine that protects this guest from {hello.protected_from} is silent, and epoch {replica} on this "
-            "side may be all there is of the guest. If yours is to take its place, give that one up first: `Giving a "
-            "guest up` in docs/operating.md"
+            "side may be all there is of the guest. If yours is to take its place, run `checkpointd discard` here"
         )
     # A primary of a later term is proof that the guest lives elsewhere, and what was left here is history.
     takeover = standby.takeover
     history = takeover.step is Step.RESUMED and standby.state is State.FAILED and hello.term > standby.term
     if (takeover.is_fenced and not history) or (standby.state in ACTIVATED and hello.term == standby.term):
         return "active", taken_over(standby)
-    if standby.taken_over and hello.guest_here:
+    if hello.guest_here:
         return "active", (
             f"an older copy of the guest, of term {standby.term}, still lives on this side: destroy it here first"
         )
@@ -88,13 +87,6 @@ def _of_an_earlier_term(standby: Standby, hello: ev.HelloReceived) -> tuple[str,
     """Return why an engine of an earlier term is refused, as code and text."""
     if standby.taken_over and standby.state not in ACTIVATED:
         return "term", f"your term {hello.term} is over: {taken_over(standby)}"
-    if not standby.taken_over and hello.first_epoch == 1 and not hello.resume:
-        # Nothing of this domain was ever replicated, so it is not the old guest of a takeover.
-        return "state", (
-            f"this guest was protected in term {standby.term}, and your side has no record of it. If it runs "
-            "nowhere else, stop this secondary, remove the guest's file in terms/secondary/ of its "
-            "--state-dir, and start both again"
-        )
     return "term", (
         f"your term {hello.term} is over: this guest is in term {standby.term}; stop the old "
         "guest, and protect the one that runs now from where it runs"

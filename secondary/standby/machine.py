@@ -23,6 +23,7 @@
 | activating | active | the guest was started | Takeover.started |
 | active | ended, and back | a look at this host's guests says so | Takeover.seen |
 | any before activating | retired | the replica is wrong, or its guest has ended | Standby.drop_replica |
+| any but activating, active | retired | an operator discards the copy, or boots its disks | Standby._release |
 | active, ended, failed | waiting | the guest lives elsewhere, in a later term | Standby._adopt |
 
 A process that finds an activation which an earlier process did not finish begins in `activating`, or, if the term of
@@ -34,7 +35,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from checkpointd import faults
-from checkpointd.authority.terms import Role
+from checkpointd.authority.activations import interrupted
+from checkpointd.authority.ownership import Side
 
 from . import events as ev
 from . import hellos
@@ -45,8 +47,7 @@ from .states import ACTIVATED, BROKEN_OFF, FIRST_COPY, State, Step
 from .takeover import Takeover
 
 if TYPE_CHECKING:
-    from checkpointd.authority.activations import Activation
-    from checkpointd.authority.terms import TermRecord
+    from checkpointd.authority.ownership import Activation, Ownership
     from checkpointd.hypervisor.port import EndReason
 
     from .states import Policy
@@ -75,7 +76,7 @@ class Standby:
     the replica's was taken on.
     """
 
-    def __init__(self, policy: Policy, record: TermRecord, left: Activation | None = None) -> None:
+    def __init__(self, policy: Policy, record: Ownership, left: Activation | None = None) -> None:
         """Begin with what stable storage says of this guest: `record`, and `left`, an activation that an earlier
         process began and did not finish.
         """
@@ -102,8 +103,8 @@ class Standby:
             self.enter(State.ACTIVATING, text)
         elif left is not None and left.is_ahead_of(record):
             self._untold = True
-            self.enter(State.UNFINISHED, left.what_is_lost())
-        elif record.role is Role.SECONDARY_ACTIVE:
+            self.enter(State.UNFINISHED, interrupted(left))
+        elif record.promoted:
             self.enter(State.ACTIVE, f"taken over in term {record.term}, by an earlier process")
 
     # ------------------------------------------------------------ what others ask
@@ -132,6 +133,18 @@ class Standby:
     def taken_over(self) -> bool:
         """Whether this side has the guest's term: the guest runs here, did, or will."""
         return self.state in ACTIVATED or self.takeover.has_term
+
+    @property
+    def has_replica(self) -> bool:
+        """Whether this side may still start the guest from a replica of its memory, or is receiving one."""
+        receiving = self.state is State.SYNCING and self.old.speaks
+        return receiving or (self.session.replica_epoch is not None and self.state not in ACTIVATED)
+
+    @property
+    def releasable(self) -> bool:
+        """Whether an operator may take the guest from this standby: no primary uses it, and nothing is started."""
+        served = self.state in (State.SYNCING, State.STANDBY) and self.old.speaks
+        return not (served or self.adopting or self.state is State.ACTIVATING)
 
     @property
     def unproved(self) -> bool:
@@ -233,7 +246,7 @@ class Standby:
                 self.takeover.probe_done(event)
             case ev.FenceDone():
                 self.takeover.fence_done(event)
-            case ev.TermStored(term, Role.NONE) if self.adopting:
+            case ev.TermStored(term, Side.PEER) if self.adopting:
                 self._adopt(term)
             case ev.TermStored(term):
                 self.takeover.term_stored(term)
@@ -247,6 +260,17 @@ class Standby:
                 self.takeover.started(domid)
             case ev.GuestSeen():
                 self.takeover.seen(event)
+            case ev.ReleaseRequested(reason) if self.releasable:
+                self._release(reason)
+
+    def _release(self, reason: str) -> None:
+        """Drop the replica and any unfinished failover. A primary that returns has to begin a new session."""
+        if self.takeover.step is not Step.FENCING:
+            self.takeover.enter(Step.NONE)
+        self.order(ev.ForgetActivation())
+        self.drop_replica(reason)
+        if self.session.number is not None:
+            self.session.epochs, self.session.why_anew = Epochs.WORTHLESS, reason
 
     def _tick(self, event: ev.Tick) -> None:
         self.old.tick(event.now_ns, event.silent_ns)

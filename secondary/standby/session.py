@@ -5,7 +5,8 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.terms import Role
+from checkpointd.authority.arbiter import Reason
+from checkpointd.authority.ownership import Side
 from checkpointd.hypervisor.port import EndReason
 
 from . import events as ev
@@ -55,7 +56,9 @@ class Session:
     def hello(self, hello: ev.HelloReceived) -> None:
         standby = self._standby
         old = standby.old
-        if standby.takeover.step is Step.FENCING or standby.adopting:
+        if hellos.is_split_brain(standby, hello):
+            standby.order(ev.SendRefused(hello.session, Reason.SPLIT_BRAIN, hello.split_brain))
+        elif standby.takeover.step is Step.FENCING or standby.adopting:
             standby.hold(hello)
         elif hellos.has_been_followed(standby, hello):
             pass  # the HELLO was on its way while its engine died
@@ -71,7 +74,7 @@ class Session:
             # Should this process die, an engine of a lower term must not be let in by the next one.
             standby.adopting = True
             standby.hold(hello)
-            standby.order(ev.StoreTerm(hello.term, Role.NONE, standby.next_epoch))
+            standby.order(ev.StoreTerm(hello.term, Side.PEER, standby.next_epoch))
         elif hello.session == self.number:
             standby.engine_speaks()
             if self.epochs is Epochs.LEFT and standby.state in (State.SYNCING, State.STANDBY):
@@ -199,7 +202,7 @@ class Session:
             self.epochs, self.why_anew = Epochs.WORTHLESS, event.text
             if not event.temporary:  # the code `storage` itself tells the engine that there is no replica
                 standby.order(ev.SendWelcome(event.session, 0, None))
-            standby.order(ev.SendRefused(event.session, "storage" if event.temporary else "disks", event.text))
+            standby.order(ev.SendRefused(event.session, "storage" if event.temporary else event.code, event.text))
 
     def memory_short(self, event: ev.MemoryShort) -> None:
         standby = self._standby

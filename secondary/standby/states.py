@@ -45,8 +45,8 @@ BROKEN_OFF = "the primary is silent, and no epoch is committed: there is nothing
 
 # Told to people while a guest's primary is silent and its host lives.
 OTHERS_HEARD = (
-    "engines of other guests there are heard. See whether this one runs; if it does not, `checkpointd confirm` has it "
-    "started here"
+    "engines of other guests there are heard. See whether this one runs; if it does not, `checkpointd failover "
+    "GUEST --force` starts it here"
 )
 
 # ns; a failed fence, term or start is tried again after this time: soon enough for a standby that alone can go on,

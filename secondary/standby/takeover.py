@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.terms import Role
+from checkpointd.authority.ownership import Side
 
 from . import events as ev
 from .old_guest import Engine, Guest
@@ -253,7 +253,7 @@ class Takeover:
             return
         standby.enter(State.ACTIVATING, standby.reason)
         if self.step is Step.FENCED:
-            standby.order(ev.StoreTerm(standby.term + 1, Role.SECONDARY_ACTIVE, standby.next_epoch))
+            standby.order(ev.StoreTerm(standby.term + 1, Side.LOCAL, standby.next_epoch))
         elif self.step is Step.RESUMED:
             standby.order(ev.ResumeActivation())
         else:

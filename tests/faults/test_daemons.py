@@ -14,12 +14,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from checkpointd.alone import go_on_alone
 from leaks import nothing_leaks
 from processes import state_of, until
 from vitals import status_of
 
-from checkpointd.alone import go_on_alone
-from checkpointd.authority.terms import read_record
 from checkpointd.cli.daemons import held_alone
 from checkpointd.daemon import roster
 from checkpointd.daemon.metrics import ExporterMetrics

@@ -14,7 +14,7 @@ import pytest
 from pair import LIMIT, MS, Pair
 
 from checkpointd import native, node
-from checkpointd.authority.terms import Role, TermRecord, TermStore
+from checkpointd.authority.ownership import Ownership
 from checkpointd.errors import NoSuchDomainError, RefusedError
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -113,7 +113,7 @@ def test_a_guest_that_was_taken_over_is_left_to_the_other_side(pair: Pair, tmp_p
     settled: list[object] = []
     guest = pair.guest()
     with closing(TermStore(tmp_path / "state" / "terms" / "secondary")) as terms:
-        terms.store(TermRecord(guest.info.uuid, 2, Role.SECONDARY_ACTIVE, 1))
+        terms.store(Ownership(guest.info.uuid, 2, next_epoch=1, promoted=True))
     engine = pair.engine(guest, pair.standby())
     engine.thread.join()
     ending = engine.thread.ending

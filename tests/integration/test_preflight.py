@@ -14,7 +14,6 @@ import pytest
 from pair import Guest, Pair, Standby
 
 from checkpointd import reclaim
-from checkpointd.authority.terms import StandbyAddress
 from checkpointd.authority.volumes import Note, Use
 from checkpointd.cli import main as cli
 from checkpointd.daemon.config import PrimaryOptions

@@ -112,7 +112,6 @@ def test_images_are_not_kept_where_a_full_disk_would_end_the_secondary(
             lab.secondary.service._hypervisor,
             context=lab.context,
             keys=lab.secondary_keys,
-            terms=lab.secondary.terms,
             metrics=lab.secondary.metrics,
         )
 

@@ -15,10 +15,10 @@ import pytest
 from processes import until
 from secondary_rig import INFO, LIMIT_S, OTHER, SILENCE_NS, TAIL, Lab, page_of
 
-from checkpointd.authority.activations import Activation, Activations
+from checkpointd.authority.activations import Activations
 from checkpointd.authority.fence import FenceResult, HostView
+from checkpointd.authority.ownership import Activation, Side
 from checkpointd.authority.processes import HostIdentity, boot_id
-from checkpointd.authority.terms import Role
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.port import EndReason
 from checkpointd.secondary import lookout
@@ -46,7 +46,7 @@ def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> 
     assert (info, context) == (INFO, TAIL)
     assert page_of(memory, 1) == page_of(memory, 2) == b"\3" * 4096
     assert page_of(memory, 0) == bytes(4096)
-    assert lab.secondary.terms.load(INFO.uuid).role is Role.SECONDARY_ACTIVE
+    assert lab.secondary.terms.load(INFO.uuid).role is Side.LOCAL
 
     back = lab.engine(resume=True)
     assert back.wait(m.Refused).code == "term"

@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any
 from leaks import nothing_leaks
 from processes import until
 
-from checkpointd import faults
+from checkpointd import faults, start_gate
+from checkpointd.authority.ownership import PeerAddress
 from checkpointd.authority.processes import ProcessWatch, kill, start_time
-from checkpointd.authority.terms import Role, TermRecord, TermStore
+from checkpointd.authority.records import DaemonLock
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.settings import Endpoint as Address
@@ -240,8 +241,7 @@ class Standby:
         self._run_dir = directory / "run"
         with ExitStack() as stack:
             state = directory / "state"
-            terms = TermStore(state / "terms" / "secondary")
-            stack.callback(terms.close)
+            stack.enter_context(DaemonLock(state))
             context = new_context()
             stack.callback(context.term)
             chosen = {
@@ -258,7 +258,6 @@ class Standby:
                 EmbeddedHypervisor("secondary", directory / "run"),
                 keys=loopback_pair(state / "keys")[1],
                 context=context,
-                terms=terms,
                 metrics=self.metrics,
             )
             self.states: list[str] = []
@@ -364,21 +363,26 @@ class Engine:
                 "metrics": Listen("127.0.0.1", 0),
                 **options,
             }
-            terms = TermStore(state / "terms" / "primary" / guest.info.uuid)
-            stack.callback(terms.close)
+            stack.enter_context(DaemonLock(state, guest.info.uuid))
+            hypervisor = EmbeddedHypervisor("primary", directory / "run")
+            records = hypervisor.records(state)
             context = new_context()
             stack.callback(context.term)
             own, peer = loopback_pair(state / "keys")
             endpoint = Endpoint("127.0.0.1", peer.own().public, *ports)
-            domain = EmbeddedHypervisor("primary", directory / "run").attach(guest.info.domid)
+            domain = hypervisor.attach(guest.info.domid)
             stack.callback(domain.close)
             self.domain = domain
             self._table = Table(domain)
             if tap:
                 tap(self._table)
-            if terms.load(guest.info.uuid).term == 0:
-                terms.store(TermRecord(guest.info.uuid, 1, Role.PRIMARY, 1))
-            block = terms.reserve_epochs(guest.info.uuid)
+            volumes = start_gate.probe_running(hypervisor.volume_paths(domain.info))
+            standby = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
+            record = records.update(
+                guest.info.uuid,
+                lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(standby, domain.info.disks),
+            )
+            block = records.reserve_epochs(guest.info.uuid)
             self.gate = Gate(context, endpoint, own.own())
             self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(protection.State))
             self.service = PrimaryService(
@@ -390,7 +394,8 @@ class Engine:
                     **chosen,
                 ),
                 Tapped(domain, self._table.address if tap else domain.table, info or domain.info),
-                term=terms.load(guest.info.uuid).term,
+                term=record.term,
+                generations=record.generations,
                 first_epoch=block.start,
                 replicated=block.start > 1,
                 reserve=reserve,

@@ -18,7 +18,7 @@ from processes import until
 
 from checkpointd import faults
 from checkpointd.authority.fence import FenceResult, HostView
-from checkpointd.authority.terms import TermStore
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.errors import HypervisorError
@@ -92,6 +92,7 @@ class FakeHypervisor:
 
     name = "fake"
     process_fence = EmbeddedFence
+    creates_volumes = True
 
     def __init__(self, disks: Path) -> None:
         self.started: list[tuple[DomainInfo, bytes, bytes]] = []
@@ -104,6 +105,12 @@ class FakeHypervisor:
     def is_guest(self, info: DomainInfo, *, activated: bool) -> bool:
         """Go by names, as the domains may have those of xl."""
         return savers.is_guest(info.name, activated=activated)
+
+    def records(self, state_dir: Path) -> OwnershipStore:
+        return OwnershipStore(state_dir)
+
+    def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
+        return self.volumes(info)
 
     def domains(self) -> list[DomainInfo]:
         if self.blind:
@@ -124,7 +131,7 @@ class FakeHypervisor:
     def restorer(self, activations: Activations) -> EmbeddedRestorer:
         return EmbeddedRestorer(cast("EmbeddedHypervisor", self))
 
-    def prepare(self, info: DomainInfo, memory_fd: int) -> Any:
+    def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> Any:
         hypervisor = self
         fd = os.dup(memory_fd)
 
@@ -153,7 +160,7 @@ class Secondary:
         self.hypervisor = FakeHypervisor(directory)
         self.fence = FakeFence()
         played = not more.pop("own_fence", False)
-        self.terms = TermStore(directory / "terms")
+        self.records = OwnershipStore(directory)
         self.metrics = SecondaryMetrics(list(State))
         self.failures: list[BaseException] = []
         options = SecondaryOptions(
@@ -169,7 +176,6 @@ class Secondary:
             cast("Hypervisor", self.hypervisor),
             context=context,
             keys=keys,
-            terms=self.terms,
             metrics=self.metrics,
             make_fence=(lambda *_: self.fence) if played else None,
         )
@@ -201,7 +207,6 @@ class Secondary:
         self.service.stop()
         self._thread.join(LIMIT_S)
         assert not self._thread.is_alive()
-        self.terms.close()
 
 
 class Engine:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from checkpointd.authority.fence import FenceResult, HostView
-from checkpointd.authority.terms import Role, TermRecord
+from checkpointd.authority.ownership import Ownership, Side
 from checkpointd.secondary.standby import Policy, Standby, State
 from checkpointd.secondary.standby import events as ev
 
@@ -21,8 +21,8 @@ FENCED = FenceResult(True, "it has exited")
 NOT_FENCED = FenceResult(False, "it does not answer")
 
 
-def machine(record: TermRecord | None = None) -> Standby:
-    return Standby(POLICY, record or TermRecord(UUID))
+def machine(record: Ownership | None = None) -> Standby:
+    return Standby(POLICY, record or Ownership(UUID))
 
 
 def hello(session: int = 1, term: int = 1, **extra: Any) -> ev.HelloReceived:
@@ -36,8 +36,8 @@ def tell(standby: Standby, *events: ev.Event) -> list[ev.Instruction]:
     for event in events:
         out = standby.handle(event)
         for step in out:
-            if isinstance(step, ev.StoreTerm) and step.role is Role.NONE:
-                out = [*out, *standby.handle(ev.TermStored(step.term, step.role))]
+            if isinstance(step, ev.StoreTerm) and step.owner is Side.PEER:
+                out = [*out, *standby.handle(ev.TermStored(step.term, step.owner))]
     return out
 
 
@@ -88,7 +88,7 @@ def activating() -> Standby:
 
 def active() -> Standby:
     standby = activating()
-    tell(standby, ev.TermStored(2, Role.SECONDARY_ACTIVE), ev.GuestStarted(7))
+    tell(standby, ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
     assert state(standby) is State.ACTIVE
     return standby
 

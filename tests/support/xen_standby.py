@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from fake_xl import FakeDomains
 
 from checkpointd.authority.fence import Fence, FenceResult, HostView
-from checkpointd.authority.terms import TermStore
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.hypervisor.port import DomainInfo, HostIdentity
@@ -38,6 +38,7 @@ PATIENT = Limits(20.0, 20.0, 20.0, 20.0, 20.0, 20.0)
 
 class FakeXen:
     name = "xen"
+    creates_volumes = False
     process_fence = None
 
     def __init__(self, folder: Path) -> None:
@@ -56,6 +57,12 @@ class FakeXen:
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         return {disk: self._folder / disk for disk in info.disks}
+
+    def records(self, state_dir: Path) -> OwnershipStore:
+        return OwnershipStore(state_dir)
+
+    def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
+        return {}
 
     def domains(self) -> list[DomainInfo]:
         found = []
@@ -89,7 +96,6 @@ class XenStandby:
 
     def __init__(self, folder: Path, control_port: int, bulk_port: int) -> None:
         self.context = new_context()
-        self.terms = TermStore(folder / "terms")
         images = folder / "images"
         on_disk: dict[str, Any] = {}
         if images.exists():
@@ -108,14 +114,12 @@ class XenStandby:
             cast("Hypervisor", FakeXen(folder)),
             context=self.context,
             keys=loopback_pair(folder / "keys")[1],
-            terms=self.terms,
             metrics=SecondaryMetrics(list(State)),
             make_fence=lambda *_: FenceThatCounts(folder),
         )
 
     def close(self) -> None:
         """After the end of run()."""
-        self.terms.close()
         self.context.term()
 
 

@@ -16,8 +16,10 @@ from fake_xl import FakeDomains
 from parts import part
 from processes import until
 
-from checkpointd.authority.activations import Activation, Activations, Phase
+from checkpointd.authority.activations import Activations
+from checkpointd.authority.ownership import Activation, Phase
 from checkpointd.authority.processes import boot_id
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.hypervisor.port import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.restore.receiver import Limits
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
@@ -126,7 +128,7 @@ def runs(xen: FakeDomains) -> bool:
 
 
 def activations_in(folder: Path) -> Activations:
-    return Activations(folder / "activations")
+    return Activations(OwnershipStore(folder))
 
 
 def fenced(epoch: int, *, phase: Phase = Phase.FEEDING) -> Activation:

@@ -11,10 +11,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.authority.activations import Activation, Activations, Phase
+from checkpointd.authority.activations import Activations
 from checkpointd.authority.fence import Fence, FenceResult, HostView
+from checkpointd.authority.ownership import Activation, Phase
 from checkpointd.authority.processes import HostIdentity, boot_id
-from checkpointd.authority.terms import TermStore
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.errors import HypervisorError, StateError
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
@@ -46,7 +47,7 @@ class FenceThatLooks(Fence):
 
 @pytest.fixture
 def activations(tmp_path: Path) -> Activations:
-    return Activations(tmp_path / "activations")
+    return Activations(OwnershipStore(tmp_path))
 
 
 @pytest.fixture

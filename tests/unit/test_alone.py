@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from checkpointd.authority.terms import LATER, Role, TermRecord, TermStore, read_record
 
 from checkpointd import alone
-from checkpointd.authority.terms import LATER, Role, TermRecord, TermStore, read_record
 from checkpointd.errors import FenceError, HypervisorError
 from checkpointd.hypervisor.port import DomainInfo, HostIdentity
 

@@ -16,11 +16,12 @@ DEPLOY = PACKAGE.parent / "deploy"
 # Each part imports only what stands in a line below its own: no cycles, and neither role knows the other.
 LINES = (
     "cli",
-    "bench reclaim",
-    "archive preflight alone",
+    "bench",
+    "archive preflight overrides",
     "node demo",
     "primary secondary",
     "hypervisor",
+    "start_gate",
     "daemon",
     "output",
     "stream wire authority",

@@ -29,7 +29,7 @@ def test_identity_after_rename_and_resize_is_unchanged(image: Path) -> None:
 def test_identity_of_a_copy_under_the_same_name_differs(image: Path) -> None:
     os.truncate(image, 4096)
     before = volume.identity(image)
-    shutil.copy2(image, image.with_name("copy")).replace(image)
+    os.replace(shutil.copy2(image, image.with_name("copy")), image)
     assert volume.identity(image) != before
 
 

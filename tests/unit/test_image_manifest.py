@@ -11,8 +11,10 @@ import pytest
 from disk_writes import no_disks
 from parts import part
 
-from checkpointd.authority.activations import Activation, Activations, Phase
+from checkpointd.authority.activations import Activations
+from checkpointd.authority.ownership import Activation, Phase
 from checkpointd.authority.processes import HostIdentity, boot_id
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.hypervisor.port import DomainInfo, NothingWholeError
 from checkpointd.native import Bitmap, DigestKey
 from checkpointd.secondary.arrival.budget import Budget
@@ -82,7 +84,7 @@ def worker(folder: Path, restorer: Restorer) -> ReplicaWorker:
     return ReplicaWorker(
         Budget(1 << 20),
         cast("Any", restorer),
-        Activations(folder / "activations"),
+        Activations(OwnershipStore(folder)),
         UUID,
         no_disks(),
         image_dir=folder,
@@ -105,7 +107,7 @@ def manifest_of(replica: Replica) -> Path:
 
 
 def unfinished(folder: Path, epoch: int = 8) -> None:
-    Activations(folder / "activations").begin(Activation(UUID, "web", "192.0.2.1", 2, epoch, Phase.FEEDING, boot_id()))
+    Activations(OwnershipStore(folder)).begin(Activation(UUID, "web", "192.0.2.1", 2, epoch, Phase.FEEDING, boot_id()))
 
 
 def test_the_image_is_the_epoch_once_more(tmp_path: Path) -> None:

@@ -14,9 +14,9 @@ from unittest.mock import Mock
 from urllib.request import urlopen
 
 import pytest
+from checkpointd.authority.terms import Role, StandbyAddress, TermRecord, TermStore, identity_of
 
 from checkpointd import node
-from checkpointd.authority.terms import Role, StandbyAddress, TermRecord, TermStore, identity_of
 from checkpointd.daemon import roster
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.settings import Endpoint

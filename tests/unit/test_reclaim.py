@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
+from checkpointd.authority.terms import LATER, Role, StandbyAddress, TermRecord, TermStore, read_record
 from power_cuts import MemoryLog
 
 from checkpointd import reclaim
 from checkpointd.authority import volumes as notes
 from checkpointd.authority.processes import machine_boot
-from checkpointd.authority.terms import LATER, Role, StandbyAddress, TermRecord, TermStore, read_record
 from checkpointd.authority.volumes import Epoch, Use, Volumes, journal_of
 from checkpointd.errors import FenceError, StateError, VolumeError, WireError
 from checkpointd.secondary.disks import DirectFile, DiskStore, Write, make_journal

@@ -13,8 +13,8 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-
 from checkpointd.authority.terms import ASK_AGAIN, EPOCH_BLOCK, Epochs, Role, StandbyAddress, TermRecord, TermStore
+
 from checkpointd.errors import StateError
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"

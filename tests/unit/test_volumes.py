@@ -14,10 +14,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from checkpointd.authority.terms import LATER, Role, StandbyAddress, TermRecord, TermStore
 
 from checkpointd.authority import volumes
 from checkpointd.authority.durable import put
-from checkpointd.authority.terms import LATER, Role, StandbyAddress, TermRecord, TermStore
 from checkpointd.authority.volumes import (
     Claims,
     DiskState,

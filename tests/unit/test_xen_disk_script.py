@@ -15,7 +15,7 @@ import pytest
 from fake_xenstore import BACKEND, FakeXenstore
 from scripts import script as program
 
-from checkpointd.authority.terms import TermStore
+from checkpointd.authority.records import DaemonLock
 from checkpointd.authority.volumes import DiskState, Epoch, Mark, Use, Volumes, journal_of
 from checkpointd.errors import HypervisorError, VolumeError
 from checkpointd.hypervisor.xen.disks import rescue, script, tables
@@ -138,7 +138,7 @@ def test_xens_own_script_chooses_no_loop_device_while_ours_takes_one(
 def test_a_disk_under_protection_stays_through_a_reboot(dom0: Dom0) -> None:
     dom0.add()
     dom0.mapper.devices[DEVICE] = "mirror", "the same"
-    with closing(TermStore(dom0.state_dir / "terms/primary" / WEB)):  # as an engine has it
+    with closing(DaemonLock(dom0.state_dir, WEB)):  # as an engine has it
         dom0.remove()
         dom0.add()
         assert dom0.mapper.devices == {DEVICE: ("mirror", "the same")}

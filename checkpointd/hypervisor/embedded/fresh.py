@@ -15,6 +15,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
+from checkpointd import start_gate
+from checkpointd.authority.records import OwnershipStore
+from checkpointd.daemon import paths
+from checkpointd.domain import identity_of
 from checkpointd.errors import CheckpointdError, UsageError
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, Build, Host
@@ -47,6 +51,8 @@ class FreshGuest:
     output_limit: int = OUTPUT_LIMIT  # bytes of output that are held at most
     paused: bool = False
     term: int = 0  # in which a standby started the guest here, kept through reboots; 0: no standby did
+    state_dir: str = ""  # has the guest's ownership record; "": the default state directory
+    rebooting: bool = False  # the guest waits for the start gate to open, instead of failing
 
     def check(self) -> None:
         """Check program, memory, disk and domid before the build. Raises a UsageError that lists all mistakes."""
@@ -67,7 +73,9 @@ class FreshGuest:
 
 
 def build(guest: FreshGuest) -> Host:
-    """Make all that the guest needs: claim its domid, take its UDP address, lay out its RAM. Does not start it."""
+    """Make all that the guest needs: claim its domid, take its UDP address, lay out its RAM. Does not start it.
+    Raises OwnershipError if the start gate refuses the guest.
+    """
     guest.check()
     namespace = Path(guest.namespace)
     if guest.domid is None:
@@ -91,8 +99,7 @@ def build(guest: FreshGuest) -> Host:
             },
             disks={volume.NAME: guest.disk} if guest.disk else {},
         )
-        if guest.disk:
-            volume.prepare_boot(namespace, info.uuid, guest.disk)
+        _pass_gate(guest, replace(info, host=place.identity()))
         memory_fd = os.memfd_create(f"checkpointd-guest-{place.domid}", os.MFD_CLOEXEC)
         try:
             os.truncate(memory_fd, guest.memory)
@@ -108,6 +115,23 @@ def build(guest: FreshGuest) -> Host:
         host.close()
         raise
     return host
+
+
+def _pass_gate(guest: FreshGuest, info: DomainInfo) -> None:
+    """Take the guest through the start gate, as Xen's hotplug scripts do, and create its disk if it has none."""
+    namespace = Path(guest.namespace)
+    records = OwnershipStore(Path(guest.state_dir) if guest.state_dir else paths.state_dir(), namespace.name)
+    if guest.rebooting:
+        start_gate.wait(records, info.uuid, lambda text: sys.stderr.write(f"checkpointd guest: {text}\n"))
+    disks = {volume.NAME: volume.path_of(namespace, info.uuid)} if guest.disk else {}
+    start_gate.admit(
+        records,
+        info.uuid,
+        info.name,
+        identity_of(info),
+        disks,
+        prepare=lambda: volume.prepare_boot(namespace, info.uuid, guest.disk) if guest.disk else None,
+    )
 
 
 def announce(host: Host) -> None:
@@ -154,6 +178,7 @@ def run_host(host: Host, guest: FreshGuest, started: Callable[[], None]) -> EndR
             name=info.name,
             address=str(info.config["address"]),
             paused=False,
+            rebooting=True,
         )
         sys.stdout.flush()
         program = run_module("checkpointd.hypervisor.embedded.fresh", json.dumps(asdict(again)))

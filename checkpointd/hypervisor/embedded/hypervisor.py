@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.daemon import paths
 from checkpointd.errors import NoSuchDomainError
 from checkpointd.hypervisor.embedded import incoming, toolstack, volume
@@ -28,6 +29,7 @@ class EmbeddedHypervisor:
     """
 
     process_fence = EmbeddedFence
+    creates_volumes = True
 
     def __init__(self, namespace: str, run_dir: Path | None = None) -> None:
         self.namespace = namespace_directory(namespace, run_dir)
@@ -39,6 +41,12 @@ class EmbeddedHypervisor:
     @property
     def name(self) -> str:
         return "embedded"
+
+    def records(self, state_dir: Path) -> OwnershipStore:
+        return OwnershipStore(state_dir, self.namespace.name)
+
+    def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
+        return {name: volume.path_of(self.namespace, info.uuid) for name in info.disks}
 
     def domains(self) -> list[DomainInfo]:
         return read_domains(self.namespace)
@@ -124,10 +132,11 @@ class EmbeddedHypervisor:
         return False
 
     def restorer(self, activations: Activations) -> EmbeddedRestorer:
-        return EmbeddedRestorer(self)
+        return EmbeddedRestorer(self, activations.records.state_dir)
 
-    def prepare(self, info: DomainInfo, memory_fd: int) -> EmbeddedIncoming:
+    def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> EmbeddedIncoming:
         """Start the process that is to run the guest `info` later, with the image `memory_fd` as its memory (pfn p at
         byte p * PAGE_SIZE, the file at least nr_pfns pages long). The image may change until the guest is started.
+        `state_dir`: for the start gate when the guest reboots; None: the default one.
         """
-        return EmbeddedIncoming(info, memory_fd, self.namespace)
+        return EmbeddedIncoming(info, memory_fd, self.namespace, state_dir)

@@ -79,13 +79,19 @@ def rehearse(namespace: Path) -> str:
 class EmbeddedIncoming:
     """A process that waits to run a guest, as its creator sees it. start() has it run the guest; discard() ends it."""
 
-    def __init__(self, info: DomainInfo, memory_fd: int, namespace: Path) -> None:
+    def __init__(self, info: DomainInfo, memory_fd: int, namespace: Path, state_dir: Path | None = None) -> None:
         size = os.fstat(memory_fd).st_size
         if size < info.nr_pfns * PAGE_SIZE:
             raise HypervisorError(f"the image of {info.name} has {size} octets, too short for {info.nr_pfns} pages")
         self._nr_pfns = info.nr_pfns
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        order = {"info": asdict(info), "namespace": str(namespace), "memory": memory_fd, "socket": theirs.fileno()}
+        order = {
+            "info": asdict(info),
+            "namespace": str(namespace),
+            "memory": memory_fd,
+            "socket": theirs.fileno(),
+            "state_dir": str(state_dir or ""),
+        }
         try:
             self._process = subprocess.Popen(
                 _command(order),
@@ -238,6 +244,7 @@ def main(argv: Sequence[str]) -> int:
         output_limit=int(info.config["output_limit"]),
         paused=bool(request["paused"]),
         term=info.activated_in,
+        state_dir=order["state_dir"],
     )
 
     def started() -> None:

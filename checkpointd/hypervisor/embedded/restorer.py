@@ -10,7 +10,9 @@ from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.port import PAGE_SIZE, NothingWholeError
 
 if TYPE_CHECKING:
-    from checkpointd.authority.activations import Activation
+    from pathlib import Path
+
+    from checkpointd.authority.ownership import Activation
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
     from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
     from checkpointd.hypervisor.port import DomainInfo, Replica
@@ -21,7 +23,9 @@ class EmbeddedRestorer:
     guest is started beforehand, while epochs still arrive, so that start() is quick.
     """
 
-    def __init__(self, hypervisor: EmbeddedHypervisor) -> None:
+    def __init__(self, hypervisor: EmbeddedHypervisor, state_dir: Path | None = None) -> None:
+        """`state_dir`: see EmbeddedHypervisor.prepare()."""
+        self._state_dir = state_dir
         self._hypervisor = hypervisor
         self._incoming: EmbeddedIncoming | None = None
 
@@ -32,7 +36,7 @@ class EmbeddedRestorer:
         if self._incoming is not None and not self._incoming.waits:
             self.discard()
         if self._incoming is None:
-            self._incoming = self._hypervisor.prepare(info, replica.fd)
+            self._incoming = self._hypervisor.prepare(info, replica.fd, self._state_dir)
 
     def committed(self, replica: Replica) -> None:
         """Do nothing, because the guest will run on the image itself."""

@@ -25,9 +25,14 @@ NAME = "disk"  # of the one disk that an embedded guest may have, in DomainInfo.
 BLOCK: int = lib.DISK_BLOCK  # bytes; a guest reads and writes whole blocks
 
 
+def path_of(namespace: Path, uuid: str) -> Path:
+    """Return the file that is a guest's disk in this namespace."""
+    return namespace / f"{uuid}.disk"
+
+
 def make(namespace: Path, uuid: str, size: int) -> Path:
     """Create the disk of a guest, all zero, unless it exists, and return its path."""
-    path = namespace / f"{uuid}.disk"
+    path = path_of(namespace, uuid)
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         if os.fstat(fd).st_size == 0:
@@ -73,7 +78,7 @@ class Volume:
         """Open the disk. Raises HypervisorError if there is none of at least this size, and DomainBusyError if another
         process serves it.
         """
-        path = namespace / f"{uuid}.disk"
+        path = path_of(namespace, uuid)
         self._running, self._writes = path.with_suffix(".running"), path.with_suffix(".writes")
         if not path.exists():
             raise HypervisorError(f"the guest's disk is not here: there is no {path}")

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.authority.processes import HostIdentity, machine_boot
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.domain import MAX_PAGES
 from checkpointd.errors import HypervisorError, NoSuchDomainError, UnfitError
 from checkpointd.hypervisor.port import DomainInfo, EndReason
@@ -41,6 +42,7 @@ class XenHypervisor:
     """Finds the guests of this Xen host, attaches engines to them, and starts guests from replicas. Runs in dom0."""
 
     process_fence = None  # a guest's host is a whole machine, which only a command of the operator's stops
+    creates_volumes = False
 
     def __init__(self, run_dir: Path, allow: Allowances) -> None:
         """Open Xen's libraries. Raises HypervisorError if no Xen runs here, or a release that this adapter was never
@@ -56,6 +58,13 @@ class XenHypervisor:
     @property
     def name(self) -> str:
         return "xen"
+
+    def records(self, state_dir: Path) -> OwnershipStore:
+        return OwnershipStore(state_dir)
+
+    def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
+        paths = specs.paths_of(str(info.config["xl"])) if info.disks else {}
+        return {disk: paths[disk] for disk in info.disks if disk in paths}
 
     def domains(self) -> list[DomainInfo]:
         """Describe every domain except dom0 that has not ended. Their configurations, which only xl knows, are missing:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 STAMP = "/var/lib/lab-provisioned"  # says what is there; written last
 GUEST_DIR = "/root"
 HOTPLUG = ROOT / "deploy/xen/block-checkpointd"
+HOOK = ROOT / "deploy/xen/checkpointd.hook"
 
 
 def provision(machines: Sequence[Machine], say: Callable[[str], None]) -> None:
@@ -50,7 +51,7 @@ def _image(machine: Machine) -> Path:
 
 
 def _install(machine: Machine, package: Path, guest: Path, say: Callable[[str], None]) -> None:
-    content = f"{package.name} {guest.name} samples-{digest([TOOLS, HOTPLUG], *SAMPLES.values())}"
+    content = f"{package.name} {guest.name} samples-{digest([TOOLS, HOTPLUG, HOOK], *SAMPLES.values())}"
     if machine.ssh(f"cat {STAMP}", check=False).out == content:
         return
     say(f"host {machine.name}: installing checkpointd and the guest")
@@ -64,6 +65,8 @@ def _install(machine: Machine, package: Path, guest: Path, say: Callable[[str], 
         machine.put(GUEST_DIR, guest / "initrd.gz", guest / "disk.img", *samples)
     machine.put("/usr/local/sbin", *TOOLS.iterdir())
     machine.put("/etc/xen/scripts", HOTPLUG)
+    machine.ssh("mkdir -p /etc/xen/scripts/vif-post.d")
+    machine.put("/etc/xen/scripts/vif-post.d", HOOK)
     with package.open("rb") as files:
         machine.ssh(
             f"cd {VENV} && rm -rf {payload.PACKAGES}/checkpointd* && tar x"

@@ -11,7 +11,7 @@ import pytest
 from fake_xenstore import BACKEND, FakeXenstore
 from processes import until
 
-from checkpointd.authority.terms import TermStore
+from checkpointd.authority.records import DaemonLock
 from checkpointd.errors import VolumeError
 from checkpointd.hypervisor.xen.disks import script, tables
 from checkpointd.native.recorder import REGION_BYTES
@@ -83,7 +83,7 @@ def test_a_guest_that_reboots_under_protection_keeps_its_device(dom0: Dom0, tmp_
     ).stdout.strip()
     volume = tables.volume_of(table)
     tables.exchange(DEVICE, tables.mirrored(SIZE, volume, tables.number_of(leg), REGION_BYTES, None))
-    with closing(TermStore(dom0.state_dir / "terms/primary" / WEB)):  # as an engine has it
+    with closing(DaemonLock(dom0.state_dir, WEB)):  # as an engine has it
         dom0.remove()
         assert dom0.add(dom0.image) == device
     assert tables.kind(DEVICE) == "mirror"

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+from checkpointd.authority.terms import TermStore
 from fake_disks import FakeComparison
 from fake_xenstore import BACKEND, FakeXenstore
 from processes import until
 from shadow import Shadow
 
-from checkpointd.authority.terms import TermStore
 from checkpointd.block import geometry, stall
 from checkpointd.block.volume import loop_of
 from checkpointd.cli.main import main

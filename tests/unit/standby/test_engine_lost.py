@@ -19,7 +19,7 @@ from standby_stories import (
 )
 
 from checkpointd.authority.fence import HostView
-from checkpointd.authority.terms import Role
+from checkpointd.authority.ownership import Side
 from checkpointd.hypervisor.port import EndReason
 from checkpointd.secondary.standby import RETRY_NS, Standby, State
 from checkpointd.secondary.standby import events as ev
@@ -73,7 +73,7 @@ def test_while_it_is_repeated_a_new_engine_is_waited_for_within_the_limit() -> N
         assert tell(standby, word(now)) == [HEARD]
         assert tell(standby, quiet(now)) == []
     assert tell(standby, quiet(RESTART)) == [ev.Fence(1)]
-    tell(standby, ev.FenceDone(1, FENCED, RESTART), ev.TermStored(2, Role.SECONDARY_ACTIVE))
+    tell(standby, ev.FenceDone(1, FENCED, RESTART), ev.TermStored(2, Side.LOCAL))
     (refused, *_) = tell(standby, word(RESTART))
     assert isinstance(refused, ev.SendRefused)
     assert refused.code == "active"

@@ -32,9 +32,9 @@ from standby_stories import (
     tell,
 )
 
-from checkpointd.authority.activations import Activation, Activations, Phase
+from checkpointd.authority.activations import Activations
 from checkpointd.authority.fence import FenceResult, HostView
-from checkpointd.authority.terms import Role, TermRecord, TermStore
+from checkpointd.authority.ownership import Activation, Ownership, Phase, Side
 from checkpointd.hypervisor.port import EndReason
 from checkpointd.secondary.parting import at_end
 from checkpointd.secondary.standby import RETRY_NS, Standby, State
@@ -48,8 +48,8 @@ def test_silence_alone_leads_to_activation_step_by_step() -> None:
     assert tell(standby, silence()) == [ev.Probe(1)]
     assert tell(standby, silence()) == []
     assert tell(standby, ev.ProbeDone(1, DEAD, 0)) == [ev.Fence(2)]
-    assert tell(standby, ev.FenceDone(2, FENCED, 0)) == [ev.StoreTerm(2, Role.SECONDARY_ACTIVE, 2)]
-    assert tell(standby, ev.TermStored(2, Role.SECONDARY_ACTIVE)) == [ev.StartGuest(1)]
+    assert tell(standby, ev.FenceDone(2, FENCED, 0)) == [ev.StoreTerm(2, Side.LOCAL, 2)]
+    assert tell(standby, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
     assert state(standby) is State.ACTIVATING
     tell(standby, ev.GuestStarted(7))
     assert state(standby) is State.ACTIVE
@@ -78,7 +78,7 @@ def test_planted_activation_waits_for_acked_epochs() -> None:
     assert tell(standby, ev.ProbeDone(1, DEAD, 0)) == []
     assert of_kind(ev.Fence, tell(standby, committed(2))) == [ev.Fence(2)]
     tell(standby, ev.FenceDone(2, FENCED, 0))
-    assert tell(standby, ev.TermStored(2, Role.SECONDARY_ACTIVE)) == [ev.StartGuest(2)]
+    assert tell(standby, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(2)]
 
 
 def test_planted_an_epoch_that_is_whole_and_not_acked_is_not_activated() -> None:
@@ -87,7 +87,7 @@ def test_planted_an_epoch_that_is_whole_and_not_acked_is_not_activated() -> None
     out = tell(standby, ev.FenceDone(2, FENCED, 0))
     assert not of_kind(ev.SendAck, out)
     assert not of_kind(ev.Commit, out)
-    assert tell(standby, ev.TermStored(2, Role.SECONDARY_ACTIVE)) == [ev.StartGuest(1)]
+    assert tell(standby, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
 
 
 def test_a_replica_that_fails_its_last_audit_is_not_activated() -> None:
@@ -195,8 +195,8 @@ def test_a_failed_term_or_start_is_resumed_where_it_stood_and_never_fenced_again
     standby = activating()
     tell(standby, ev.TermFailed("disk full", 0))
     assert state(standby) is State.FAILED
-    assert tell(standby, ev.Tick(RETRY_NS, 0)) == [ev.StoreTerm(2, Role.SECONDARY_ACTIVE, 2)]
-    assert tell(standby, ev.TermStored(2, Role.SECONDARY_ACTIVE)) == [ev.StartGuest(1)]
+    assert tell(standby, ev.Tick(RETRY_NS, 0)) == [ev.StoreTerm(2, Side.LOCAL, 2)]
+    assert tell(standby, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
     tell(standby, ev.StartFailed("address in use", 0))
     assert state(standby) is State.FAILED
     assert tell(standby, ev.Tick(RETRY_NS, 0)) == [ev.StartGuest(1)]
@@ -223,7 +223,7 @@ def test_a_guest_that_is_fenced_and_runs_nowhere_is_owed_until_it_runs_here() ->
     assert standby.owes_guest
     tell(standby, ev.TermFailed("disk full", 0))
     assert (state(standby), standby.owes_guest) == (State.FAILED, True)
-    tell(standby, ev.Tick(RETRY_NS, 0), ev.TermStored(2, Role.SECONDARY_ACTIVE))
+    tell(standby, ev.Tick(RETRY_NS, 0), ev.TermStored(2, Side.LOCAL))
     tell(standby, ev.StartFailed("no memory", RETRY_NS))
     assert (state(standby), standby.owes_guest) == (State.FAILED, True)
     tell(standby, ev.Tick(2 * RETRY_NS, 0), ev.GuestStarted(7))
@@ -267,10 +267,10 @@ def test_a_guest_that_has_lived_on_in_a_higher_term_is_not_taken_back() -> None:
     """The guest's output was open there, so the replica here is older. It is neither kept nor worth a fence."""
     standby = standing_by()
     tell(standby, silence())
-    assert standby.handle(hello(session=2, term=2)) == [ev.StoreTerm(2, Role.NONE, 2)]
+    assert standby.handle(hello(session=2, term=2)) == [ev.StoreTerm(2, Side.PEER, 2)]
     assert standby.handle(ev.ProbeDone(1, DEAD, 0)) == [], "no fence for the old one meanwhile"
     tell(standby, hello(first_epoch=2))  # the old engine comes between: the word that is kept is the last one
-    (dropped, refusal) = standby.handle(ev.TermStored(2, Role.NONE))
+    (dropped, refusal) = standby.handle(ev.TermStored(2, Side.PEER))
     assert isinstance(dropped, ev.DropReplica)
     assert refused([refusal]) == ["term"]
     assert tell(standby, silence(100 * SECOND)) == []
@@ -280,7 +280,7 @@ def test_a_guest_that_has_lived_on_in_a_higher_term_is_not_taken_back() -> None:
 
 def test_a_guest_whose_records_are_lost_is_not_taken_for_an_old_one() -> None:
     """The answer `term` would pause it, and it may be the only one there is."""
-    standby = machine(TermRecord(UUID, 3, Role.NONE, 20_001))
+    standby = machine(Ownership(UUID, 3, next_epoch=20_001))
     assert refused(tell(standby, hello(first_epoch=1))) == ["state"]
     assert refused(tell(standby, hello(first_epoch=10_001))) == ["term"]
     assert refused(tell(standby, hello(first_epoch=1, resume=True))) == ["term"]
@@ -297,7 +297,7 @@ def test_a_higher_term_that_cannot_be_stored_puts_no_fence_off() -> None:
 
 
 def test_a_restarted_secondary_knows_what_it_took_over() -> None:
-    standby = machine(TermRecord(UUID, 2, Role.SECONDARY_ACTIVE, 9))
+    standby = machine(Ownership(UUID, 2, next_epoch=9, promoted=True))
     assert state(standby) is State.ACTIVE
     assert refused(tell(standby, hello(term=1))) == ["term"]
     assert refused(tell(standby, hello(term=2))) == ["active"]
@@ -323,7 +323,7 @@ def test_every_crash_during_activation_leaves_at_most_one_runner(tmp_path: Path)
             break
         crashes += 1
         started = any(isinstance(step, ev.StartGuest) for step in done)
-        assert (record.role is Role.SECONDARY_ACTIVE) or not started
+        assert (record.role is Side.LOCAL) or not started
         again = Standby(POLICY, record, note)
         fenced = any(isinstance(step, ev.Fence) for step in done)
         finished = isinstance(done[-1], ev.ForgetActivation)
@@ -333,7 +333,7 @@ def test_every_crash_during_activation_leaves_at_most_one_runner(tmp_path: Path)
         assert not of_kind(ev.StartGuest, again_silent)
         assert not of_kind(ev.Fence, again_silent)
         out = tell(again, hello(resume=True, guest_here=started))
-        if record.role is Role.SECONDARY_ACTIVE:
+        if record.role is Side.LOCAL:
             assert refused(out) == ["term"]
         else:
             assert of_kind(ev.SendWelcome, out)
@@ -362,7 +362,7 @@ def perform_story(store: TermStore, notes: Activations, crash_at: int) -> list[e
 def perform(step: ev.Instruction, store: TermStore, notes: Activations) -> ev.Event | None:
     match step:
         case ev.StoreTerm(term, role, next_epoch):
-            store.store(TermRecord(UUID, term, role, next_epoch))
+            store.store(Ownership(UUID, term, role, next_epoch))
             return ev.TermStored(term, role)
         case ev.Commit(epoch):
             return committed(epoch)
@@ -396,7 +396,7 @@ def test_a_guest_that_does_not_run_here_any_more_is_not_active() -> None:
 
 @pytest.mark.parametrize("here", [True, False])
 def test_a_later_life_says_at_once_whether_an_activated_guest_still_runs(here: bool) -> None:
-    standby = machine(TermRecord(UUID, 2, Role.SECONDARY_ACTIVE, 20))
+    standby = machine(Ownership(UUID, 2, next_epoch=20, promoted=True))
     assert seen(standby, 1000, here=here) is (State.ACTIVE if here else State.ENDED)
 
 

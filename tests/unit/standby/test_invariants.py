@@ -20,7 +20,7 @@ from standby_stories import (
     tell,
 )
 
-from checkpointd.authority.terms import Role
+from checkpointd.authority.ownership import Side
 from checkpointd.secondary.standby import RETRY_NS, Standby, State
 from checkpointd.secondary.standby import events as ev
 from checkpointd.secondary.standby.session import Epochs
@@ -78,8 +78,8 @@ def test_after_a_silent_one_only_an_operator_has_the_guest_started_and_hears_why
         tell(standby, ev.FenceDone(attempt, NOT_FENCED, attempt * RETRY_NS))
     tell(standby, silence(9 * SECOND))
     (store,) = tell(standby, ev.FenceDone(4, FENCED, 9 * SECOND))
-    assert store == ev.StoreTerm(2, Role.SECONDARY_ACTIVE, 2)
-    assert tell(standby, ev.TermStored(2, Role.SECONDARY_ACTIVE)) == [ev.StartGuest(1)]
+    assert store == ev.StoreTerm(2, Side.LOCAL, 2)
+    assert tell(standby, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
     tell(standby, ev.GuestStarted(7))
     assert (state(standby), standby.doubt) == (State.ACTIVE, "")
 
@@ -110,7 +110,7 @@ def test_a_mistake_that_is_seen_under_a_fence_starts_nothing_unasked_and_keeps_t
 @pytest.mark.usefixtures("in_production")
 def test_a_guest_that_runs_here_runs_on() -> None:
     standby = fencing()
-    tell(standby, ev.FenceDone(2, FENCED, 0), ev.TermStored(2, Role.SECONDARY_ACTIVE), ev.GuestStarted(7))
+    tell(standby, ev.FenceDone(2, FENCED, 0), ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
     assert [type(step) for step in break_it(standby)] == [ev.Alarm]
     assert state(standby) is State.ACTIVE
     assert tell(standby, ev.GuestSeen(True, 0)) == []

@@ -12,9 +12,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from checkpointd.authority.activations import Activation, Phase
 from checkpointd.authority.fence import FenceResult, HostView
-from checkpointd.authority.terms import Role, TermRecord
+from checkpointd.authority.ownership import Activation, Ownership, Phase, Side
 from checkpointd.hypervisor.port import EndReason
 from checkpointd.secondary.standby import Policy, Standby, State
 from checkpointd.secondary.standby import events as ev
@@ -85,7 +84,7 @@ def of_a_guest_that_goes_on(word: ev.Event) -> bool:
 class World(RuleBasedStateMachine):
     @initialize()
     def begin(self) -> None:
-        self.stored = TermRecord(UUID)  # on stable storage
+        self.stored = Ownership(UUID)  # on stable storage
         self.note: Activation | None = None  # so, too
         self.now = 0
         self.epoch = 0
@@ -310,8 +309,8 @@ class World(RuleBasedStateMachine):
             case ev.StoreTerm(term, role, next_epoch) if good:
                 assert term >= self.stored.term
                 assert next_epoch >= self.stored.next_epoch
-                self.stored = TermRecord(UUID, term, role, next_epoch)
-                if role is Role.NONE:
+                self.stored = Ownership(UUID, term, role, next_epoch)
+                if role is Side.PEER:
                     self.note = None
                 self.reset_after_being_superseded()
                 self.tell(ev.TermStored(term, role))
@@ -344,7 +343,7 @@ class World(RuleBasedStateMachine):
             self.note = self.noted(Phase.FENCING)
         for job in self.life.jobs:
             if isinstance(job, ev.StoreTerm) and term_written:
-                self.stored = TermRecord(UUID, job.term, job.role, job.next_epoch)
+                self.stored = Ownership(UUID, job.term, job.role, job.next_epoch)
                 break
         left = self.note
         if left is not None and not left.is_of(self.stored) and not left.is_ahead_of(self.stored):
@@ -397,7 +396,7 @@ class World(RuleBasedStateMachine):
                 assert life.session_term >= self.stored.term, "welcomed below the stored term"
                 assert not life.fencing
                 assert not life.fenced or life.started or not self.runs_here
-                if self.stored.role is Role.SECONDARY_ACTIVE:
+                if self.stored.role is Side.LOCAL:
                     raise AssertionError("welcomed while this side holds the term")
             case ev.SendAck(epoch, part, final):
                 assert life.session is not None
@@ -430,12 +429,12 @@ class World(RuleBasedStateMachine):
                 assert not life.retired
                 assert not life.fenced
                 life.fencing = life.owed = True
-            case ev.StoreTerm(term, Role.SECONDARY_ACTIVE):
+            case ev.StoreTerm(term, Side.LOCAL):
                 assert life.fenced
                 assert term > max(self.stored.term, life.session_term), "a term used before"
             case ev.StartGuest(epoch):
                 assert life.fenced, "started without proof"
-                assert self.stored.role is Role.SECONDARY_ACTIVE, "the term is not stored"
+                assert self.stored.role is Side.LOCAL, "the term is not stored"
                 assert self.stored.term > life.session_term
                 assert epoch == life.replica
                 assert epoch > self.void, "started what the primary was told is not here"
@@ -454,7 +453,7 @@ class World(RuleBasedStateMachine):
     @invariant()
     def reset_after_being_superseded(self) -> None:
         """A higher term was adopted: what was fenced and started is history."""
-        if hasattr(self, "life") and self.stored.role is Role.NONE:
+        if hasattr(self, "life") and self.stored.role is Side.PEER:
             self.life.fenced = self.life.fenced and self.life.session_term >= self.stored.term
 
 

@@ -25,7 +25,7 @@ from standby_stories import (
     tell,
 )
 
-from checkpointd.authority.terms import Role, TermRecord
+from checkpointd.authority.ownership import Ownership, Side
 from checkpointd.hypervisor.port import EndReason
 from checkpointd.secondary.standby import State
 from checkpointd.secondary.standby import events as ev
@@ -33,9 +33,9 @@ from checkpointd.secondary.standby import events as ev
 
 def test_a_session_begins_with_a_stored_term_and_syncs() -> None:
     standby = machine()
-    assert standby.handle(hello()) == [ev.StoreTerm(1, Role.NONE, 1)]
+    assert standby.handle(hello()) == [ev.StoreTerm(1, Side.PEER, 1)]
     assert state(standby) is State.WAITING  # nothing before the term is stored
-    assert standby.handle(ev.TermStored(1, Role.NONE)) == [ev.BeginSession(1), ev.SendWelcome(1, 0, None)]
+    assert standby.handle(ev.TermStored(1, Side.PEER)) == [ev.BeginSession(1), ev.SendWelcome(1, 0, None)]
     assert state(standby) is State.SYNCING
 
 
@@ -103,7 +103,7 @@ def test_a_replica_that_its_guest_has_outrun_keeps_no_standby_from_ending() -> N
 
 
 def test_a_session_that_this_life_does_not_know_has_to_begin_anew() -> None:
-    standby = machine(TermRecord(UUID, 1, Role.NONE, 50))
+    standby = machine(Ownership(UUID, 1, next_epoch=50))
     out = tell(standby, hello(resume=True))
     assert of_kind(ev.SendWelcome, out) == [ev.SendWelcome(1, 0, None)]
     assert not of_kind(ev.SendFullCopyWanted, out)  # the welcome says it; nothing was retired
@@ -137,7 +137,7 @@ def test_a_copy_of_a_guest_takes_nothing_from_an_engine_that_is_heard() -> None:
 
 
 def test_a_copy_that_was_never_replicated_is_not_told_to_forget_the_others_term() -> None:
-    standby = machine(TermRecord(UUID, 3))
+    standby = machine(Ownership(UUID, 3))
     tell(standby, hello(term=3), final(1), committed(1))
     copy = hello(session=5, protected_from="A", again=True)
     assert refused(tell(standby, ev.Tick(0, 0), ev.Heard(1), copy)) == ["busy"]
@@ -145,7 +145,7 @@ def test_a_copy_that_was_never_replicated_is_not_told_to_forget_the_others_term(
 
 def test_the_guest_that_was_taken_over_is_told_so_though_another_is_protected() -> None:
     """The answer makes its host pause the old guest, which must stand still."""
-    standby = machine(TermRecord(UUID, 3))
+    standby = machine(Ownership(UUID, 3))
     tell(standby, hello(term=3), final(1), committed(1))
     assert refused(tell(standby, hello(session=5, protected_from="A", first_epoch=20))) == ["term"]
 
@@ -182,7 +182,7 @@ def test_a_new_engine_keeps_the_replica_until_its_first_epoch_is_whole() -> None
     tell(standby, hello(session=2), ev.PartWhole(2, 2, 0, final=False))
     assert state(standby) is State.STANDBY
     tell(standby, silence(), ev.ProbeDone(1, DEAD, 0), ev.FenceDone(2, FENCED, 0))
-    assert tell(standby, ev.TermStored(2, Role.SECONDARY_ACTIVE)) == [ev.StartGuest(1)]
+    assert tell(standby, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
 
 
 def test_a_guest_of_another_size_is_another_replica() -> None:

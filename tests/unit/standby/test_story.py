@@ -8,7 +8,7 @@ import time
 import pytest
 from standby_stories import SECOND, UUID, activating, active, machine, standing_by, state, tell
 
-from checkpointd.authority.terms import Role, TermRecord
+from checkpointd.authority.ownership import Ownership, Side
 from checkpointd.daemon.history import Change, utc
 from checkpointd.secondary.standby import State
 from checkpointd.secondary.standby import events as ev
@@ -20,7 +20,7 @@ def test_a_failover_is_one_warning_with_all_that_matters(caplog: pytest.LogCaptu
     story = Story(UUID, standby)
     story.begin("shop", "192.0.2.1")
     with caplog.at_level(logging.INFO):
-        tell(standby, ev.TermStored(2, Role.SECONDARY_ACTIVE), ev.GuestStarted(7))
+        tell(standby, ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
         change = story.changed(State.ACTIVATING, 1_700_000_000.0)
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
@@ -58,12 +58,12 @@ def test_a_fence_that_fails_with_other_words_each_second_is_told_each_minute(mon
 
 def test_the_next_life_knows_since_when_a_guest_runs_here() -> None:
     last = Change("secondary", "shop", UUID, "activating", "active", "from epoch 7 of A", 1_700_000_000.0)
-    story = Story(UUID, machine(TermRecord(UUID, 2, Role.SECONDARY_ACTIVE, 20)), last=last)
+    story = Story(UUID, machine(Ownership(UUID, 2, next_epoch=20, promoted=True)), last=last)
     assert (story.name, story.since, story.reason) == ("shop", last.time, last.reason)
 
 
 def test_the_next_life_does_not_tell_of_an_end_again() -> None:
-    standby = machine(TermRecord(UUID, 2, Role.SECONDARY_ACTIVE, 20))
+    standby = machine(Ownership(UUID, 2, next_epoch=20, promoted=True))
     last = Change("secondary", "shop", UUID, "active", "ended", "powered off", 1_700_000_000.0)
     story = Story(UUID, standby, last=last)
     tell(standby, ev.GuestSeen(False, 100 * SECOND))

@@ -5,21 +5,20 @@ from __future__ import annotations
 import pytest
 from standby_stories import POLICY, SECOND, UUID, state
 
-from checkpointd.authority.activations import Activation, Phase
-from checkpointd.authority.terms import Role, TermRecord
+from checkpointd.authority.ownership import Activation, Ownership, Phase, Side
 from checkpointd.secondary.parting import at_end
 from checkpointd.secondary.standby import RESUME_RETRY_NS, Standby, State
 from checkpointd.secondary.standby import events as ev
 
-OURS = TermRecord(UUID, 2, Role.SECONDARY_ACTIVE, 9)
-BEFORE = TermRecord(UUID, 1, Role.NONE, 9)
+OURS = Ownership(UUID, 2, next_epoch=9, promoted=True)
+BEFORE = Ownership(UUID, 1, next_epoch=9)
 
 
 def note(phase: Phase = Phase.SEALED) -> Activation:
     return Activation(UUID, "web", "192.0.2.1", 2, 8, phase, "boot")
 
 
-def life(record: TermRecord, left: Activation) -> Standby:
+def life(record: Ownership, left: Activation) -> Standby:
     return Standby(POLICY, record, left)
 
 
@@ -85,9 +84,9 @@ def test_a_primary_of_a_later_term_makes_it_history_but_not_while_it_is_resumed(
     standby.handle(ev.StartFailed("nothing is left", 0))
     (refused,) = standby.handle(hello(3, guest_here=True))
     assert isinstance(refused, ev.SendRefused)
-    assert standby.handle(hello(3)) == [ev.StoreTerm(3, Role.NONE, 9)]
+    assert standby.handle(hello(3)) == [ev.StoreTerm(3, Side.PEER, 9)]
     assert standby.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [], "nothing is started meanwhile"
-    out = standby.handle(ev.TermStored(3, Role.NONE))
+    out = standby.handle(ev.TermStored(3, Side.PEER))
     assert out == [ev.BeginSession(5), ev.SendWelcome(5, 0, None)]
     assert state(standby) is State.SYNCING
     assert standby.handle(ev.Tick(100 * SECOND, 0)) == []
@@ -121,5 +120,5 @@ def test_a_primary_that_is_back_begins_anew() -> None:
 
 
 def test_a_note_of_another_term_is_void() -> None:
-    assert life(TermRecord(UUID, 3, Role.SECONDARY_ACTIVE, 9), note()).state is State.ACTIVE
-    assert life(TermRecord(UUID, 2, Role.NONE, 9), note()).state is State.WAITING
+    assert life(Ownership(UUID, 3, next_epoch=9, promoted=True), note()).state is State.ACTIVE
+    assert life(Ownership(UUID, 2, next_epoch=9), note()).state is State.WAITING

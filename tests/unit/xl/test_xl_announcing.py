@@ -11,7 +11,7 @@ from fake_xl import FakeDomains
 from processes import until
 from xl_guest import INFO, UUID, Guest, activations_in, fenced, runs
 
-from checkpointd.authority.activations import Phase
+from checkpointd.authority.ownership import Phase
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.xen.restore import announcing
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer

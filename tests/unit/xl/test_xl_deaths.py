@@ -31,7 +31,7 @@ from xl_guest import (
     same,
 )
 
-from checkpointd.authority.activations import Activation, Phase
+from checkpointd.authority.ownership import Activation, Phase
 from checkpointd.authority.processes import identify
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.xen.restore import recovery

@@ -16,8 +16,10 @@ import pytest
 from lab.guests import Guest, ticks
 from parts import part
 
-from checkpointd.authority.activations import Activation, Activations, Phase
+from checkpointd.authority.activations import Activations
+from checkpointd.authority.ownership import Activation, Phase
 from checkpointd.authority.processes import boot_id
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.hypervisor.port import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.lib import open_libs
 from checkpointd.hypervisor.xen.restore.domains import Domains, Found
@@ -112,7 +114,7 @@ class Recorded:
         self.info = DomainInfo(uuid, 1, NAME, NR_PFNS, 24576, "xen", host, {"xl": self.config})
         self.domains = Domains(open_libs())
         self.replica = Replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY))
-        self.activations = Activations(notes.parent / "activations")
+        self.activations = Activations(OwnershipStore(notes.parent))
         self.restorer = XlRestorer(self.domains, notes, self.activations, limits=limits)
         self.restorer.begin(self.info, self.static)
         self._commit(first)
@@ -242,7 +244,7 @@ def test_our_death_leaves_the_guest_paused_and_the_next_life_goes_on(
 def test_an_activation_that_we_die_in_is_finished_by_the_next_life(recording: Path, tmp_path: Path, point: str) -> None:
     die(recording, tmp_path, point)
     before = said()
-    domains, activations = Domains(open_libs()), Activations(tmp_path / "activations")
+    domains, activations = Domains(open_libs()), Activations(OwnershipStore(tmp_path))
     uuid = _uuid(recording)
     try:
         left = activations.load(uuid)

@@ -16,9 +16,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.authority.terms import is_in_use
-from checkpointd.authority.volumes import Volumes, journal_of, loop_of, read_mark
+from checkpointd import start_gate
+from checkpointd.authority.processes import machine_boot
+from checkpointd.authority.records import OwnershipStore, has_primary
+from checkpointd.authority.volumes import journal_of, read_mark
 from checkpointd.block import geometry
+from checkpointd.domain import HostIdentity, domain_identity
 from checkpointd.errors import HypervisorError, VolumeError
 from checkpointd.hypervisor.xen.disks import resize, tables
 
@@ -37,7 +40,7 @@ _BLOCK_LOCK: Final = "var/run/xen-hotplug/block"  # of Xen's own script for disk
 
 def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) -> None:
     """Give a guest its disk. `backend` is the disk's node in xenstore, as libxl names it: "backend/vbd/4/51712". Raises
-    VolumeError if the guest may not have the volume, and HypervisorError.
+    OwnershipError if the start gate refuses the guest, VolumeError and HypervisorError.
     """
     domid = int(backend.split("/")[2])
     domain = f"/local/domain/{domid}"
@@ -48,27 +51,29 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         raise VolumeError(f"{target} is read-only, and needs no `script=block-checkpointd`: take that out of its line")
     if not stat.S_ISBLK(_mode_of(target)) and not stat.S_ISREG(_mode_of(target)):
         raise VolumeError(f"{target} is neither a block device nor a raw file")
-    volumes = Volumes(state_dir)
+    records = OwnershipStore(state_dir)
     if guest:
         uuid, name = guest[0].removeprefix("/vm/"), guest[1]
         device = tables.device_name(uuid, disk)
         stays = _is_protected(device, state_dir, run_dir)  # the guest reboots, and gets it again
-
-        def look() -> None:
-            if _kind(device) is None:  # else the guest's last domain has left it, and _make() frees it
-                _demand_unused(target, root)
-
-        received = name.endswith(_INCOMING)
-        volumes.open(uuid, name.removesuffix(_INCOMING), disk, target, look, received=received, unchanged=stays)
+        if stays and ((known := records.load(uuid).volume(target)) is None or known.disk != disk):
+            raise VolumeError(
+                f"{name} is protected with another volume than {target} as {disk}, so it is not started. End its "
+                "protection, and start it again"
+            )
+        # A device of the guest's last domain is no other user of the volume: _make() frees it.
+        _admit(records, domid, uuid, name, {disk: Path(target)}, exclusive=_kind(device) is None)
         if stays:
             _grow(uuid, run_dir)
-        elif received:  # the guest's memory knows the size of its disk, and this host's volume may be larger
+        elif name.endswith(
+            _INCOMING
+        ):  # the guest's memory knows the size of its disk, and this host's volume may be larger
             mark = read_mark(journal_of(state_dir, uuid))
             _make(device, target, root, mark.disks.get(disk) if mark else None)
         else:
             _make(device, target, root)
     else:
-        volumes.look(target)
+        start_gate.admit_boot_loader(records, Path(target))
         device = _boot_device(disk, target, root)
     with suppress(FileNotFoundError):  # this kernel has no such switch, so it keeps no pages
         (root / _PERSISTENT_GRANTS).write_text("N\n", encoding="ascii")
@@ -80,6 +85,32 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         "hotplug-status": "connected",
     }
     _ask("xenstore-write", *(word for key, value in nodes.items() for word in (f"{backend}/{key}", value)))
+
+
+def admit_vif(backend: str, state_dir: Path) -> None:
+    """Take a guest through the start gate as it gets a network interface, which covers guests without disks. `backend`
+    is the interface's node in xenstore: "backend/vif/4/0". Raises OwnershipError and HypervisorError.
+    """
+    domid = int(backend.split("/")[2])
+    vm, name = _ask("xenstore-read", f"/local/domain/{domid}/vm", f"/local/domain/{domid}/name")
+    _admit(OwnershipStore(state_dir), domid, vm.removeprefix("/vm/"), name, {})
+
+
+def _admit(
+    records: OwnershipStore, domid: int, uuid: str, name: str, disks: dict[str, Path], *, exclusive: bool = True
+) -> None:
+    domain = domain_identity(HostIdentity(machine_boot(), 0, 0), domid)
+    start_gate.admit(
+        records,
+        uuid,
+        name.removesuffix(_INCOMING),
+        domain,
+        disks,
+        incoming=name.endswith(_INCOMING),
+        exclusive=exclusive,
+        # xl may recreate a guest that reboots while its primary is still having the old replica dropped.
+        patience=start_gate.REBOOT_PATIENCE if has_primary(records.state_dir, uuid) else 0.0,
+    )
 
 
 def remove(backend: str, state_dir: Path, run_dir: Path) -> None:
@@ -121,7 +152,7 @@ def _is_protected(device: str, state_dir: Path, run_dir: Path) -> bool:
     if _kind(device) != "mirror":
         return False
     uuid = tables.guest_of(device)
-    if is_in_use(state_dir / "terms" / "primary" / uuid):
+    if has_primary(state_dir, uuid):
         return True
     from checkpointd.hypervisor.xen.disks import leg, rescue  # only now: they load the compiled half
 
@@ -161,7 +192,7 @@ def _as_device(target: str, root: Path) -> Iterator[str]:
     """Give a volume as a block device, for a `with` block. A raw file gets a loop device, which the kernel takes away
     once nothing uses it any more. Raises VolumeError if somebody else uses the volume.
     """
-    _demand_unused(target, root)
+    start_gate.require_unused(Path(target), root)
     if stat.S_ISBLK(_mode_of(target)):
         yield target
         return
@@ -193,20 +224,6 @@ def _loop_devices_locked(root: Path) -> Iterator[None]:
             if os.fstat(lock.fileno()).st_nlink:
                 yield
                 return
-
-
-def _demand_unused(target: str, root: Path) -> None:
-    """Raise VolumeError if a volume is mounted, or another guest or device has it."""
-    if stat.S_ISBLK(_mode_of(target)):
-        try:
-            os.close(os.open(target, os.O_RDWR | os.O_EXCL | os.O_CLOEXEC))
-        except OSError as error:
-            raise VolumeError(
-                f"{target} cannot be used ({error.strerror}): see that it is not mounted, not a part of another "
-                "device, and not given to another guest"
-            ) from error
-    elif loop := loop_of(Path(target), root / "sys/block"):
-        raise VolumeError(f"{target} is in use by /dev/{loop}: see `losetup --list`")
 
 
 def _mode_of(target: str) -> int:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 OPENED: Final = "opened the guest's output"
 LEFT_SHUT: Final = (
     "left the guest's output shut, because a standby may have a replica: start `checkpointd primary` for the guest "
-    "again, or, if the secondary's host is off for good, let it go on by `checkpointd confirm`"
+    "again, or, if the secondary's host is off for good, run `checkpointd standalone GUEST --force`"
 )
 
 

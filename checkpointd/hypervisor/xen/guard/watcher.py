@@ -27,8 +27,9 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from checkpointd.authority.ownership import Ownership
 from checkpointd.authority.processes import HostIdentity, boot_id, is_ending, is_over, open_pidfd, processor_time
-from checkpointd.authority.volumes import Use, Volumes
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.daemon import logs, paths
 from checkpointd.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.hypervisor.port import EndReason
@@ -312,8 +313,7 @@ class Watcher:
         again.
         """
         with contextlib.suppress(CheckpointdError):  # the guest has to stand still, noted or not
-            # Its disks are outdated here. As long as this host is up, nothing else would keep it from being started.
-            Volumes(paths.state_dir()).pass_to(self._uuid, Use.TAKEN)
+            OwnershipStore(paths.state_dir()).update(self._uuid, Ownership.superseded)
         if self._look().ended is EndReason.DESTROYED:
             self._perform(m.taken_over(why))
             return m.Yielded()

@@ -18,7 +18,8 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from checkpointd import faults
-from checkpointd.authority.activations import Phase, lost
+from checkpointd.authority.activations import lost, old_guest
+from checkpointd.authority.ownership import Phase
 from checkpointd.authority.processes import HostIdentity, ProcessWatch, boot_id, identify, start_time
 from checkpointd.directories import make_private
 from checkpointd.errors import HypervisorError
@@ -32,7 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from checkpointd.authority.activations import Activation, Activations
+    from checkpointd.authority.activations import Activations
+    from checkpointd.authority.ownership import Activation
     from checkpointd.domain import DomainInfo
 
     from .receiver import Domains, Found, Limits
@@ -233,7 +235,7 @@ class CrashRecovery:
         )
         if found is None:
             if left.phase is Phase.FINISHED or (left.phase is Phase.SEALED and not self._notes.was_ours(left.uuid)):
-                raise HypervisorError(_was_let_go(left, self._activations.path(left.uuid)))
+                raise HypervisorError(_was_let_go(left))
             raise NothingWholeError(lost(left))
         if not found.paused:
             self._notes.remove(left.uuid)
@@ -286,19 +288,19 @@ def _is_whole(left: Activation, found: Found) -> bool:
     return finished or left.phase is Phase.FINISHED
 
 
-def _was_let_go(left: Activation, note: Path) -> str:
+def _was_let_go(left: Activation) -> str:
     """Say that the guest has run here already, and what to do if it is to run again."""
     return (
         f"an earlier process finished domain {left.domid} of {left.name}, and it is not here any more: it has run, and "
         "has ended or was moved since, so that nothing is built anew. If it is to run, start it on this machine (seen "
-        f"within 10 s); if it runs elsewhere, or is not to, remove {note}, and start this secondary anew"
+        f"within 10 s); if it runs elsewhere, or is not to, run `checkpointd discard {left.name}`"
     )
 
 
 def _uncertain(left: Activation, found: Found) -> str:
     """Say that a paused domain may lack a part of the last acked epoch, and what an operator can do with it."""
     return (
-        f"{left.old_guest}, and nobody runs {left.name}: the process died that activated epoch {left.epoch}, and "
+        f"{old_guest(left)}, and nobody runs {left.name}: the process died that activated epoch {left.epoch}, and "
         f"domain {found.domid} ({found.name}), paused, is what xl had taken in by then: that epoch or an earlier one, "
         f"or part of one if its name ends in {INCOMING}; nothing starts it by itself. If it is good enough, "
         f"`xl unpause {found.domid}`; else `xl destroy {found.domid}`, and start the guest anew on this machine"

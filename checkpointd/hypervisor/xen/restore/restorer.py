@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd import faults
-from checkpointd.authority.activations import Phase
+from checkpointd.authority.ownership import Phase
 from checkpointd.errors import CheckpointdError, StateError
 from checkpointd.hypervisor.port import PAGE_SIZE
 from checkpointd.hypervisor.xen.toolstack import needs, requirements
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from checkpointd.authority.activations import Activation, Activations
+    from checkpointd.authority.activations import Activations
+    from checkpointd.authority.ownership import Activation
     from checkpointd.hypervisor.port import DomainInfo, Replica
 
     from .receiver import Domains

@@ -1,0 +1,100 @@
+"""Sends one request to a secondary and waits for its reply, outside any session (docs/wire-protocol.md, section 4)."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import zmq
+
+from checkpointd.errors import WireError
+from checkpointd.wire import dialling
+from checkpointd.wire.frames import Channel, FrameError, unpack_message
+from checkpointd.wire.messages import decode_payload, encode
+from checkpointd.wire.sockets import DIALLED_HANDSHAKE_MS, next_event, watched_dealer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from checkpointd.wire.keys import KeyPair
+    from checkpointd.wire.messages import FromPrimary
+    from checkpointd.wire.sockets import Context, Endpoint, Socket
+
+Reply = TypeVar("Reply")
+
+_FINAL: Final = (
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH,
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL,
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL,
+)
+
+
+class Connection:
+    """An authenticated connection to a secondary's control port. connect() makes it."""
+
+    def __init__(self, socket: Socket, endpoint: Endpoint, handshake: float) -> None:
+        self.handshake = handshake  # s that it took
+        self._socket = socket
+        self._endpoint = endpoint
+
+    def request(self, message: FromPrimary, reply: type[Reply], timeout: float) -> Reply:
+        """Send `message`, and return the reply of this type. Raises WireError if none arrives within `timeout` s."""
+        session = 1 + secrets.randbelow((1 << 64) - 1)
+        self._socket.send_multipart(encode(message, session=session, term=0))
+        return _reply(self._socket, session, reply, self._endpoint, timeout)
+
+
+@contextmanager
+def connect(context: Context, endpoint: Endpoint, keys: KeyPair, timeout: float) -> Iterator[Connection]:
+    """Connect to a secondary within `timeout` s. The handshake gets the time that it needs. Raises WireError."""
+    with watched_dealer(context, endpoint, keys, dialling.EVENTS) as (socket, monitor):
+        yield Connection(socket, endpoint, _handshake(monitor, endpoint, timeout))
+
+
+def _handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
+    """Wait until the secondary has accepted our key, and return how many seconds that took. Raises WireError with the
+    reason if it does not accept the key.
+    """
+    attempt = dialling.Dialling(endpoint)
+    began_ns = time.monotonic_ns()
+    attempt.begin(began_ns)
+    trouble = dialling.NOBODY.format(endpoint)
+    left = _countdown(timeout)
+    while monitor.poll(round(left() * 1000)):
+        event = next_event(monitor)
+        if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            return (time.monotonic_ns() - began_ns) / 1e9
+        if event == zmq.EVENT_CONNECTED:
+            left = _countdown(timeout + DIALLED_HANDSHAKE_MS / 1000)  # a handshake always ends with an event
+        trouble = attempt.trouble(event, time.monotonic_ns()) or trouble
+        if event in _FINAL:
+            break  # libzmq may try again, but a key that is denied now stays denied
+    raise WireError(trouble)
+
+
+def _reply(socket: Socket, session: int, kind: type[Reply], endpoint: Endpoint, timeout: float) -> Reply:
+    left = _countdown(timeout)
+    while socket.poll(round(left() * 1000)):
+        try:
+            header, payload = unpack_message(socket.recv_multipart(), Channel.CONTROL_TO_PRIMARY)
+            if header.session != session:
+                continue
+            message = decode_payload(header, payload)
+        except FrameError as error:
+            raise WireError(
+                f"{endpoint} answers in words that this side does not know ({error}): run one release on both sides"
+            ) from error
+        if isinstance(message, kind):
+            return message
+    raise WireError(
+        f"{endpoint} accepts this side's key and does not answer within {timeout:g} s: is it stuck, or of "
+        "another release?"
+    )
+
+
+def _countdown(timeout: float) -> Callable[[], float]:
+    """Return a function that tells how many seconds are left of `timeout`, which begins now."""
+    deadline = time.monotonic() + timeout
+    return lambda: max(0.0, deadline - time.monotonic())
