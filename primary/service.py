@@ -120,11 +120,12 @@ class PrimaryService:
         self._metrics = metrics
         self._events: queue.SimpleQueue[e.Event | Known | Read | Word | BaseException] = queue.SimpleQueue()
         info, disks = domain.info, domain.disks
-        self._comparison = (
-            Comparison(disks, lambda question: self._control.send(question), Reader(self._events.put))
-            if disks
-            else None
-        )
+        self._comparison: Comparison | None = None
+        disk_taker = None
+        if disks:
+            reader = Reader(self._events.put)
+            self._comparison = Comparison(disks, lambda question: self._control.send(question), reader)
+            disk_taker = DiskTaker(disks, options.arenas, self._comparison, reader.do, options.disk_copy_rate)
         arena_pages = min(options.arena // PAGE_SIZE, info.nr_pfns)  # no more than the guest has can be dirty
         self._machine = Protection(
             policy_of(options, info, domain.output.depth, arena_pages, disks=disks is not None),
@@ -162,15 +163,7 @@ class PrimaryService:
             unlogged=domain.unlogged,
         )
         self._stager = Stager(
-            domain,
-            self._taker,
-            DiskTaker(disks, term, options.arenas, self._comparison, options.disk_copy_rate)
-            if disks and self._comparison
-            else None,
-            self._figures,
-            metrics,
-            reserve,
-            hold_limit_ns=options.hold_limit,
+            domain, self._taker, disk_taker, self._figures, metrics, reserve, hold_limit_ns=options.hold_limit
         )
         self._control = control(self._deliver, self._events.put)
         self._standby_fence = StandbyFence(options, info, term, self._peer, self._control, self._events.put)

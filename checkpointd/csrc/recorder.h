@@ -35,8 +35,8 @@ struct ck_write {
 
 /* The last epoch that the standby's disks have on stable storage. The engine notes it for the next engine. */
 struct ck_synced {
-    uint8_t store[16];      /* names the standby's disk store; 0: nothing was noted */
-    uint64_t term, epoch;   /* of the engine that sent it */
+    uint8_t session[16];    /* the standby's identifier of the session; 0: nothing was noted */
+    uint64_t epoch;         /* of the engine that sent it */
     uint64_t closed;        /* the recorder's number for the same epoch */
 };
 

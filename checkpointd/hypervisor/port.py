@@ -21,7 +21,7 @@ from checkpointd.errors import HypervisorError
 
 if TYPE_CHECKING:
     import threading
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
     from checkpointd.authority.activations import Activations
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from checkpointd.native import Bitmap
     from checkpointd.native.recorder import Recorder
     from checkpointd.output.port import OutputBuffer
+    from checkpointd.tracking.tracker import Tracker
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.messages import End, Retire
     from checkpointd.wire.sockets import Endpoint
@@ -101,6 +102,11 @@ class Disks(Protocol):
 
     @property
     def recorder(self) -> Recorder: ...
+
+    @property
+    def trackers(self) -> Mapping[int, Tracker]:
+        """The persistent change tracking of each disk that has any, by its place in DomainInfo.disks."""
+        ...
 
     def watch(self) -> None:
         """Have each write recorded from now on. Call Recorder.begin() first. Writes that were not recorded have ended
@@ -319,6 +325,10 @@ class Hypervisor(Protocol):
         this host stands by for the guest, nobody else may write to them. Raises HypervisorError, which says what to do,
         if there is none for a disk.
         """
+        ...
+
+    def change_logs(self, state_dir: Path) -> Path:
+        """Return the directory in which this host keeps the change logs of volumes (tracking/change_log.py)."""
         ...
 
     def unannounced(self, config: str) -> str:

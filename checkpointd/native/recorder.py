@@ -30,8 +30,7 @@ class RecordsLostError(NativeError):
 class Synced(NamedTuple):
     """The last epoch that a standby has said to have on stable storage."""
 
-    store: bytes  # 16 bytes, which name the standby's disk store
-    term: int
+    session: bytes  # 16 bytes: the identifier that the standby gave to the session
     epoch: int  # of the engine that sent it
     closed: int  # the recorder's number for the same epoch
 
@@ -195,16 +194,16 @@ class Recorder:
     def synced(self) -> Synced | None:
         """The epoch that this engine, or one before it, has noted last; None: none was noted."""
         noted = self._state.synced
-        store = bytes(ffi.buffer(noted.store))
-        return Synced(store, noted.term, noted.epoch, noted.closed) if any(store) else None
+        session = bytes(ffi.buffer(noted.session))
+        return Synced(session, noted.epoch, noted.closed) if any(session) else None
 
     @synced.setter
     def synced(self, synced: Synced | None) -> None:
         noted = self._state.synced
-        noted.store = bytes(16)  # first: an engine that dies here has noted nothing
+        noted.session = bytes(16)  # first: an engine that dies here has noted nothing
         if synced is not None:
-            noted.term, noted.epoch, noted.closed = synced.term, synced.epoch, synced.closed
-            noted.store = synced.store
+            noted.epoch, noted.closed = synced.epoch, synced.closed
+            noted.session = synced.session
 
     def close(self) -> None:
         """Let go of the memory. Idempotent. Nobody may read pieces of take() after that."""

@@ -2,32 +2,41 @@
 
 from __future__ import annotations
 
+import base64
 import re
+import struct
 import uuid
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from checkpointd.baseline import REGIONS_MAX, Baseline, SyncPoints, compress, decompress
 from checkpointd.domain import DomainInfo, HostIdentity
 from checkpointd.wire import checks, fields
 from checkpointd.wire.checks import DISKS_MAX as DISKS_MAX
 from checkpointd.wire.resume import PACKED_MAX, ResumePoint
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from checkpointd.wire.fields import Fields
 
 PFNS_MAX: Final = 1 << 36  # 256 TiB of guest
 DOMID_MAX: Final = 0x7FEF  # the last domid of an ordinary domain; those above are Xen's own
-_STORE: Final = re.compile(r"[0-9a-f]{32}")
 _HEX: Final = re.compile(r"([0-9a-f]{2})+")
+_SESSION: Final = re.compile(r"[0-9a-f]{32}")
+_POINTS: Final = struct.Struct("<16sQQ")  # session, first and last epoch
+_POINTS_MAX: Final = 16  # ranges in a baseline; a change log has half as many
+BITMAPS_MAX: Final = 128 << 10  # bytes of all compressed bitmaps in a WELCOME, so that it fits a control frame
 
 
 @dataclass(frozen=True, slots=True)
 class SyncedDisks:
-    """Names the epoch that the secondary's volumes of the guest's disks certainly are, also after a power cut."""
+    """Describes the secondary's volumes of the guest's disks, as they are on stable storage."""
 
-    store: str  # 32 hex digits, which name these volumes and what they have seen
-    term: int
-    epoch: int  # the last one of that term, of any session, that has changed a disk; 0: they are no whole epoch
+    session: str  # 32 random hexadecimal digits, which identify the epochs of the session that WELCOME accepts
+    epoch: int  # the last one, of any session, that has changed a disk; 0: the volumes are no complete epoch
+    # By the disk's place in DomainInfo.disks. A volume without a baseline can differ anywhere.
+    baselines: Mapping[int, Baseline] = field(default_factory=dict)
     resume: ResumePoint | None = None  # how far an interrupted copy has come; only with epoch 0
 
 
@@ -81,23 +90,48 @@ def decode_uuid(document: Fields) -> str:
     return text
 
 
-def encode_disks(disks: SyncedDisks | None) -> dict[str, Any] | None:
-    """Return what WELCOME reports of the secondary's volumes as a JSON object."""
-    if disks is None:
-        return None
-    return {**asdict(disks), "resume": disks.resume.pack().hex() if disks.resume else ""}
+def encode_disks(disks: SyncedDisks) -> dict[str, Any]:
+    """Return the description of the secondary's volumes as a JSON object. Baselines beyond BITMAPS_MAX are omitted."""
+    baselines: list[dict[str, str] | None] = [None] * DISKS_MAX
+    room = BITMAPS_MAX
+    for disk, baseline in disks.baselines.items():
+        dirty = compress(baseline.dirty)
+        if len(dirty) <= room and len(baseline.dirty) <= REGIONS_MAX:
+            room -= len(dirty)
+            points = b"".join(_POINTS.pack(bytes.fromhex(session), *epochs) for session, *epochs in baseline.points)
+            baselines[disk] = {"points": base64.b64encode(points).decode(), "dirty": base64.b64encode(dirty).decode()}
+    resume = disks.resume.pack().hex() if disks.resume else ""
+    return {"session": disks.session, "epoch": disks.epoch, "baselines": dict(enumerate(baselines)), "resume": resume}
 
 
 def decode_disks(document: Fields | None) -> SyncedDisks | None:
     if document is None:
         return None
-    store = document.text("store", 32)
-    if not _STORE.fullmatch(store):
-        document.fail("store", "is not 32 hexadecimal digits")
     packed = document.text("resume", 2 * PACKED_MAX)
     resume = ResumePoint.unpack(bytes.fromhex(packed)) if _HEX.fullmatch(packed) else None
     if packed and resume is None:
         document.fail("resume", "is no resume point")
-    disks = SyncedDisks(store, document.integer("term"), document.integer("epoch"), resume)
+    session = document.text("session", 32)
+    if not _SESSION.fullmatch(session):
+        document.fail("session", "is not 32 hexadecimal digits")
+    listed = document.object("baselines")
+    baselines = {
+        disk: _decode_baseline(each) for disk in range(DISKS_MAX) if (each := listed.optional_object(str(disk)))
+    }
+    listed.done()
+    disks = SyncedDisks(session, document.integer("epoch"), baselines, resume)
     document.done()
     return disks
+
+
+def _decode_baseline(document: Fields) -> Baseline:
+    points = document.octets("points", _POINTS.size, _POINTS_MAX * _POINTS.size)
+    if len(points) % _POINTS.size:
+        document.fail("points", f"is not a multiple of {_POINTS.size} bytes")
+    compressed = document.octets("dirty", 1, BITMAPS_MAX)
+    try:
+        dirty = decompress(compressed)
+    except ValueError:
+        document.fail("dirty", "is not a compressed bitmap")
+    document.done()
+    return Baseline(tuple(SyncPoints(name.hex(), *epochs) for name, *epochs in _POINTS.iter_unpack(points)), dirty)

@@ -554,7 +554,7 @@ def _encode_welcome(welcome: Welcome) -> bytes:
             "secondary": asdict(welcome.secondary),
             "silence_ns": welcome.silence_ns,
             "fence_ns": welcome.fence_ns,
-            "disks": domains.encode_disks(welcome.disks),
+            "disks": domains.encode_disks(welcome.disks) if welcome.disks else None,
         }
     )
 

@@ -57,7 +57,7 @@ class _Question:
 class Reads(Protocol):
     """Has the guest's disks read on another thread. Reader does, and tests have one of their own."""
 
-    def do(self, call: Callable[[], Read]) -> None: ...
+    def do(self, call: Callable[[], Read | None]) -> None: ...
     def close(self) -> None: ...
 
 
@@ -134,16 +134,18 @@ def _digest(disks: Disks, disk: int, region: int, key: DigestKey) -> bytes:
 
 
 class Reader:
-    """The thread that reads the guest's disks for a Comparison. It may hang with a disk, so nobody waits for it."""
+    """The thread that reads the guest's disks for a Comparison, and writes their change logs. It may hang with a disk,
+    so nobody waits for it.
+    """
 
     def __init__(self, post: Callable[[Read | BaseException], None]) -> None:
         """`post` gets each result, on the thread, and an error that must end the daemon."""
         self._post = post
-        self._calls: queue.SimpleQueue[Callable[[], Read] | None] = queue.SimpleQueue()
+        self._calls: queue.SimpleQueue[Callable[[], Read | None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="disk-reader", daemon=True)
         self._thread.start()
 
-    def do(self, call: Callable[[], Read]) -> None:
+    def do(self, call: Callable[[], Read | None]) -> None:
         self._calls.put(call)
 
     def close(self) -> None:
@@ -153,6 +155,7 @@ class Reader:
     def _run(self) -> None:
         try:
             while (call := self._calls.get()) is not None:
-                self._post(call())
+                if (read := call()) is not None:
+                    self._post(read)
         except BaseException as error:  # noqa: BLE001 - without this thread no copy would end
             self._post(error)

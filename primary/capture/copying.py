@@ -1,8 +1,8 @@
 """Has a guest's disks copied, and leaves out regions that the standby has already.
 
-Often nobody knows in which regions the disks of both hosts differ: after a failover, on the way back to the old host;
-if writes have passed unseen; in a first copy. Then each region is compared, and copied only if it differs. If it does
-not, nothing of it is sent, though the guest writes on. This is exact:
+The recorder knows which regions differ while it has seen every write. After a restart of the guest or a failover the
+change logs know (tracking.py). If neither does, as in a first copy, each region is compared, and copied only if it
+differs. If it does not, nothing of it is sent, though the guest writes on. This is exact:
 
 - From the beginning of the copy on, each write of the guest is recorded. All others are on the disk (Disks.watch).
 - Both sides read the region after that. So each byte that the engine reads is what the disk had when the copy began, or
@@ -24,7 +24,7 @@ from checkpointd.errors import HypervisorError
 from checkpointd.native.recorder import REGION_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from checkpointd.hypervisor.port import Disks
     from checkpointd.wire.resume import Span
@@ -44,8 +44,11 @@ _ANEW: Final = bytes.maketrans(bytes([_ASKED, _DIFFERS]), bytes([_DOUBTFUL, _DOU
 class RegionCopy:
     """The copy of one guest's disks. Only the epoch loop's thread may use it."""
 
-    def __init__(self, disks: Disks, comparison: Comparison) -> None:
+    def __init__(self, disks: Disks, comparison: Comparison, dirty: Callable[[int], bytes | None]) -> None:
+        """`dirty`: see ChangeTracking.dirty()."""
         self._disks = disks
+        self._dirty = dirty
+        self._session = b""  # see forget()
         self._recorder = disks.recorder
         self._comparison = comparison
         # One of these for each region of each disk.
@@ -77,9 +80,12 @@ class RegionCopy:
                 break
         return min(first, self._recorder.copy_from)
 
-    def forget(self, resumed: Sequence[Span] = ()) -> None:
-        """Leave nothing to be copied, because a session begins. `resumed`: see ResumePoint.spans."""
-        self._resumed = resumed
+    def forget(self, resumed: Sequence[Span] = (), session: bytes = b"") -> None:
+        """Leave nothing to be copied, because a session begins. `resumed`: see ResumePoint.spans. `session`: its
+        identifier, which replaces the digest in `alike` for regions that both change logs show as clean; b"": the
+        standby needs no list of these.
+        """
+        self._resumed, self._session = resumed, session
         self._comparison.forget()
         self._regions, self._unsettled = [bytearray(len(regions)) for regions in self._regions], 0
         self.alike.clear()
@@ -95,17 +101,30 @@ class RegionCopy:
         self.alike.clear()
         for disk, regions in enumerate(self._regions):
             written, known = self._written(disk, since)
-            if len(written) == known:  # so nobody knows which
-                regions[:] = bytes([_DOUBTFUL]) * len(regions)
-                continue
+            if len(written) == known:  # so the recorder does not know which
+                written, known = [], 0
             regions[:] = regions.translate(_ANEW)
-            regions[known:] = bytes([_DOUBTFUL]) * (len(regions) - known)
+            logged = self._logged(disk, known) if known < len(regions) else None
+            regions[known:] = bytes([_DOUBTFUL if logged is None else _SETTLED]) * (len(regions) - known)
+            written += logged or []
             for region in written:
                 regions[region] = _SETTLED
             if written:
                 self._disks.copy(disk, written)
         self._unsettled = sum(len(regions) - regions.count(_SETTLED) for regions in self._regions)
         self.go_on()
+
+    def _logged(self, disk: int, first: int) -> list[int] | None:
+        """Return the regions from `first` on that the change logs show as dirty, and add the others to `alike`. None:
+        the logs rule out none of them.
+        """
+        dirty = (self._dirty(disk) or b"")[first:]
+        if 0 not in dirty:
+            return None
+        log.info("disk %d: the change logs show %d of %d MiB as dirty", disk, dirty.count(1), len(dirty))
+        if self._session:
+            self.alike += [(disk, region, self._session) for region, bit in enumerate(dirty, first) if not bit]
+        return [region for region, bit in enumerate(dirty, first) if bit]
 
     def _written(self, disk: int, since: int) -> tuple[list[int], int]:
         """Return the regions of a disk that the standby is known to need, and for how many regions from the first on

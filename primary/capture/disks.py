@@ -14,8 +14,11 @@ from . import scrub
 from .copy_rate import CopyRate
 from .copying import RegionCopy
 from .epoch import Frame
+from .tracking import ChangeTracking
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from checkpointd.hypervisor.port import Disks
     from checkpointd.native import DigestKey
     from checkpointd.wire.messages import SyncedDisks
@@ -37,14 +40,20 @@ class DiskTaker:
     """
 
     def __init__(
-        self, disks: Disks, term: int, arenas: int, comparison: Comparison, copy_rate: int | None = None
+        self,
+        disks: Disks,
+        arenas: int,
+        comparison: Comparison,
+        run: Callable[[Callable[[], None]], None],
+        copy_rate: int | None = None,
     ) -> None:
-        """`term`: the term in which the guest lives here. `copy_rate`: see CopyRate."""
-        self._copy = RegionCopy(disks, comparison)
+        """`run`: see ChangeTracking. `copy_rate`: see CopyRate."""
+        self._tracking = ChangeTracking(disks.trackers, run)
+        self._copy = RegionCopy(disks, comparison, self._tracking.dirty)
         self._recorder = disks.recorder
         self._rate = CopyRate(copy_rate)
-        self._term = term
-        self._store = b""  # names the standby's disk store; b"": not known
+        self._session = b""  # the identifier that the standby has given to this session; b"": there is none
+        self._consistent = False  # the standby's volumes were a complete epoch when the session began
         # The standby has, or will have, all that was written up to this epoch, except what a copy under way has not
         # recorded. Later writes come by copy() or take().
         self._since = 0
@@ -71,11 +80,13 @@ class DiskTaker:
     def meet(self, there: SyncedDisks | None) -> None:
         """Begin a session with a standby whose disks are of the epoch `there`; None: the standby has no such disks."""
         noted = self._recorder.synced
-        self._store = bytes.fromhex(there.store) if there else b""
+        self._session = bytes.fromhex(there.session) if there else b""
+        self._consistent = bool(there and there.epoch)
         self._since = 0
         self._has = None
         self._scrub.forget()
-        if noted and there and self._store == noted.store and (there.term, there.epoch) >= (noted.term, noted.epoch):
+        self._tracking.begin(self._session.hex(), there.baselines if there else {})
+        if noted and there and _descends(there, noted, self._recorder.disks):
             self._since = noted.closed
             self._has = scrub.Synced(noted.epoch, noted.closed)
         self._resume(there.resume if there else None)
@@ -92,7 +103,7 @@ class DiskTaker:
             sessions.sort(key=lambda each: each != point.session)  # keep it until the standby has stored a newer one
         self._point = ResumePoint(secrets.randbits(64) | 1, tuple(spans))
         self._recorder.sessions = [self._point.session, *sessions]
-        self._copy.forget(self._point.spans)
+        self._copy.forget(self._point.spans, b"" if self._consistent else self._session)
 
     def copy(self) -> None:
         """Record anew, and have all copied that the standby lacks. Call this while no part is in flight: its records
@@ -130,6 +141,11 @@ class DiskTaker:
         # Without writes the mark is behind records of an earlier part, which may still be in flight.
         self._parts[arena] = (frames, mark if pieces else 0)
         self._changed |= bool(pieces)
+        self._tracking.wrote(pieces)
+        if epoch is not None:
+            self._tracking.closed(epoch, time.monotonic(), changed=self._changed)
+            if self._consistent and self._has is None:  # if nothing differs, the standby reports no synced epoch
+                self._has = scrub.Synced(0, closed)
         if epoch is not None and self._changed:
             if len(self._unsynced) == UNSYNCED:
                 del self._unsynced[1::2]
@@ -164,9 +180,10 @@ class DiskTaker:
     def synced(self, epoch: int) -> None:
         """Note for the next engine that the standby has all epochs up to this one on stable storage."""
         done = [pair for pair in self._unsynced if pair[0] <= epoch]
-        if done and self._store:
+        self._tracking.synced(epoch)
+        if done and self._session:
             self._unsynced = self._unsynced[len(done) :]
-            self._recorder.synced = Synced(self._store, self._term, *done[-1])
+            self._recorder.synced = Synced(self._session, *done[-1])
             self._has = scrub.Synced(*done[-1])
 
     def scrub(self, now: float) -> tuple[list[scrub.Region], int]:
@@ -183,3 +200,12 @@ class DiskTaker:
     def scrubbed(self) -> dict[str, int]:
         """The figures of this comparison (Scrub.status)."""
         return self._scrub.status()
+
+
+def _descends(there: SyncedDisks, noted: Synced, disks: int) -> bool:
+    """Return whether all `disks` volumes of the standby are the epoch `noted`, or a later one of the same session."""
+    return len(there.baselines) == disks and all(
+        1 not in baseline.dirty
+        and any(points.session == noted.session.hex() and points.first >= noted.epoch for points in baseline.points)
+        for baseline in there.baselines.values()
+    )

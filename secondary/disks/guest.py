@@ -23,6 +23,7 @@ from checkpointd.errors import StateError, VolumeSizeError
 from checkpointd.secondary.arrival.budget import Reservation
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
 
+from .baselines import Baselines
 from .files import UndoFile, make_journal, open_exclusively
 from .left import Left, look
 from .records import split
@@ -63,10 +64,11 @@ class GuestDisks:
         find: Callable[[DomainInfo], Mapping[str, Path]],
         *,
         undo_limit: int,
+        change_logs: Path | None = None,
     ) -> None:
         """`area`: bytes of writes that the journal takes at least. `budget`: for writes that wait in memory. `find`
         returns where this host has the guest's disks, or raises HypervisorError. `undo_limit`: the largest size of the
-        undo log, in bytes.
+        undo log, in bytes. `change_logs`: see Baselines.
         """
         self.trouble = ""  # why the last sync() has failed; "": it has not
         # Why a region could not be read, by disk and offset, until it can be. The guest would get that error.
@@ -76,6 +78,7 @@ class GuestDisks:
         self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
+        self._baselines = Baselines(state_dir, uuid, change_logs)
         self._area = area
         self._undo_limit = undo_limit
         self._undo_lost = ""  # the last value of DiskStore.undo_lost that was logged
@@ -181,7 +184,7 @@ class GuestDisks:
         disk does.
         """
         regions = self._regions
-        epoch = synced.epoch if (synced := self.synced) else 0  # first: what is read later may have more
+        epoch = synced.number if (synced := self.synced) else 0  # first: what is read later may have more
         found = []
         for region in range(first, first + count):
             span = regions.span(disk, region)
@@ -211,25 +214,27 @@ class GuestDisks:
         return self._paths if self._store else {}
 
     @property
-    def synced(self) -> SyncedDisks | None:
+    def synced(self) -> Epoch | None:
         """The epoch that the volumes certainly are, also after a power cut; None: they are no whole epoch."""
         store = self._store
-        return SyncedDisks(store.name, *store.synced) if store and store.state is DiskState.WHOLE else None
+        return store.synced if store and store.state is DiskState.WHOLE else None
 
     @property
     def greeting(self) -> SyncedDisks | None:
-        """The epoch that WELCOME names, so that the primary copies only what was written since. Epoch 0: the volumes
-        are no whole epoch, so the copy continues at the resume point, or has all regions. The store has its name in
-        any case, because the primary notes by that what it hears later. None: the guest has no disks.
+        """What WELCOME reports of the volumes, so that the primary copies only what can differ. None: the guest has no
+        disks.
         """
-        store = self._store
-        return self.synced or (SyncedDisks(store.name, 0, 0, store.resume) if store else None)
+        store, synced = self._store, self.synced
+        if store is None or not self._baselines.session:
+            return None
+        baselines = self._baselines.current(store)
+        return SyncedDisks(self._baselines.session, synced.number if synced else 0, baselines, store.resume)
 
     @property
     def synced_epoch(self) -> int:
         """The last epoch of the session that has changed a disk and is on stable storage; 0: there is none."""
         synced = self.synced
-        return synced.epoch if synced and synced.term == self._term and synced.epoch >= self._first else 0
+        return synced.number if synced and synced.term == self._term and synced.number >= self._first else 0
 
     def status(self) -> dict[str, Any] | None:
         """Return what `checkpointd status` shows of the guest's disks here; None: there are none."""
@@ -320,6 +325,7 @@ class GuestDisks:
             self._store.forget()
             self._fit(self._store)
             self._from_nothing = self._store.state is not DiskState.WHOLE and self._regions.lacking > 0
+            self._baselines.begin(self._store, info.disks, paths, Epoch(term, first_epoch))
         self._fits = True
 
     def refuse(self) -> None:
@@ -354,7 +360,7 @@ class GuestDisks:
         self._point, self._committed_point = point or self._point, self._committed_point or point
         try:
             for region in alike:
-                self._regions.alike(*region)
+                self._regions.alike(*region, clean=self._baselines.is_clean(*region))
             if store.state is not DiskState.WHOLE:
                 raise TooLargeError("the volumes are no whole epoch")
             if alone and not final and store.waiting > COPIED and self._undo_limit >= self._area:
@@ -386,6 +392,7 @@ class GuestDisks:
             writes = [*self._writes(frames)]
             if store.state is not DiskState.COPYING:
                 store.copy(self._committed_point)
+            self._baselines.will_write(writes)
             store.lay(writes, self._point)
             if not has_room:
                 store.sync()  # now, because these writes may not wait in memory
@@ -395,6 +402,7 @@ class GuestDisks:
                 raise DiskError(f"a copy of the guest's disks has ended after {self._got} of {size} bytes")
             if final:
                 store.finish(Epoch(self._term, self._epoch))
+                self._baselines.resynced()
                 self._from_nothing = False
         except DiskError as error:
             self._broken = str(error)
@@ -459,7 +467,8 @@ class GuestDisks:
         if not info.disks:
             return
         # No guest has run on them, or there would be no activation to finish.
-        store = self._store = self._open(info, self._find(info), untouched=True)
+        self._paths = self._find(info)
+        store = self._store = self._open(info, self._paths, untouched=True)
         if store.state is DiskState.WHOLE and store.synced == disks:
             self._replica = epoch
             return
@@ -475,6 +484,7 @@ class GuestDisks:
             raise DiskError(problem)
         if self._store is not None:
             epoch, self._given = self._replica, self._store.hand_over()
+            self._baselines.handed_over(self._store, self._paths)
             self.close()
             self._replica = epoch
 
@@ -500,6 +510,7 @@ class GuestDisks:
         try:
             if ended and copied:
                 store.finish(last)
+                self._baselines.resynced()
             elif ended and self._owed:
                 store.commit(last)
             store.sync(final=True)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from checkpointd.authority.volumes import DiskState, journal_of
 
+from .baselines import Baselines
 from .files import UndoFile, open_exclusively
 from .store import DiskStore
 
@@ -26,7 +27,9 @@ class Recovered(NamedTuple):
 
 
 @contextmanager
-def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[Recovered]:
+def recover(
+    state_dir: Path, uuid: str, paths: Mapping[str, Path], change_logs: Path | None = None
+) -> Iterator[Recovered]:
     """Bring the volumes of a guest's replica to their last consistent epoch, and mark them as handed over.
 
     Replays the journal, or rolls an interrupted resync back.
@@ -34,6 +37,8 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
     `paths`: the volume of each disk, such as xvda. The journal and the volumes stay open exclusively during the `with`
     block, so that the secondary cannot take them back before the caller has recorded their new owner. The call can be
     repeated after an error or a crash, as long as no guest has written to the volumes.
+
+    `change_logs`: see Baselines.
 
     Raises StateError if a file cannot be opened, read or written, if the volumes never held a consistent copy, or if
     they were exchanged.
@@ -48,4 +53,7 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
         undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
         store = DiskStore(journal, volumes, undo_file, untouched=True)
         consistent = store.state is DiskState.WHOLE or store.roll_back()
-        yield Recovered(store.hand_over(), store.time or None, consistent)
+        epoch = store.hand_over()
+        if consistent:
+            Baselines(state_dir, uuid, change_logs).handed_over(store, paths)
+        yield Recovered(epoch, store.time or None, consistent)

@@ -72,13 +72,13 @@ class Regions:
                 self._cover(disk, region, ((1 << length // SECTOR) - 1) << within // SECTOR)
             offset += length
 
-    def alike(self, disk: int, region: int, digest: bytes) -> None:
+    def alike(self, disk: int, region: int, digest: bytes, *, clean: bool = False) -> None:
         """Note that the engine leaves a region out, because its own disk has this digest there. Raises DiskError if the
-        disk here was never told to have the same.
+        disk here was never told to have the same. `clean`: the change logs prove it instead (Baselines.is_clean()).
         """
         span = self.span(disk, region)
         told = self._told[disk][region * DIGEST_SIZE : (region + 1) * DIGEST_SIZE] if span else b""
-        if span is None or told != digest or digest in (IN_MEMORY, UNREADABLE):
+        if span is None or not (clean or (told == digest and digest not in (IN_MEMORY, UNREADABLE))):
             raise DiskError(f"the primary has left out MiB {region} of disk {disk}, and it is not alike here")
         self.written(disk, *span[1:])
 

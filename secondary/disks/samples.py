@@ -115,6 +115,10 @@ class Samples:
         """Return the most recently written sample of each disk that has one."""
         return [(disk, samples[0]) for disk, samples in self._disks.items() if samples]
 
+    def offsets(self, disk: str) -> list[int]:
+        """Return where a disk's samples are, in bytes, newest first."""
+        return [sample.offset for sample in self._disks[disk]]
+
     def pack(self) -> bytes:
         """Return PACKED bytes for each disk, in the order of their names."""
         return b"".join(

@@ -19,10 +19,10 @@ from processes import until
 from shadow import Shadow
 
 from checkpointd import faults
+from checkpointd.baseline import SyncPoints
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.embedded.replay import moment, replay
 from checkpointd.hypervisor.port import EndReason
-from checkpointd.native.recorder import Synced
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.embedded.kv import UdpTransport
     from checkpointd.hypervisor.port import Disks, Domain
 
+POINTS = SyncPoints("5" * 32, 7, 9)
 SIZE = 8 << 20  # bytes
 LOAD = "disk:2000@1"
 
@@ -59,8 +60,9 @@ def test_a_reboot_finds_what_was_saved_and_engines_go_on_where_they_were(
         client.request("set", key, key)
     assert client.request("save", "saved").value == "saved"
     with closing(primary.hypervisor.attach(info.domid)) as domain:
-        disks, _, closed = copied(domain, tmp_path / "shadow")
-        disks.recorder.synced = synced = Synced(b"s" * 16, 1, 7, closed)
+        disks, _, _ = copied(domain, tmp_path / "shadow")
+        tracker = disks.trackers[0]
+        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), SIZE, [])
     client.request("reboot")
     after = client_of(info, transports, "after")
     assert (after.request("get", "saved").value, after.request("get", "lost").version) == ("saved", 0)
@@ -70,8 +72,10 @@ def test_a_reboot_finds_what_was_saved_and_engines_go_on_where_they_were(
     assert (again.domid != info.domid, again.disks) == (True, {"disk": SIZE})
     with closing(primary.hypervisor.attach(again.domid)) as domain:
         assert domain.disks is not None
-        assert domain.disks.recorder.synced == synced
-        assert len(domain.disks.recorder.written_after(0, closed)) == 1
+        tracker = domain.disks.trackers[0]
+        baseline = tracker.log.baseline(tracker.era_file, tracker.read)
+        assert baseline is not None
+        assert (baseline.points, sum(baseline.dirty)) == ((POINTS,), 1)
 
 
 def test_a_guest_boots_from_the_disk_of_a_host_that_was_killed(

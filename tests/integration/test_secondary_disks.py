@@ -69,9 +69,11 @@ def test_the_primary_learns_which_epoch_is_on_stable_storage(lab: Lab) -> None:
     lab.restart_secondary(silence=60 * 10**9)
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("epoch") == 2, "what is left")
     assert lab.secondary.domain()["state"] == State.WAITING
-    again = lab.engine(session=8, info=GUEST)
+    again = lab.engine(session=8, info=GUEST, first_epoch=3)
     disks = again.wait(m.Welcome).disks
-    assert (disks.term, disks.epoch) == (1, 2)
+    assert disks.epoch == 2
+    assert disks.baselines[0].points == ((engine.wait(m.Welcome).disks.session, 2, 2),)
+    assert disks.session != disks.baselines[0].points[0].session
 
 
 def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_copied_anew(lab: Lab) -> None:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.port import Disks
     from checkpointd.native import DigestKey
     from checkpointd.primary.capture.comparison import Read
+    from checkpointd.tracking.tracker import Tracker
 
 HEAD = struct.Struct("<IIQQQ")
 
@@ -59,6 +60,7 @@ class FakeDisks:
         format_memory(self._memory, [len(disk) for disk in self.content], ring_bytes)
         self._writer = Writer(self._memory, self._wanted)
         self.recorder = Recorder(self._memory)
+        self.trackers: dict[int, Tracker] = {}
         self.late: list[tuple[int, int, bytes]] = []  # writes that are recorded, and still on their way to the disk
         self.regions: list[tuple[int, int]] = []  # disk and region that are still to be copied
 
@@ -118,9 +120,9 @@ class FakeReader:
     """Reads disks for a comparison when a test wants it: read_some()."""
 
     def __init__(self) -> None:
-        self.calls: list[Callable[[], Read]] = []
+        self.calls: list[Callable[[], Read | None]] = []
 
-    def do(self, call: Callable[[], Read]) -> None:
+    def do(self, call: Callable[[], Read | None]) -> None:
         self.calls.append(call)
 
     def close(self) -> None:
@@ -154,5 +156,5 @@ class FakeComparison(Comparison):
 
     def read_some(self) -> None:
         """Let the engine read the regions of one answer."""
-        if self.reader.calls:
-            self.read(self.reader.calls.pop(0)())
+        if self.reader.calls and (read := self.reader.calls.pop(0)()):
+            self.read(read)

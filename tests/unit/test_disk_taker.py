@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 from fake_disks import FakeComparison, FakeDisks, records
@@ -11,6 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
+from checkpointd.baseline import Baseline, SyncPoints
 from checkpointd.native import DigestKey
 from checkpointd.native.recorder import REGION_BYTES, RecordsLostError, Synced
 from checkpointd.primary.capture import disks
@@ -25,9 +27,15 @@ if TYPE_CHECKING:
 KEY = DigestKey(bytes(32))
 BLOCK = 4096
 SIZES = (2 * REGION_BYTES, REGION_BYTES)
-STORE = "0123456789abcdef0123456789abcdef"
-TERM = 3
-NOTHING = SyncedDisks(STORE, 0, 0)
+SESSION = "0123456789abcdef0123456789abcdef"
+NOTHING = SyncedDisks(SESSION, 0)
+
+
+def replica(epoch: int, session: str = SESSION, dirty: int = 0) -> SyncedDisks:
+    """What a standby reports whose volumes are this epoch of a session, except for `dirty` regions of each."""
+    points = (SyncPoints(session, epoch, epoch),)
+    bitmaps = [(b"\1" * dirty).ljust(size // REGION_BYTES, b"\0") for size in SIZES]
+    return SyncedDisks(SESSION, epoch, {disk: Baseline(points, bitmap) for disk, bitmap in enumerate(bitmaps)})
 
 
 @pytest.fixture
@@ -40,7 +48,7 @@ def guest() -> Iterator[FakeDisks]:
 def begun(guest: FakeDisks, there: SyncedDisks | None = NOTHING) -> DiskTaker:
     """An engine that has begun a session, and copied what there was to copy."""
     comparison = FakeComparison(guest, KEY)
-    taker = DiskTaker(guest, TERM, 2, comparison)
+    taker = DiskTaker(guest, 2, comparison, Mock())
     taker.meet(there)
     taker.copy()
     while taker.to_copy:
@@ -79,19 +87,20 @@ def test_the_next_engine_copies_only_what_the_standby_has_not_synced(guest: Fake
     guest.write(1, 0, b"y" * BLOCK)
     noted = guest.recorder.synced
     assert noted is not None
-    assert (noted.term, noted.epoch) == (TERM, 11)
+    assert (noted.session.hex(), noted.epoch) == (SESSION, 11)
 
     def asks(there: SyncedDisks | None) -> int:
         guest.detach()
-        taker = DiskTaker(guest, TERM, 2, FakeComparison(guest, KEY))
+        taker = DiskTaker(guest, 2, FakeComparison(guest, KEY), Mock())
         taker.meet(there)
         taker.copy()
         return taker.to_copy // REGION_BYTES
 
-    assert asks(SyncedDisks(STORE, TERM, 11)) == 2
-    assert asks(SyncedDisks(STORE, TERM, 12)) == 2, "it knows no better"
-    assert asks(SyncedDisks(STORE, TERM, 10)) == 3, "it has lost what it had"
-    assert asks(SyncedDisks(STORE[::-1], TERM, 12)) == 3, "these are other volumes"
+    assert asks(replica(11)) == 2
+    assert asks(replica(12)) == 2, "it knows no better"
+    assert asks(replica(10)) == 3, "it has lost what it had"
+    assert asks(replica(12, SESSION[::-1])) == 3, "a higher epoch of another session is no descendant"
+    assert asks(replica(12, dirty=1)) == 3, "a guest has written to these volumes"
     assert asks(None) == asks(NOTHING) == 3
 
 
@@ -118,7 +127,7 @@ def test_regions_that_the_standby_has_already_are_named_and_not_sent(guest: Fake
     there = [bytearray(content) for content in guest.content]
     there[0][REGION_BYTES] ^= 1
     comparison = FakeComparison(guest, KEY)
-    taker = DiskTaker(guest, TERM, 2, comparison)
+    taker = DiskTaker(guest, 2, comparison, Mock())
     taker.meet(NOTHING)
     taker.copy()
     assert taker.to_copy == sum(SIZES)
@@ -149,7 +158,7 @@ class Model(RuleBasedStateMachine):
     def begin(self) -> None:
         self.guest.detach()
         self.comparison = FakeComparison(self.guest, KEY)
-        self.taker = DiskTaker(self.guest, TERM, 2, self.comparison)
+        self.taker = DiskTaker(self.guest, 2, self.comparison, Mock())
         self.taker.meet(self.there)
         self.copies = True  # copy() has to come next
         # The arena of each part in flight; for a final part its epoch, and the guest's disks at that moment.
@@ -235,7 +244,7 @@ class Model(RuleBasedStateMachine):
         if epoch is None:
             return
         self.apply()
-        self.there = SyncedDisks(STORE, TERM, epoch)
+        self.there = replica(epoch)
         same = self.volumes == then  # not in the assertion: pytest would look for the difference for hours
         assert same, "the standby has another disk"
 

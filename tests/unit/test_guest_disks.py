@@ -292,7 +292,7 @@ def test_what_a_guest_wrote_before_it_ended_is_on_the_volumes(host: Host, reason
     assert note.use is (Use.FREE if reason is EndReason.POWEROFF else Use.STANDBY)
     host.disks.begin(INFO, 1, 3)
     assert host.disks.synced is not None
-    assert host.disks.synced.epoch == 2, "only what differs is copied then"
+    assert host.disks.synced.number == 2, "only what differs is copied then"
 
 
 def test_a_guest_that_ends_once_its_disks_are_copied_has_them_here(host: Host) -> None:
@@ -404,7 +404,7 @@ def test_the_right_volume_may_come_back(host: Host) -> None:
         (host.directory / "xvda").write_bytes(content)
         host.disks = host.process()
         host.disks.begin(INFO, 1, 4)
-        assert (host.disks.synced.epoch if host.disks.synced else None) == epoch
+        assert (host.disks.synced.number if host.disks.synced else None) == epoch
         host.disks.close()
 
 

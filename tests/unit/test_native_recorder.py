@@ -131,8 +131,8 @@ def test_what_the_standby_has_is_there_for_the_next_engine(sides: tuple[Mortal, 
     assert engine.synced is None
     assert engine.written_after(1, 0) == [0, 1, 2]
     closed = engine.close_epoch()
-    engine.synced = Synced(b"0123456789abcdef", 3, 77, closed)
-    assert engine.synced == Synced(b"0123456789abcdef", 3, 77, closed)
+    engine.synced = Synced(b"0123456789abcdef", 77, closed)
+    assert engine.synced == Synced(b"0123456789abcdef", 77, closed)
     assert REGION_BYTES == 1 << 20
 
 

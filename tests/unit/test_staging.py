@@ -45,7 +45,7 @@ def staged_with(disks: FakeDisks, output_closed: list[int], *, status: int = 0) 
     order = Mock()
     order.key = DigestKey(bytes(32))
     order.frames.return_value = []
-    taker = DiskTaker(disks, 1, 1, Mock())
+    taker = DiskTaker(disks, 1, Mock(), Mock())
     taker.copy()
     disks.write(0, 0, b"x" * 4096)
 
@@ -81,7 +81,7 @@ def test_an_epoch_whose_writes_are_lost_is_undone(disks: FakeDisks) -> None:
     order = Mock()
     order.take.return_value = Mock(resume_status=0, status=0, closed=(disks.recorder.close_epoch(), 7), still_ns=0)
     stager = Stager(
-        Mock(output=order.output), order, DiskTaker(disks, 1, 1, Mock()), Mock(), Mock(), Mock(), hold_limit_ns=0
+        Mock(output=order.output), order, DiskTaker(disks, 1, Mock(), Mock()), Mock(), Mock(), Mock(), hold_limit_ns=0
     )
     assert stager.pause(e.Pause(0, 1, 0, close_output=True)) == e.WritesLost()
     assert order.mock_calls[-2:] == [call.dirty.take_back(0), call.output.open()]

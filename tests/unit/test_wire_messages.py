@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from checkpointd.baseline import Baseline, SyncPoints
 from checkpointd.hypervisor.port import DomainInfo, EndReason, HostIdentity
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, FrameError, Header, Kind, pack
 from checkpointd.wire.messages import (
@@ -81,6 +82,12 @@ u32 = st.integers(0, 2**32 - 1)
 u64 = st.integers(0, 2**64 - 1)
 text = st.text(st.characters(min_codepoint=33).filter(str.isprintable), max_size=64)
 i63 = st.integers(0, 2**63 - 1)
+session_ids = st.uuids().map(lambda name: name.hex)
+baselines = st.builds(
+    Baseline,
+    st.lists(st.builds(SyncPoints, session_ids, i63, i63), min_size=1, max_size=3).map(tuple),
+    st.lists(st.integers(0, 1)).map(bytes),
+)
 seeds = st.binary(min_size=32, max_size=32)
 
 
@@ -105,7 +112,7 @@ messages = st.one_of(
         st.builds(HostIdentity, text, st.integers(1, 2**31 - 1), i63, text),
         st.integers(1, 2**63 - 1),
         st.integers(1, 2**63 - 1),
-        st.none() | st.builds(SyncedDisks, st.uuids().map(lambda name: name.hex), i63, i63),
+        st.none() | st.builds(SyncedDisks, session_ids, i63, st.dictionaries(st.integers(0, 15), baselines)),
     ),
     st.builds(Refused, st.just(SESSION), st.just(TERM), st.sampled_from(["term", "memory"]), text),
     st.builds(Echo, u64, u64, st.none() | u64, u64, u64),

@@ -9,26 +9,49 @@ import os
 from typing import TYPE_CHECKING
 
 from checkpointd.block.stall import PendingCalls
+from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.volume import NAME
 from checkpointd.native.recorder import REGION_BYTES, Recorder
+from checkpointd.tracking import era_map
+from checkpointd.tracking.change_log import ChangeLog
+from checkpointd.tracking.tracker import Tracker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from pathlib import Path
 
     from checkpointd.block.stall import Stall
     from checkpointd.hypervisor.embedded.protocol import Message
+    from checkpointd.hypervisor.port import DomainInfo
 
 
 IN_ORDER = 4096  # regions in one order, so that it is no longer than a message may be
+ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cost little
+
+
+def tracker_of(info: DomainInfo, era_file: Path) -> Tracker:
+    """Return the change tracking of a running guest's disk, whose host writes this era map."""
+    return Tracker(
+        ChangeLog(era_file.parent, info.uuid, NAME),
+        era_file,
+        info.disks[NAME],
+        ERA,
+        lambda: era_map.read(era_file, era_map.Format.FLAT),
+        lambda: toolstack.next_era(info),
+    )
 
 
 class EmbeddedDisks:
     """The recorded disk of one embedded guest, until the domain is closed."""
 
-    def __init__(self, order: Callable[[Message], Message], memory: int, wanted: int, file: int, size: int) -> None:
+    def __init__(
+        self, order: Callable[[Message], Message], tracker: Tracker, memory: int, wanted: int, file: int, size: int
+    ) -> None:
         """Take over the descriptors: the recorder's memory, the eventfd that says that it is half full, and the disk's
         file, which may be larger than the disk's `size` in bytes. `order` gives an order to the guest's host. Raises
         NativeError.
         """
+        self.trackers = {0: tracker}
         self._order = order
         self._wanted = wanted
         self._file = file

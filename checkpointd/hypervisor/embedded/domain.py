@@ -13,7 +13,7 @@ from typing import Any
 from checkpointd import faults
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.embedded import protocol, records
-from checkpointd.hypervisor.embedded.disks import EmbeddedDisks
+from checkpointd.hypervisor.embedded.disks import EmbeddedDisks, tracker_of
 from checkpointd.hypervisor.embedded.host import REASONS
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS, arm, ffi, lib
 from checkpointd.hypervisor.embedded.output import EmbeddedOutput
@@ -57,8 +57,9 @@ class EmbeddedDomain:
         self._disks: EmbeddedDisks | None = None
         try:
             if of_disk:
+                tracker = tracker_of(self._info, Path(answer["era_file"]))
                 self._disks = EmbeddedDisks(
-                    self._call, of_disk[0], of_disk[1], of_disk[2], sum(self._info.disks.values())
+                    self._call, tracker, of_disk[0], of_disk[1], of_disk[2], sum(self._info.disks.values())
                 )
             self._arm_faults()
         except BaseException:

@@ -193,7 +193,7 @@ class Host:
                 key.fileobj.close()
         self._selector.close()
         if self._volume is not None and lib.disk_settle(ffi.addressof(self._pointer.disk)) == 0:
-            self._volume.keep_writes()
+            self._volume.stop()
         lib.host_free(self._pointer)
         self._pointer = None
         self.place.close()
@@ -291,6 +291,10 @@ class Host:
                 else:
                     regions = [int(region) for region in request["regions"]]
                     lib.disk_copy(disk, regions, len(regions))
+            case "next-era":
+                if self._volume is None:
+                    raise HypervisorError("this guest has no disk")
+                answer = {"era": lib.disk_next_era(ffi.addressof(self._pointer.disk))}
             case "pause" | "unpause" as op:
                 lib.host_pause(self._pointer, op == "pause")
             case "balloon":
@@ -325,7 +329,7 @@ class Host:
         try:
             self._answer(
                 connection,
-                {"info": asdict(self._info())},
+                {"info": asdict(self._info()), "era_file": self._volume and str(self._volume.era_file)},
                 (memory, host.control_fd, host.kick, host.note, host.nic.leaves, host.nic.waits, mapper[0], *of_disk),
             )
         finally:

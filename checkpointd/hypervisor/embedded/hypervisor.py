@@ -116,12 +116,15 @@ class EmbeddedHypervisor:
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         """Return the file of the guest's disk. If the guest runs elsewhere, this host will stand by for it: the file is
-        made if it is missing, and what is known of earlier writes to it is forgotten.
+        made if it is missing.
         """
         if not Path(info.host.control).is_relative_to(self.namespace):
             paths.private(self.namespace)
-            volume.forget_writes(self.namespace, info.uuid)
         return {name: volume.make(self.namespace, info.uuid, size) for name, size in info.disks.items()}
+
+    def change_logs(self, state_dir: Path) -> Path:
+        """Return the directory of the disks, because a guest's host needs no state directory."""
+        return self.namespace
 
     def unannounced(self, config: str) -> str:
         """Return "" always: an embedded guest has the addresses of its machine."""

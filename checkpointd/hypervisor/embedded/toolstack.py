@@ -73,6 +73,11 @@ def look(info: DomainInfo, timeout: float = protocol.TIMEOUT) -> GuestView:
     return GuestView(**{**fields, "info": parse_info(fields["info"])})
 
 
+def next_era(info: DomainInfo) -> int:
+    """Start a new era of the guest's disk, and return its number (Tracker.next_era)."""
+    return int(_order(info, {"op": "next-era"}, protocol.TIMEOUT)["era"])
+
+
 def pause(info: DomainInfo) -> None:
     """Pause the guest until unpause(). An engine that attaches or detaches meanwhile does not let it run on."""
     _order(info, {"op": "pause"}, protocol.TIMEOUT)

@@ -3,23 +3,26 @@ stays when the guest ends, so that a guest of the same UUID boots from it.
 
 UUID.disk     what the guest has written. The guest's host locks it (flock)
 UUID.running  the memory of the recorder (csrc/recorder.h) while a host serves the disk
-UUID.writes   that memory, from a host that has ended in order. It tells the next host when each region was written, so
-              that an engine has to copy only what the standby lacks. After any other end there is no such file
+UUID.disk.*   the change log (tracking/change_log.py), from which an engine learns which regions the standby is missing
 """
 
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 from typing import TYPE_CHECKING
 
-from checkpointd.authority import durable
 from checkpointd.block import geometry
 from checkpointd.errors import DomainBusyError, HypervisorError
 from checkpointd.hypervisor.embedded.lib import check, lib
+from checkpointd.tracking.change_log import ChangeLog
+from checkpointd.tracking.era_map import Format
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+log = logging.getLogger(__name__)
 
 NAME = "disk"  # of the one disk that an embedded guest may have, in DomainInfo.disks
 BLOCK: int = lib.DISK_BLOCK  # bytes; a guest reads and writes whole blocks
@@ -66,11 +69,6 @@ def _lock(fd: int, path: Path) -> None:
         raise DomainBusyError(f"another guest runs from the disk {path}: end that one first") from error
 
 
-def forget_writes(namespace: Path, uuid: str) -> None:
-    """Forget when each region of the disk was written, because somebody else than the guest's host writes to it now."""
-    durable.remove(namespace, f"{uuid}.writes")  # if a power cut brought it back, it would be wrong
-
-
 class Volume:
     """A guest's disk, which this process serves until close() or until the process dies."""
 
@@ -79,7 +77,8 @@ class Volume:
         process serves it.
         """
         path = path_of(namespace, uuid)
-        self._running, self._writes = path.with_suffix(".running"), path.with_suffix(".writes")
+        self._running = path.with_suffix(".running")
+        self._change_log = ChangeLog(namespace, uuid, NAME)
         if not path.exists():
             raise HypervisorError(f"the guest's disk is not here: there is no {path}")
         if (there := geometry.measure(path).size) < size:
@@ -88,10 +87,11 @@ class Volume:
         try:
             _lock(self._fds[0], path)
             self._fds.append(self._make_memory(size))
+            self.era_file = self._change_log.start(path, size, Format.FLAT)
+            self._fds.append(os.open(self.era_file, os.O_RDWR | os.O_CLOEXEC))
         except BaseException:
             self.close()
             raise
-        forget_writes(namespace, uuid)
 
     def _make_memory(self, size: int) -> int:
         """Make the recorder's memory. It is always a new file: the engine of an earlier host may still read that of
@@ -99,32 +99,24 @@ class Volume:
         """
         self._running.unlink(missing_ok=True)
         memory = os.open(self._running, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        before = -1
         try:
-            if self._writes.exists():
-                before = os.open(self._writes, os.O_RDWR | os.O_CLOEXEC)
-            check(lib.disk_memory(memory, size, before), "no memory to record what the guest writes to its disk")
+            check(lib.disk_memory(memory, size), "no memory to record what the guest writes to its disk")
         except BaseException:
             os.close(memory)
             raise
-        finally:
-            if before >= 0:
-                os.close(before)
         return memory
 
     def hand_over(self) -> list[int]:
-        """Return the descriptors of the disk and of the recorder's memory, which are the caller's from now on."""
+        """Return the descriptors of the disk, the recorder's memory and the era map. The caller has to close them."""
         fds, self._fds = self._fds, []
         return fds
 
-    def keep_writes(self) -> None:
-        """Let the next host take over when each region was written. Nobody may write to the disk after this call."""
-        memory = os.open(self._running, os.O_RDONLY | os.O_CLOEXEC)
+    def stop(self) -> None:
+        """Record a clean stop in the change log. The disk must not be written after this call."""
         try:
-            os.fsync(memory)
-        finally:
-            os.close(memory)
-        self._running.rename(self._writes)
+            self._change_log.stop(self.era_file)
+        except OSError as error:
+            log.warning("cannot store the fingerprint of the guest's disk: %s", error)
 
     def close(self) -> None:
         """Let go of what was not handed over. Idempotent."""

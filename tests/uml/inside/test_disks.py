@@ -136,7 +136,7 @@ class Guest:
     def copy_what_differs(self) -> int:
         """Begin a session with a shadow of which nobody knows what it lacks. Returns how many bytes were shipped."""
         comparison = FakeComparison(self.disks, KEY)
-        copy = RegionCopy(self.disks, comparison)
+        copy = RegionCopy(self.disks, comparison, lambda _: None)
         self.disks.recorder.begin()
         copy.begin(0)
         shipped = 0

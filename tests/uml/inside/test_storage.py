@@ -91,7 +91,7 @@ class Host:
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": size})
         with closing(XenDisks(info, self.run_dir, print)) as disks:
             shadow, comparison = Shadow(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
-            copy = RegionCopy(disks, comparison)
+            copy = RegionCopy(disks, comparison, lambda _: None)
             disks.recorder.begin()
             copy.begin(0)
 

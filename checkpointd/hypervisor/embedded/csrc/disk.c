@@ -21,28 +21,9 @@
 
 /* ---- the recorder's memory ---- */
 
-int disk_memory(int fd, uint64_t bytes, int before)
+int disk_memory(int fd, uint64_t bytes)
 {
-    struct ck_recorder *old, *new;
-    int rc = ck_recorder_format(fd, &bytes, 1, RING);
-
-    if (rc != 0 || before < 0 || ck_recorder_map(before, -1, &old) != 0)
-        return rc;
-    rc = ck_recorder_map(fd, -1, &new);
-    if (rc == 0) {
-        const struct ck_recorder_state *was = ck_recorder_state(old);
-        struct ck_recorder_state *state = ck_recorder_state(new);
-
-        if (was->nr_disks == 1 && was->disk_bytes[0] == bytes) {
-            memcpy(ck_recorder_regions(new), ck_recorder_regions(old), state->nr_regions * 8);
-            state->open_epoch = LOAD(was->open_epoch) + 1;
-            state->synced = was->synced;
-            memcpy(state->sessions, was->sessions, sizeof state->sessions);
-        }
-        ck_recorder_free(new);
-    }
-    ck_recorder_free(old);
-    return rc;
+    return ck_recorder_format(fd, &bytes, 1, RING);
 }
 
 /* ---- the thread ---- */
@@ -60,6 +41,25 @@ static bool zero(const void *data, uint64_t bytes)
         if (memcmp((const uint8_t *)data + at, zeros, DISK_BLOCK) != 0)
             return false;
     return true;
+}
+
+/* Put the era of a batch's regions on stable storage. */
+static int write_intent(struct disk *disk, const struct disk_order *orders, uint32_t nr, uint32_t era)
+{
+    bool changed = false;
+
+    for (uint32_t i = 0; i < nr; i++) {
+        uint64_t region = orders[i].block * DISK_BLOCK / CK_REGION_BYTES;
+
+        if (disk->eras[region] == era)
+            continue;
+        ssize_t n = pwrite(disk->era_map, &era, sizeof era, (off_t)(region * sizeof era));
+        if (n != sizeof era)
+            return n < 0 ? -errno : -ENOSPC;
+        disk->eras[region] = era;
+        changed = true;
+    }
+    return changed && fdatasync(disk->era_map) != 0 ? -errno : 0;
 }
 
 /* Bring one batch to the disk. Recorded first: what the guest knows to be written is in the record. */
@@ -160,12 +160,14 @@ static void nap(struct disk *disk)
 static int write_queued(struct disk *disk)
 {
     struct disk_order orders[DISK_SLOTS];
-    uint32_t nr = disk->nr_busy = disk->nr_queued;
+    uint32_t nr = disk->nr_busy = disk->nr_queued, era = disk->era;
 
     memcpy(orders, disk->queued, nr * sizeof *orders);
     disk->nr_queued = 0;
     pthread_mutex_unlock(&disk->lock);
-    int rc = write_batch(disk, orders, nr);
+    int rc = write_intent(disk, orders, nr, era);
+    if (rc == 0)
+        rc = write_batch(disk, orders, nr);
     pthread_mutex_lock(&disk->lock);
     for (uint32_t i = 0; i < nr && rc == 0; i++)
         disk->done[disk->nr_done++] = orders[i].slot;
@@ -219,15 +221,16 @@ static void *run_disk(void *argument)
 
 /* ---- for the guest's host ---- */
 
-int disk_init(struct disk *disk, int fd, int memory, int kick, struct fault_rules *faults)
+int disk_init(struct disk *disk, int fd, int memory, int era_map, int kick, struct fault_rules *faults)
 {
     off_t bytes = lseek(fd, 0, SEEK_END);
 
     if (bytes < DISK_BLOCK)
         return -EINVAL;
     disk->wants = calloc((uint64_t)bytes / CK_REGION_BYTES + 1, sizeof *disk->wants);
+    disk->eras = calloc((uint64_t)bytes / CK_REGION_BYTES + 1, sizeof *disk->eras);
     disk->wanted = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    int rc = disk->wants && disk->wanted >= 0 ? ck_recorder_map(memory, disk->wanted, &disk->recorder) : -ENOMEM;
+    int rc = disk->wants && disk->eras && disk->wanted >= 0 ? ck_recorder_map(memory, disk->wanted, &disk->recorder) : -ENOMEM;
     if (rc != 0) {      /* the end of this process, which frees the rest (host.py) */
         disk->wanted = -1;
         return rc;
@@ -236,6 +239,8 @@ int disk_init(struct disk *disk, int fd, int memory, int kick, struct fault_rule
     disk->copied = size_of(disk);
     disk->fd = fd;
     disk->memory = memory;
+    disk->era_map = era_map;
+    disk->era = 1;
     disk->kick = kick;
     disk->faults = faults;
     pthread_mutex_init(&disk->lock, NULL);
@@ -276,6 +281,8 @@ void disk_stop(struct disk *disk)
     }
     ck_recorder_free(disk->recorder);
     free(disk->wants);
+    free(disk->eras);
+    close(disk->era_map);
     close(disk->wanted);
     close(disk->memory);
     close(disk->fd);
@@ -318,13 +325,29 @@ int disk_find(const struct disk *disk, struct disk_block *block)
 
 /* ---- for an engine ---- */
 
-void disk_watch(struct disk *disk)
+/* Wait for the end of the batch that is being written, if any. The lock is held. */
+static void await_batch(struct disk *disk)
 {
-    pthread_mutex_lock(&disk->lock);
     uint64_t batches = disk->batches;
 
     while (disk->nr_busy && disk->batches == batches && !disk->failure)
         pthread_cond_wait(&disk->changed, &disk->lock);
+}
+
+uint32_t disk_next_era(struct disk *disk)
+{
+    pthread_mutex_lock(&disk->lock);
+    uint32_t era = ++disk->era;
+
+    await_batch(disk);
+    pthread_mutex_unlock(&disk->lock);
+    return era;
+}
+
+void disk_watch(struct disk *disk)
+{
+    pthread_mutex_lock(&disk->lock);
+    await_batch(disk);
     disk->copies++;
     disk->copied = size_of(disk);   /* records of the region that the copy is in may be lost */
     find_region(disk);

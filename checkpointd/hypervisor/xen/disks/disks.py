@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from checkpointd.domain import DomainInfo
     from checkpointd.hypervisor.xen.disks.tables import Device
     from checkpointd.native.recorder import Recorder
+    from checkpointd.tracking.tracker import Tracker
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +71,7 @@ class XenDisks:
         except BaseException:
             leg.close()
             raise
+        self.trackers: dict[int, Tracker] = {}
         self._wanted = os.dup(leg.wanted)
         self._lock = threading.Lock()  # guards the disks, whose tables both watch() and the thread change
         self._blind = False  # the guest's writes are recorded in memory that this engine does not have

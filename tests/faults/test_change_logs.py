@@ -1,0 +1,171 @@
+"""With real daemons: after a failover or a restart, a resync reads and sends only the regions that have changed."""
+
+from __future__ import annotations
+
+import filecmp
+import os
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+from leaks import nothing_leaks
+from processes import until
+
+from checkpointd.baseline import REGION_BYTES
+from checkpointd.demo.rig import PATIENCE, Daemon, Rig
+from checkpointd.hypervisor.embedded.disks import tracker_of
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from checkpointd.domain import DomainInfo
+
+UUID = "3f1c0a52-7a55-4b0e-9d43-6f1f6a0c35aa"
+METER = Path(__file__).parents[1] / "support" / "disk_meter"
+SAVES = 20  # before the failure, in different regions of a large disk
+SMALL = 64 << 20  # bytes
+
+pytestmark = pytest.mark.slow
+
+
+class Hosts:
+    """Two hosts, the namespaces "primary" and "secondary", and one guest with a disk."""
+
+    def __init__(self, rig: Rig, transport: UdpTransport, address: str) -> None:
+        self.rig, self.transport, self._address = rig, transport, address
+        self._meter = rig.directory / "meter"
+        self._clients = 0
+
+    def boot(self, size: int, faults: str = "") -> Daemon:
+        arguments = ("--listen", self._address, "--uuid", UUID, "--memory", "2MiB", "--disk", f"{size >> 20}MiB")
+        return self.rig.guest_is_up(self.rig.guest(4, *arguments, faults=faults))
+
+    def protect(self, source: str, target: str, *, plant: bool = False) -> tuple[Daemon, Daemon, Counter[str]]:
+        """Protect the guest. Return both daemons, and the bytes that both hosts have read and sent for that."""
+        self.client().request("ping")  # the guest has read its disk, as it does at each boot
+        self._meter.write_text("")
+        host, plain = self.info(source).host.pid, self.rig.environment
+        before = _bytes_read(host)
+        self.rig.environment = {
+            **plain,
+            "PYTHONPATH": str(METER),
+            "DISK_METER": str(self._meter),
+            "DISK_METER_PLANT": "1" * plant,
+        }
+        secondary = self.rig.secondary("--namespace", target, "--silence", "2s", "--engine-restart", "60s").ready()
+        primary = self.rig.primary(self.info(source).domid, "--namespace", source, "--interval", "20ms")
+        self.rig.environment = plain
+        primary.state("protected")
+        secondary.state("standby")
+        traffic = Counter({"read": _bytes_read(host) - before})
+        for what, nbytes in map(str.split, self._meter.read_text().splitlines()):
+            traffic[what] += int(nbytes)
+        return primary, secondary, traffic
+
+    def hypervisor(self, host: str) -> EmbeddedHypervisor:
+        return EmbeddedHypervisor(host, self.rig.run_dir)
+
+    def info(self, host: str) -> DomainInfo:
+        return self.hypervisor(host).find(uuid=UUID)
+
+    def volume(self, host: str) -> Path:
+        return self.hypervisor(host).namespace / f"{UUID}.disk"
+
+    def client(self) -> KvClient:
+        self._clients += 1
+        return KvClient(self.transport, f"client{self._clients}", patience=PATIENCE)
+
+    def save(self, prefix: str, count: int) -> None:
+        client = self.client()
+        for number in range(count):
+            client.set(f"{prefix}{number}", "value")
+            client.save(f"{prefix}{number}")
+
+    def await_clean_bitmap(self, host: str) -> None:
+        (era_file,) = self.hypervisor(host).namespace.glob("*.eras")
+        tracker, client = tracker_of(self.info(host), era_file), self.client()
+
+        def is_clean() -> bool:
+            client.request("ping")
+            baseline = tracker.log.baseline(era_file, tracker.read)
+            return baseline is not None and 1 not in baseline.dirty
+
+        until(is_clean, "a change log without dirty regions")
+
+    def fail_over(self, size: int) -> None:
+        """Kill the guest's host after a write that the secondary does not get, and stop the daemons."""
+        guest = self.boot(size, faults=f"disk.written@{SAVES + 1}=kill")
+        primary, secondary, traffic = self.protect("primary", "secondary")
+        assert traffic["read"] >= 2 * size, "the meter sees a full comparison"
+        self.save("old", SAVES)
+        self.client().set("lost", "value")
+        self.await_clean_bitmap("primary")
+        primary.kill()
+        self.transport.send(b"last 1 save lost")
+        guest.wait()
+        secondary.state("active")
+        secondary.stop()
+        assert not self.volumes_are_equal()
+
+    def volumes_are_equal(self) -> bool:
+        filecmp.clear_cache()
+        return filecmp.cmp(self.volume("primary"), self.volume("secondary"), shallow=False)
+
+
+def _bytes_read(pid: int) -> int:
+    """Return how many bytes a process has read from any file. A guest's host reads the regions that it copies."""
+    return int(Path(f"/proc/{pid}/io").read_text(encoding="ascii").split()[1])
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    with nothing_leaks(), Rig(tmp_path) as rig:
+        address = f"127.0.0.1:{rig.udp_port()}"
+        with closing(UdpTransport(address)) as transport:
+            yield Hosts(rig, transport, address)
+
+
+def test_reverse_resync_after_one_percent_changed_reads_and_sends_at_most_three_percent(hosts: Hosts) -> None:
+    size = 500 * REGION_BYTES
+    hosts.fail_over(size)
+    hosts.save("new", 5)
+    _, _, traffic = hosts.protect("secondary", "primary")
+    assert hosts.volumes_are_equal()
+    assert 5 * REGION_BYTES <= traffic["read"] <= 0.03 * size
+    assert 0 < traffic["sent"] <= 0.03 * size
+
+
+def test_reverse_resync_with_planted_loss_of_a_dirty_region_leaves_different_volumes(hosts: Hosts) -> None:
+    """The test above runs the same steps without the bug."""
+    hosts.fail_over(SMALL)
+    hosts.protect("secondary", "primary", plant=True)
+    assert not hosts.volumes_are_equal()
+
+
+def test_reverse_resync_onto_a_volume_overwritten_after_the_crash_compares_all_regions(hosts: Hosts) -> None:
+    hosts.fail_over(SMALL)
+    with hosts.volume("primary").open("r+b") as volume:
+        volume.write(os.urandom(SMALL // 2))
+    hosts.protect("secondary", "primary")
+    assert hosts.volumes_are_equal()
+
+
+@pytest.mark.parametrize("crash", [False, True], ids=["shutdown", "crash"])
+def test_resync_after_a_restart_of_guest_and_daemons_reads_only_changed_regions(hosts: Hosts, crash: bool) -> None:
+    guest = hosts.boot(SMALL)
+    primary, secondary, _ = hosts.protect("primary", "secondary")
+    hosts.save("old", SAVES)
+    hosts.await_clean_bitmap("primary")
+    primary.stop()
+    secondary.stop()
+    hosts.save("unprotected", 1)
+    guest.kill() if crash else guest.stop()
+    hosts.boot(SMALL)
+    hosts.save("restarted", 1)
+    _, _, traffic = hosts.protect("primary", "secondary")
+    until(hosts.volumes_are_equal, "equal volumes")
+    assert 0 < traffic["read"] < 5 * REGION_BYTES
