@@ -96,7 +96,7 @@ groups:
           summary: "The old {{ $labels.domain }} could not be stopped, so {{ $labels.instance }} did not start the new one"
           description: >-
             Do not restart the standby: it may have the only copy. Mend the fence, or see that the old host is off and say so on
-            the standby: `checkpointd standalone {{ $labels.domain }} --force`.
+            the standby: `checkpointd failover {{ $labels.domain }} --force`.
 
       - alert: CheckpointdStandbyNotReady
         expr: >-

@@ -6,19 +6,20 @@ import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
-from unittest.mock import Mock
+from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 from pair import LIMIT, MS, Pair
 
-from checkpointd import native, node
-from checkpointd.authority.ownership import Ownership
+from checkpointd import native, node, start_gate
+from checkpointd.authority.ownership import Side
+from checkpointd.authority.records import OwnershipStore
+from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.errors import NoSuchDomainError, RefusedError
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.port import EndReason, Hypervisor
+from checkpointd.hypervisor.port import EndReason
 from checkpointd.native import Outcome
 from checkpointd.primary import service
 from checkpointd.primary.capture.epoch import EpochTaker
@@ -110,19 +111,25 @@ def test_a_guest_that_was_taken_over_is_left_to_the_other_side(pair: Pair, tmp_p
     """The toolstack here is not asked to see to the guest's end, because it might start the guest anew. The operator is
     not asked to protect it again.
     """
-    settled: list[object] = []
     guest = pair.guest()
-    with closing(TermStore(tmp_path / "state" / "terms" / "secondary")) as terms:
-        terms.store(Ownership(guest.info.uuid, 2, next_epoch=1, promoted=True))
+    uuid, records = guest.info.uuid, OwnershipStore(tmp_path / "state", "primary")
+    old = records.update(uuid, lambda record: start_gate.adopted(record, guest.info, []))
+    OwnershipStore(tmp_path / "state", "secondary").update(uuid, lambda _: old.failed_over(2))
     engine = pair.engine(guest, pair.standby())
     engine.thread.join()
     ending = engine.thread.ending
     assert ending is not None
     assert ending.exit_code == RefusedError.exit_code
     assert toolstack.look(guest.info).paused
-    toolstacks = SimpleNamespace(settle=lambda *_: settled.append(ending))
-    node._settle(cast("Hypervisor", toolstacks), guest.info, ending)
-    assert settled == []
+    hypervisor = Mock(find=lambda **_: guest.info, records=lambda _: records)
+    options = PrimaryOptions(domid=guest.info.domid, state_dir=tmp_path / "state", run_dir=tmp_path / "run")
+    with (
+        patch.object(node, "choose_hypervisor", return_value=hypervisor),
+        patch.object(node, "_protect", return_value=ending),
+    ):
+        assert node.run_primary(options) == RefusedError.exit_code
+    hypervisor.settle.assert_not_called()
+    assert records.load(uuid).owner is Side.PEER
 
 
 def test_a_reboot_that_comes_to_nothing_is_said(pair: Pair, tmp_path: Path) -> None:

@@ -13,13 +13,15 @@ from typing import Any
 import pytest
 from pair import Guest, Pair, Standby
 
-from checkpointd import reclaim
-from checkpointd.authority.volumes import Note, Use
+from checkpointd import start_gate
+from checkpointd.authority.arbiter import Reason
+from checkpointd.authority.ownership import Ownership, PeerAddress
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.cli import main as cli
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.settings import Endpoint
 from checkpointd.demo.ports import free_port
-from checkpointd.errors import DomainBusyError, FenceError, HypervisorError, NoSuchDomainError, WireError
+from checkpointd.errors import DomainBusyError, HypervisorError, NoSuchDomainError, WireError
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.fresh import FreshGuest
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -134,19 +136,21 @@ def test_a_guest_is_started_from_its_disks_only_if_the_standby_has_nothing_again
     """A host that comes back asks the standby, before its guest starts there from disks that may be outdated."""
     state_dir = pair.directory / "state"
     public = loopback_pair(state_dir / "keys")[1].own().public
-    address = StandbyAddress("127.0.0.1", standby.ports[0], public.decode())
-    note = Note(guest.info.uuid, "web", Use.GUEST, {})
-    reclaim.require_no_claim(address, note, state_dir)
+    record = Ownership(guest.info.uuid, peer=PeerAddress("127.0.0.1", standby.ports[0], public.decode()))
+
+    def objection() -> Reason | None:
+        refusal = start_gate.query_peer(OwnershipStore(state_dir), record)
+        return refusal.reason if refusal else None
+
+    assert objection() is None
     engine = pair.engine(guest, standby)
     engine.wait("protected")
-    with pytest.raises(FenceError, match="and may start it from there"):
-        reclaim.require_no_claim(address, note, state_dir)
+    assert objection() is Reason.REPLICA
     engine.committed()
     guest.kill()
     standby.wait(guest, "active")
     engine.thread.join()
-    with pytest.raises(FenceError, match="took the guest over in term"):
-        reclaim.require_no_claim(address, note, state_dir)
+    assert objection() is Reason.RUNNING
 
 
 def test_ports_that_do_not_answer(pair: Pair, guest: Guest, standby: Standby) -> None:

@@ -17,7 +17,7 @@ from secondary_rig import INFO, LIMIT_S, OTHER, SILENCE_NS, TAIL, Lab, page_of
 
 from checkpointd.authority.activations import Activations
 from checkpointd.authority.fence import FenceResult, HostView
-from checkpointd.authority.ownership import Activation, Side
+from checkpointd.authority.ownership import Activation
 from checkpointd.authority.processes import HostIdentity, boot_id
 from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.port import EndReason
@@ -46,7 +46,7 @@ def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> 
     assert (info, context) == (INFO, TAIL)
     assert page_of(memory, 1) == page_of(memory, 2) == b"\3" * 4096
     assert page_of(memory, 0) == bytes(4096)
-    assert lab.secondary.terms.load(INFO.uuid).role is Side.LOCAL
+    assert lab.secondary.records.load(INFO.uuid).promoted
 
     back = lab.engine(resume=True)
     assert back.wait(m.Refused).code == "term"
@@ -264,13 +264,8 @@ def test_what_a_failover_would_lack_is_told_before_it(lab: Lab, monkeypatch: pyt
         until(lambda: "the command is gone" in lab.secondary.domain()["alarm"], "the alarm")
         lacking.lack = ""
         until(lambda: lab.secondary.service.not_ready() == [], "that it is ready again")
-    notes = lab.directory / "activations"
-    notes.rename(lab.directory / "away")
-    until(lambda: "no activation can be noted" in str(lab.secondary.service.not_ready()), "that it is not ready")
-    (lab.directory / "away").rename(notes)
-    until(lambda: lab.secondary.service.not_ready() == [], "that it is ready again")
     with monkeypatch.context() as full:
-        full.setattr("checkpointd.authority.terms.put", no_room)
+        full.setattr("checkpointd.authority.records.put", no_room)
         until(lambda: "No space left" in str(lab.secondary.service.not_ready()), "that it is not ready")
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready again")
 
@@ -392,9 +387,9 @@ def test_a_command_that_fences_a_machine_is_not_run_while_engines_of_other_guest
 
 
 def test_an_operator_who_has_seen_that_such_a_guest_does_not_run_has_it_started_here(lab: Lab, beside: Path) -> None:
-    assert "`checkpointd confirm`" in lab.secondary.wait_state(State.ENGINE_LOST)["reason"]
+    assert "`checkpointd failover GUEST --force`" in lab.secondary.wait_state(State.ENGINE_LOST)["reason"]
     until(lambda: lab.secondary.domain()["confirmable"], "that an operator's word would do")
-    lab.secondary.service.confirm(INFO.uuid)
+    lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(State.ACTIVE)
     assert not beside.exists(), "the other guest lives there"
     assert lab.secondary.domain(OTHER)["state"] == State.STANDBY
@@ -434,7 +429,8 @@ def test_a_replica_that_its_guest_has_outrun_waits_for_an_operator(lab: Lab) -> 
     assert "may have run on there for" in lab.secondary.wait_state(State.FAILED)["reason"]
     until(lambda: lab.secondary.domain()["confirmable"], "that an operator's word would do")
     assert "fence" not in lab.secondary.fence.calls
-    assert "from epoch 1" in lab.secondary.service.confirm(INFO.uuid)
+    assert lab.secondary.domain()["committed_epoch"] == 1
+    lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(State.ACTIVE)
     assert "fence" not in lab.secondary.fence.calls
 
@@ -451,7 +447,8 @@ def test_a_replica_that_may_be_wrong_is_started_only_by_an_operator_who_hears_wh
     lab.secondary.fence.result = FenceResult(True, "it is off")
     until(lambda: "may be wrong" in lab.secondary.domain()["reason"], "what is wrong")
     assert "the last events, for a report" in caplog.text
-    assert "epochs [9] wait for their commit" in lab.secondary.service.confirm(INFO.uuid)
+    assert "epochs [9] wait for their commit" in lab.secondary.domain()["suspect"]
+    lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(State.ACTIVE)
 
 
@@ -463,12 +460,12 @@ def test_an_operators_word_is_not_about_a_doubt_that_came_after_it(lab: Lab, mon
     service = lab.secondary.service
 
     def confirm_and_err() -> None:
-        service.confirm(INFO.uuid)
+        service.failover(INFO.uuid)
         service._drivers[INFO.uuid].machine.pending.append(9)
 
     service._acceptor.post(confirm_and_err)
     until(lambda: "may be wrong" in lab.secondary.domain()["reason"], "what is wrong")
-    service.confirm(INFO.uuid)
+    service.failover(INFO.uuid)
     lab.secondary.wait_state(State.ACTIVE)
 
 

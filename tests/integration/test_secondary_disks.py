@@ -10,9 +10,9 @@ from disk_writes import written, zeroed
 from processes import until
 from secondary_rig import INFO, Engine, Lab, lab_in
 
-from checkpointd import reclaim
+from checkpointd import overrides
 from checkpointd.domain import EndReason
-from checkpointd.errors import FenceError
+from checkpointd.errors import FenceError, OwnershipError
 from checkpointd.secondary.disks import DirectFile
 from checkpointd.secondary.standby import State
 from checkpointd.wire import messages as m
@@ -140,15 +140,24 @@ def test_a_guest_lost_with_its_host_while_its_memory_is_copied_anew_starts_from_
         engine.wait(m.Welcome)
         engine.send(engine.frames(5, {1: 5}, final=False))
         engine.wait(m.Ack)
+    service = lab.secondary.service
+
+    def released() -> bool:
+        try:
+            service.release(GUEST.uuid, "an operator starts the guest from its disks", replica=False)
+        except OwnershipError:
+            return False
+        return True
+
     with pytest.raises(FenceError):
-        lab.secondary.service.confirm(GUEST.uuid)
+        service.failover(GUEST.uuid)
+    if copying:
+        assert not released(), "its primary is connected"
     for each in lab.engines:
         each.close()
-    until(lambda: lab.secondary.domain()["confirmable"], "that an operator's word would do")
-    lab.secondary.service.confirm(GUEST.uuid)
-    note = reclaim.find(lab.directory, GUEST.uuid)
-    assert note is not None
-    assert "as they were at epoch 2" in reclaim.start_from_disks(lab.directory, note)
+    until(released, "the release of its volumes")
+    report = overrides.promote_disks(overrides.find(lab.directory, GUEST.uuid, None, lambda _: True))
+    assert "the disks of epoch 2," in report.data
     assert volume(lab) == X
 
 

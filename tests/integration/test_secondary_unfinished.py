@@ -27,6 +27,7 @@ from xen_standby import XenStandby
 from xl_guest import INFO, STATIC, UUID, tail
 
 from checkpointd.authority.ownership import Side
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.demo.ports import free_port
 from checkpointd.secondary.standby import State
 from checkpointd.wire import messages as m
@@ -147,7 +148,8 @@ def test_the_domain_that_a_dead_secondary_had_prepared_is_no_copy_of_the_guest(s
 def test_a_fence_without_a_term_is_told_and_a_primary_that_is_back_begins_anew(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
     assert scene.fences() == (point != "secondary.fencing")
-    assert read_record(scene.folder / "terms", UUID).role is Side.PEER
+    record = OwnershipStore(scene.folder).load(UUID)
+    assert (record.owner, record.promoted) == (Side.PEER, False)
     with scene.next_life() as life:
         domain = told(life, State.UNFINISHED)
         assert f"Epoch {EPOCH}" in domain["reason"]

@@ -17,9 +17,10 @@ from processes import PATIENCE, held_back, until
 from wire_rig import SESSION, Rig, answer, said, wire_rig
 from xen_side import Side
 
+from checkpointd import start_gate
 from checkpointd.authority.processes import ProcessWatch, identify
-from checkpointd.authority.volumes import Volumes
-from checkpointd.errors import VolumeError
+from checkpointd.authority.records import OwnershipStore
+from checkpointd.errors import OwnershipError
 from checkpointd.hypervisor.port import EndReason
 from checkpointd.hypervisor.xen.guard import state as states
 from checkpointd.hypervisor.xen.guard.machine import Released
@@ -251,8 +252,8 @@ def test_a_guest_that_was_taken_over_stays_paused_and_gets_its_disks_no_more(
     rig: Rig, side: Side, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CHECKPOINTD_STATE_DIR", str(tmp_path / "state"))
-    volumes = Volumes(tmp_path / "state")
-    volumes.open(UUID, "shop", "xvda", "/dev/vg/shop")
+    records = OwnershipStore(tmp_path / "state")
+    start_gate.admit(records, UUID, "shop", "a domain", {"xvda": tmp_path / "shop.img"})
     answer(rig, EngineLost, Refused(SESSION, 2, "active", "it runs here"))
     side.domain.set("fail-paused")
     engine = side.engine(known_to=rig)
@@ -262,8 +263,8 @@ def test_a_guest_that_was_taken_over_stays_paused_and_gets_its_disks_no_more(
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
     assert side.domain.has("paused")
     assert side.released()
-    with pytest.raises(VolumeError, match="another host has taken shop over"):
-        volumes.open(UUID, "shop", "xvda", "/dev/vg/shop")
+    with pytest.raises(OwnershipError, match="Another host owns shop"):
+        start_gate.admit(records, UUID, "shop", "a domain", {"xvda": tmp_path / "shop.img"})
 
 
 def test_a_domain_that_has_the_number_of_a_guest_that_was_taken_over_is_not_paused(rig: Rig, side: Side) -> None:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import struct
 from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
 
 from checkpointd.secondary.arrival.budget import Budget
+from checkpointd.secondary.consent import Consent
 from checkpointd.secondary.disks.guest import GuestDisks
 
 
@@ -21,3 +24,14 @@ def zeroed(disk: int, offset: int, length: int, epoch: int = 1) -> bytes:
 
 def no_disks() -> GuestDisks:
     return GuestDisks("", Path("/nowhere"), 0, Budget(0), lambda _: {}, undo_limit=0)
+
+
+def no_record() -> Consent:
+    """Return a Consent that permits every session, and stores nothing."""
+    return cast(
+        "Consent",
+        SimpleNamespace(
+            begin=lambda hello, _address, disks: disks.begin(hello.info, hello.term, hello.first_epoch),
+            end=lambda **_: None,
+        ),
+    )

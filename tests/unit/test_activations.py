@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator
-from dataclasses import asdict
 from pathlib import Path
 from typing import cast
 from unittest.mock import Mock
@@ -50,15 +47,8 @@ def activations(tmp_path: Path) -> Activations:
     return Activations(OwnershipStore(tmp_path))
 
 
-@pytest.fixture
-def terms(tmp_path: Path) -> Iterator[TermStore]:
-    store = TermStore(tmp_path / "terms")
-    yield store
-    store.close()
-
-
-def authority(terms: TermStore, activations: Activations, fence: Fence) -> Authority:
-    made = Authority(UUID, terms, activations, lambda *_: fence, 1.0, lambda: 0)
+def authority(activations: Activations, fence: Fence) -> Authority:
+    made = Authority(UUID, activations, lambda *_: fence, 1.0, lambda: 0)
     assert made.begin(INFO, "192.0.2.1") == ""
     return made
 
@@ -77,26 +67,20 @@ def test_a_note_comes_back_as_it_was_until_it_is_forgotten(activations: Activati
     assert activations.left() == [], "nothing is begun by advancing"
 
 
-def test_a_note_of_another_version_is_understood(activations: Activations) -> None:
-    document = asdict(NOTE) | {"builder": None}
-    del document["paused"]
-    activations.path(UUID).write_text(json.dumps(document))
-    assert activations.left() == [NOTE]
-
-
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"uuid": 3}', "\x00" * 5000])
 def test_a_note_that_cannot_be_read_stops_the_daemon_and_says_what_to_do(activations: Activations, text: str) -> None:
-    activations.path(UUID).write_text(text)
-    with pytest.raises(StateError, match="runs on one machine only, then remove the file"):
+    activations.begin(NOTE)
+    activations.records.path(UUID).write_text(text)
+    with pytest.raises(StateError, match="runs on one host only, then remove the file"):
         activations.left()
 
 
 @pytest.mark.parametrize("fenced", [False, True])
 def test_the_note_is_there_before_anybody_is_fenced_and_stays_after_a_failure(
-    terms: TermStore, activations: Activations, fenced: bool
+    activations: Activations, fenced: bool
 ) -> None:
     fence = FenceThatLooks(activations, fenced=fenced)
-    done = authority(terms, activations, fence).fence(1, 2, 8, 0)
+    done = authority(activations, fence).fence(1, 2, 8, 0)
     assert done.result.fenced is fenced
     (seen,) = fence.seen
     assert seen is not None
@@ -109,14 +93,12 @@ def test_the_note_is_there_before_anybody_is_fenced_and_stays_after_a_failure(
 
 
 @pytest.mark.parametrize("confirmed", [False, True])
-def test_who_is_heard_again_before_the_command_is_run_is_left_alone(
-    terms: TermStore, activations: Activations, confirmed: bool
-) -> None:
+def test_who_is_heard_again_before_the_command_is_run_is_left_alone(activations: Activations, confirmed: bool) -> None:
     """The note before it may take a busy disk seconds. An operator who had looked may be wrong by then, too."""
     fence = FenceThatLooks(activations, fenced=True)
-    standby = authority(terms, activations, fence)
+    standby = authority(activations, fence)
     if confirmed:
-        activations.confirm(UUID, 1000)
+        standby.forced_ns = 1000
     done = standby.fence(1, 2, 8, 0, back=lambda: activations.load(UUID) is not None)
     assert not done.result.fenced
     assert "heard again" in done.result.detail
@@ -124,25 +106,21 @@ def test_who_is_heard_again_before_the_command_is_run_is_left_alone(
     assert fence.seen == []
 
 
-def test_the_old_host_is_not_switched_off_while_it_may_do_the_same_to_this_one(
-    terms: TermStore, activations: Activations
-) -> None:
+def test_the_old_host_is_not_switched_off_while_it_may_do_the_same_to_this_one(activations: Activations) -> None:
     """The two hosts take turns. A standby that was told that the old host is off need not wait."""
     fence = FenceThatLooks(activations, fenced=True)
-    standby = authority(terms, activations, fence)
+    standby = authority(activations, fence)
     done = standby.fence(1, 2, 8, 0, may=lambda: activations.load(UUID) is None)
     assert (done.result.fenced, done.waits) == (False, True)
     assert fence.seen == []
-    activations.confirm(UUID, 1000)
+    standby.forced_ns = 1000
     assert standby.fence(2, 2, 8, 0, may=lambda: False).result.fenced
 
 
-def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(
-    terms: TermStore, activations: Activations
-) -> None:
+def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(activations: Activations) -> None:
     fence = FenceThatLooks(activations, fenced=False)
-    standby = authority(terms, activations, fence)
-    activations.confirm(UUID, 1000)
+    standby = authority(activations, fence)
+    standby.forced_ns = 1000
     assert not standby.fence(1, 2, 8, 1000).result.fenced, "the old host was heard since"
     done = standby.fence(2, 2, 8, 999)
     assert done.result.fenced
@@ -150,20 +128,18 @@ def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(
     found = activations.load(UUID)
     assert found is not None
     assert found.proof == "the guest runs no more on 192.0.2.1, as an operator has confirmed"
-    standby.forget()
-    assert not standby.fence(3, 2, 8, 999).result.fenced
+    assert not standby.fence(3, 2, 8, 1001).result.fenced, "the old host has sent something since"
+    assert not authority(activations, fence).fence(1, 2, 8, 999).result.fenced, "it ends with its process"
 
 
-def test_without_a_note_nobody_is_fenced(
-    terms: TermStore, activations: Activations, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_without_a_note_nobody_is_fenced(activations: Activations, monkeypatch: pytest.MonkeyPatch) -> None:
     fence = FenceThatLooks(activations, fenced=True)
-    made = authority(terms, activations, fence)
-    monkeypatch.setattr(Activations, "_put", Mock(side_effect=OSError(28, "No space left on device")))
+    made = authority(activations, fence)
+    monkeypatch.setattr("checkpointd.authority.records.put", Mock(side_effect=OSError(28, "No space left on device")))
     done = made.fence(1, 2, 8, 0)
     assert not done.result.fenced
     assert "No space left on device" in done.result.detail
-    assert "free space" in done.result.detail
+    assert "Free space" in done.result.detail
     assert fence.seen == []
 
 
@@ -171,9 +147,9 @@ def test_a_later_phase_that_cannot_be_noted_stops_nothing_and_is_told(
     activations: Activations, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     activations.begin(NOTE)
-    monkeypatch.setattr(Activations, "_put", Mock(side_effect=OSError(28, "No space left on device")))
+    monkeypatch.setattr("checkpointd.authority.records.put", Mock(side_effect=OSError(28, "No space left on device")))
     activations.advance(UUID, Phase.SEALED)
-    assert "not noted that the activation is sealed" in caplog.text
+    assert "the failover phase sealed is not stored" in caplog.text
 
 
 class Somewhere:

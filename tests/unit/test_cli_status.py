@@ -7,12 +7,14 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from checkpointd.authority.volumes import Use, Volumes
+from checkpointd.authority.ownership import Content, Ownership, Volume
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.cli import daemons as fleet
 from checkpointd.cli import main, status
 from checkpointd.daemon import roster
@@ -82,7 +84,7 @@ def test_nothing_runs(run: Run) -> None:
     assert run()[0] == 0
     assert "no daemon is running" in run()[1]
     assert run("--exit-code")[0] == 1
-    assert json.loads(run("--json")[1]) == {"schema": status.SCHEMA, "daemons": [], "held": [], "closed_disks": []}
+    assert json.loads(run("--json")[1]) == {"schema": status.SCHEMA, "daemons": [], "held": [], "blocked": []}
 
 
 def test_a_line_for_each_guest(daemon: Start, run: Run) -> None:
@@ -121,15 +123,25 @@ def test_a_guest_that_may_not_start_from_its_disks_here_is_told_unless_a_daemon_
     daemon: Start, run: Run, tmp_path: Path
 ) -> None:
     """After a power cut of both hosts this is where an operator looks first."""
-    volumes = Volumes(tmp_path)
-    volumes.open(UUID, "kv", "xvda", "/dev/vg/kv")
+    records = OwnershipStore(tmp_path)
+    records.update(UUID, lambda _: Ownership(UUID, 1, name="kv", volumes=(Volume("/dev/vg/kv", "1", Content.GUEST),)))
     assert "kv" not in run()[1]
-    volumes.pass_to(UUID, Use.TAKEN)
+    records.update(UUID, Ownership.superseded)
     for argv in ((), ("kv",)):
-        assert "kv may not start from its disks here: another host has taken kv over" in run(*argv)[1]
-    assert [guest["uuid"] for guest in json.loads(run("--json")[1])["closed_disks"]] == [UUID]
+        assert "kv: Another host owns kv" in run(*argv)[1]
+    assert [guest["uuid"] for guest in json.loads(run("--json")[1])["blocked"]] == [UUID]
     daemon(secondary(STANDBY), "secondary")
-    assert "its disks" not in run()[1]
+    assert "owns kv" not in run()[1]
+
+
+def test_status_split_brain_is_shown_beside_a_ready_daemon_and_fails(daemon: Start, run: Run, tmp_path: Path) -> None:
+    daemon(PROTECTED)
+    assert run("--exit-code")[0] == 0
+    OwnershipStore(tmp_path).update(UUID, lambda old: replace(old, name="kv", conflict="Split brain: details"))
+    code, text = run("--exit-code")
+    assert code == 1
+    assert "kv: Split brain: details" in text
+    assert [guest["code"] for guest in json.loads(run("--json")[1])["blocked"]] == ["split-brain"]
 
 
 def test_the_table_has_100_columns_at_most_and_names_keep_both_ends(daemon: Start, run: Run) -> None:

@@ -37,7 +37,7 @@ class Standby:
         return closing(DiskStore(journal, {"xvda": volume}, MemoryLog(), untouched=True, clock=lambda: self.now))
 
     def reported(self) -> tuple[int, float]:
-        left = look(self.directory, UUID)
+        left = look(journal_of(self.directory, UUID), {"xvda": str(self.directory / "xvda")})
         assert left is not None
         return left.epoch.number, left.time
 

@@ -10,7 +10,7 @@ from typing import Any
 from weakref import WeakSet
 
 import pytest
-from disk_writes import no_disks
+from disk_writes import no_disks, no_record
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -61,7 +61,9 @@ class Secondary:
             begin=nothing, prepare=nothing, committed=nothing, discard=nothing, forget=nothing
         )
         machine: Any = self
-        self.worker = ReplicaWorker(self.budget, restorer, anything, INFO.uuid, no_disks(), image_dir=None, keeper=None)
+        self.worker = ReplicaWorker(
+            self.budget, restorer, anything, INFO.uuid, no_disks(), no_record(), image_dir=None, keeper=None
+        )
         admit, commit = self.worker.admit, self.worker.commit
         self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap
         self.worker.commit = lambda part: commit(self.reserved(part))  # type: ignore[method-assign]  # a tap
@@ -103,7 +105,7 @@ class Secondary:
         self.held.clear()
         hello = Hello(session, 1, INFO, 1, SEED, b"", first_epoch, resume=False)
         self.intake.begin(hello)
-        self.jobs.append((lambda: self.worker.begin(hello), lambda _: None))
+        self.jobs.append((lambda: self.worker.begin(hello, "192.0.2.1"), lambda _: None))
 
     def suspend(self) -> None:
         self.taking = False

@@ -9,15 +9,13 @@ from typing import TYPE_CHECKING
 import pytest
 from disk_writes import written, zeroed
 
-from checkpointd.authority import volumes
-from checkpointd.authority.volumes import Epoch, Use, Volumes
+from checkpointd.authority.volumes import Epoch
 from checkpointd.domain import DomainInfo, EndReason, HostIdentity
 from checkpointd.errors import CheckpointdError
 from checkpointd.native import DigestKey
 from checkpointd.secondary.arrival.budget import Budget
 from checkpointd.secondary.disks import DirectFile, DiskError, JournalFullError, TooLargeError, guest, records
 from checkpointd.secondary.disks.guest import GuestDisks
-from checkpointd.secondary.disks.left import whole_replicas
 from checkpointd.secondary.disks.records import Alike
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 
@@ -67,6 +65,9 @@ class Host:
         self.disks.sync()
         self.disks.admit(number, ALL[1:], final=True, alone=True)
         self.disks.commit(number)
+
+    def recall(self) -> None:
+        self.disks.recall("web", {disk: str(self.directory / disk) for disk in INFO.disks})
 
     def xvda(self, length: int = 512) -> bytes:
         return (self.directory / "xvda").read_bytes()[:length]
@@ -251,14 +252,13 @@ def test_no_epoch_is_taken_without_the_disks_of_its_guest(host: Host) -> None:
         host.disks.admit(2, [], final=True, alone=False)
 
 
-def test_a_file_that_a_guest_uses_here_is_not_overwritten(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A guest has it by a loop device, which heeds no lock of the file."""
-    monkeypatch.setattr(volumes, "LOOPS", host.directory / "block")
-    used = host.directory / "block/loop3/loop/backing_file"
-    used.parent.mkdir(parents=True)
-    used.write_text(f"{host.directory / 'xvdb'}\n")
-    with pytest.raises(CheckpointdError, match=r"xvdb .*somebody else uses it"):
-        host.disks.begin(INFO, 1, 1)
+def test_begin_refused_by_approve_changes_no_volume_and_closes_them(host: Host) -> None:
+    with pytest.raises(CheckpointdError, match="refused"):
+        host.disks.begin(
+            replace(INFO, disks={"xvda": 2 * SIZE}), 1, 1, approve=Mock(side_effect=CheckpointdError("refused"))
+        )
+    assert not host.disks.are_open
+    assert host.xvda(2 * SIZE) == b"?" * SIZE
 
 
 def test_a_guest_that_was_started_anew_from_other_volumes_is_copied_to_those(host: Host) -> None:
@@ -282,14 +282,12 @@ def test_no_room_for_the_journal_is_told(host: Host) -> None:
 # ---------------------------------------------------------------- ends and failovers
 
 
-@pytest.mark.parametrize("reason", [EndReason.POWEROFF, EndReason.REBOOT])
+@pytest.mark.parametrize("reason", [EndReason.POWEROFF, EndReason.REBOOT, EndReason.MOVED])
 def test_what_a_guest_wrote_before_it_ended_is_on_the_volumes(host: Host, reason: EndReason) -> None:
     host.first_copy()
     host.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=False, alone=False)
-    host.disks.end(reason)
+    assert host.disks.end(reason) == (reason is not EndReason.MOVED), "a guest that has moved may still write"
     assert host.xvda() == b"x" * 512
-    (note,) = Volumes(host.directory).notes()
-    assert note.use is (Use.FREE if reason is EndReason.POWEROFF else Use.STANDBY)
     host.disks.begin(INFO, 1, 3)
     assert host.disks.synced is not None
     assert host.disks.synced.number == 2, "only what differs is copied then"
@@ -306,7 +304,7 @@ def test_a_guest_that_ends_once_its_disks_are_copied_has_them_here(host: Host) -
 def test_a_copy_that_was_cut_short_is_no_epoch_though_the_guest_has_ended(host: Host) -> None:
     host.disks.begin(INFO, 1, 1)
     host.disks.admit(1, ALL[:1], final=False, alone=True)
-    host.disks.end(EndReason.POWEROFF)
+    assert not host.disks.end(EndReason.POWEROFF)
     host.disks.begin(INFO, 1, 2)
     assert host.disks.synced is None
 
@@ -314,9 +312,9 @@ def test_a_copy_that_was_cut_short_is_no_epoch_though_the_guest_has_ended(host: 
 def test_what_a_dead_engine_sent_after_the_last_epoch_is_not(host: Host) -> None:
     host.first_copy()
     host.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=False, alone=False)
-    host.disks.end()
+    assert not host.disks.end()
     assert host.xvda() == bytes(512)
-    assert whole_replicas(host.directory) == {UUID: "web"}
+    assert (host.disks.status() or {})["state"] == "whole"
 
 
 def test_a_guest_gets_its_disks_as_they_were_at_the_epoch_of_its_memory(host: Host) -> None:
@@ -365,14 +363,14 @@ def test_a_volume_that_was_exchanged_while_no_secondary_ran_is_copied_anew(
     host.disks.close()
     (host.directory / disk).write_bytes(bytes(SIZE))
     host.disks = host.process()
-    host.disks.recall()
+    host.recall()
     assert (host.disks.status() or {})["state"] == "unknown"
     host.disks.begin(INFO, 1, 3)
     assert host.disks.greeting is not None
     assert host.disks.greeting.epoch == 0, "the primary is not told to leave anything out"
     (told,) = caplog.messages
     assert str(host.directory / disk) in told
-    assert "compared" in told
+    assert "cannot be started from its disks" in told
     host.disks.admit(3, ALL, final=True, alone=True)
     assert host.disks.synced_epoch == 3
 
@@ -409,14 +407,14 @@ def test_the_right_volume_may_come_back(host: Host) -> None:
 
 
 def test_what_an_earlier_process_has_left_is_known(host: Host) -> None:
-    host.disks.recall()
+    host.recall()
     assert host.disks.status() is None
     host.first_copy()
     host.epoch(2, written(0, 0, b"x" * 512, 2))
     host.disks.sync()
     host.disks.close()
     host.disks = host.process()
-    host.disks.recall()
+    host.recall()
     status = host.disks.status()
     assert status is not None
     assert (status["state"], status["epoch"]) == ("whole", 2)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from disk_writes import no_disks
+from disk_writes import no_disks, no_record
 from parts import part
 
 from checkpointd.authority.activations import Activations
@@ -87,6 +87,7 @@ def worker(folder: Path, restorer: Restorer) -> ReplicaWorker:
         Activations(OwnershipStore(folder)),
         UUID,
         no_disks(),
+        no_record(),
         image_dir=folder,
         keeper=None,
     )

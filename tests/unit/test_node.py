@@ -5,22 +5,24 @@ has that activation's term.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 from urllib.request import urlopen
 
 import pytest
-from checkpointd.authority.terms import Role, StandbyAddress, TermRecord, TermStore, identity_of
 
 from checkpointd import node
+from checkpointd.authority.ownership import Ownership, PeerAddress, Side
+from checkpointd.authority.records import EPOCH_BLOCK, OwnershipStore
 from checkpointd.daemon import roster
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.settings import Endpoint
-from checkpointd.errors import KeyFileError, NoSuchDomainError, StateError
+from checkpointd.domain import identity_of
+from checkpointd.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.hypervisor.port import DomainInfo, EndReason, HostIdentity
 from checkpointd.wire.keys import KeyStore, loopback_pair
 
@@ -32,18 +34,8 @@ def guest(hypervisor: str) -> DomainInfo:
 
 
 @pytest.fixture
-def primary(tmp_path: Path) -> Iterator[TermStore]:
-    store = TermStore(tmp_path / "terms" / "primary" / UUID)
-    yield store
-    store.close()
-
-
-@pytest.fixture
-def secondary(tmp_path: Path) -> Iterator[TermStore]:
-    """Held by the daemon of that role, as it is while a guest is protected back."""
-    store = TermStore(tmp_path / "terms" / "secondary")
-    yield store
-    store.close()
+def records(tmp_path: Path) -> OwnershipStore:
+    return OwnershipStore(tmp_path)
 
 
 class Toolstack:
@@ -68,6 +60,9 @@ class Toolstack:
                 return found
         raise NoSuchDomainError("no guest")
 
+    def records(self, state_dir: Path) -> OwnershipStore:
+        return OwnershipStore(state_dir)
+
     def ended(self, uuid: str) -> tuple[DomainInfo, EndReason] | None:
         return (guest("xen"), self.reason) if self.reason else None
 
@@ -76,9 +71,9 @@ class Toolstack:
 
 
 @pytest.fixture
-def find(tmp_path: Path, primary: TermStore, monkeypatch: pytest.MonkeyPatch) -> Callable[..., DomainInfo]:
+def find(tmp_path: Path, records: OwnershipStore, monkeypatch: pytest.MonkeyPatch) -> Callable[..., DomainInfo]:
     """Find the guest as an engine does that comes after one that died."""
-    primary.store(TermRecord(UUID, 1, Role.PRIMARY, 10_001))
+    records.update(UUID, lambda old: replace(old, term=1, standby=Side.PEER))
     monkeypatch.setattr(node, "GAP", 0.5)
 
     def find(hypervisor: Any, **whom: Any) -> DomainInfo:
@@ -113,10 +108,10 @@ def test_one_that_has_ended_is_seen_to_and_not_there(
 
 
 def test_one_whose_protection_had_ended_in_order_is_seen_to_as_well(
-    find: Callable[..., DomainInfo], primary: TermStore
+    find: Callable[..., DomainInfo], records: OwnershipStore
 ) -> None:
     """xl's own process had gone by then, and nobody was left to see it reboot."""
-    primary.store(TermRecord(UUID, 1, Role.NONE, 10_001))
+    records.update(UUID, lambda old: replace(old, standby=None))
     assert find(Toolstack(EndReason.REBOOT, returns=True)).domid == 5
 
 
@@ -131,62 +126,67 @@ def test_one_that_is_named_by_its_number_or_was_never_protected_is_nobodys_busin
     assert not hypervisor.settled
 
 
-def test_the_first_term_is_one(primary: TermStore, tmp_path: Path) -> None:
-    record = node._term_of(primary, tmp_path, guest("xen"))
-    assert record == primary.load(UUID) == TermRecord(UUID, 1, Role.PRIMARY, 1, domain=identity_of(guest("xen")))
-
-
-def test_a_guest_activated_here_goes_on_in_its_term(primary: TermStore, secondary: TermStore, tmp_path: Path) -> None:
-    primary.store(TermRecord(UUID, 1, Role.PRIMARY, 10_001))
-    secondary.store(TermRecord(UUID, 2, Role.SECONDARY_ACTIVE, 20_001))
-    record = node._term_of(primary, tmp_path, guest("xen"))
-    assert record == primary.load(UUID)
-    assert (record.term, record.next_epoch) == (2, 20_001)
-
-
-def test_a_later_term_of_the_primary_stays(primary: TermStore, secondary: TermStore, tmp_path: Path) -> None:
-    primary.store(TermRecord(UUID, 3, Role.PRIMARY, 30_001))
-    secondary.store(TermRecord(UUID, 2, Role.SECONDARY_ACTIVE, 20_001))
-    assert node._term_of(primary, tmp_path, guest("xen")).term == 3
-
-
-def test_an_embedded_guest_is_not_the_one_activated_beside_it(
-    primary: TermStore, secondary: TermStore, tmp_path: Path
-) -> None:
-    """The old guest's engine must stay in its term, so that it is refused, also where both sides are on one machine."""
-    primary.store(TermRecord(UUID, 1, Role.PRIMARY, 10_001))
-    secondary.store(TermRecord(UUID, 2, Role.SECONDARY_ACTIVE, 20_001))
-    assert node._term_of(primary, tmp_path, guest("embedded")).term == 1
-
-
-def attached(tmp_path: Path, *unsafe: str, before: TermRecord | None = None) -> Any:
+def attached(tmp_path: Path, *unsafe: str, before: Ownership | None = None) -> Any:
     """Attach an engine that ends before its HELLO, and return its domain. `before`: the record that it finds."""
     hypervisor, nothing = Mock(), Mock()
     hypervisor.attach.return_value.unsafe = list(unsafe)
-    terms = Mock(spec=TermStore)
-    terms.load.return_value = before or TermRecord(UUID)
-    terms.store.side_effect = StateError("here the test ends")
+    hypervisor.attach.return_value.info = guest("xen")
+    hypervisor.volume_paths.return_value = {}
+    records = OwnershipStore(tmp_path)
+    if before is not None:
+        records.update(UUID, lambda _: before)
     options = PrimaryOptions(domid=4, state_dir=tmp_path)
-    others = (terms, nothing, nothing, nothing, nothing)
-    with pytest.raises(StateError, match="here the test ends"):
+    others = (records, nothing, nothing, nothing, nothing)
+    with (
+        patch.object(node, "_run_engine", side_effect=StateError("here the test ends")),
+        patch("checkpointd.primary.service.PrimaryService"),
+        pytest.raises(StateError, match="here the test ends"),
+    ):
         node._protect(options, hypervisor, guest("xen"), *others, alone="")
     hypervisor.attach.assert_called_with(4, output_limit=options.output_buffer)
     return hypervisor.attach.return_value
 
 
+def test_the_first_term_is_one(records: OwnershipStore, tmp_path: Path) -> None:
+    attached(tmp_path)
+    record = records.load(UUID)
+    assert (record.term, record.owner, record.standby) == (1, Side.LOCAL, Side.PEER)
+    assert (record.domain, len(record.generations)) == (identity_of(guest("xen")), 1)
+
+
+def test_a_guest_activated_here_goes_on_in_its_term(records: OwnershipStore, tmp_path: Path) -> None:
+    before = Ownership(UUID, 1, Side.PEER, Side.LOCAL, 20_001, generations=("old",)).failed_over(2)
+    attached(tmp_path, before=before)
+    record = records.load(UUID)
+    assert (record.term, record.next_epoch) == (2, 20_001 + EPOCH_BLOCK)
+    assert record.generations[:2] == before.generations
+
+
+def test_protect_superseded_domain_keeps_its_term(records: OwnershipStore, tmp_path: Path) -> None:
+    """The old guest's engine must stay in its term, so that it is refused."""
+    attached(tmp_path)
+    attached(tmp_path, before=records.load(UUID).superseded())
+    assert records.load(UUID).term == 1
+
+
+def test_protect_another_secondary_while_one_may_have_a_replica_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="checkpointd standalone web --force"):
+        attached(tmp_path, before=Ownership(UUID, 1, standby=Side.PEER, peer=PeerAddress("b", 1, "key")))
+
+
 @pytest.mark.parametrize(
-    ("role", "domain", "held"),
+    ("standby", "domain", "held"),
     [
-        (Role.PRIMARY, "the domain before the reboot", True),
-        (Role.PRIMARY, identity_of(guest("xen")), False),  # its engine has died, and the output is as that left it
-        (Role.PRIMARY, "", False),  # written by an earlier release
-        (Role.NONE, "the domain before the reboot", False),  # it gets its address by DHCP as it boots
+        (Side.PEER, "the domain before the reboot", True),
+        (Side.PEER, identity_of(guest("xen")), False),  # its engine has died, and the output is as that left it
+        (Side.PEER, "", True),  # the record was restored
+        (None, "the domain before the reboot", False),  # it gets its address by DHCP as it boots
     ],
 )
 def test_a_guest_that_has_rebooted_is_silent_while_a_standby_may_start_the_old_one(
-    tmp_path: Path, role: Role, domain: str, *, held: bool
+    tmp_path: Path, standby: Side | None, domain: str, *, held: bool
 ) -> None:
-    before = TermRecord(UUID, 1, role, 10_001, domain=domain)
+    before = Ownership(UUID, 1, standby=standby, next_epoch=10_001, domain=domain)
     assert attached(tmp_path, before=before).output.hold.called == held
 
 
@@ -196,23 +196,6 @@ def test_what_an_unsafe_option_lets_pass_is_said_at_the_start(tmp_path: Path, ca
     assert [(record.levelname, record.message) for record in caplog.records] == [
         ("WARNING", "xvda: a writable disk is not replicated")
     ]
-
-
-def test_an_embedded_guest_goes_on_in_the_term_that_it_was_activated_in(
-    primary: TermStore, secondary: TermStore, tmp_path: Path
-) -> None:
-    """The guest bears that term, wherever the standby that started it has its records. Those of a later activation are
-    about another copy, which has taken over from this one.
-    """
-    primary.store(TermRecord(UUID, 1, Role.PRIMARY, 10_001, standby=StandbyAddress("b", 1, "key")))
-    survivor = guest("embedded").in_term(2)
-    assert node.record_of(primary, tmp_path, survivor).role is Role.NONE, "its old standby has become the guest"
-    assert node.record_of(primary, tmp_path / "elsewhere", survivor).term == 2
-    secondary.store(TermRecord(UUID, 2, Role.SECONDARY_ACTIVE, 20_001))
-    record = TermRecord(UUID, 2, Role.PRIMARY, 20_001, domain=identity_of(survivor))
-    assert node._term_of(primary, tmp_path, survivor) == record
-    secondary.store(TermRecord(UUID, 4, Role.SECONDARY_ACTIVE, 40_001))
-    assert node._term_of(primary, tmp_path, survivor).term == 2
 
 
 def test_the_key_of_this_machines_own_secondary_is_none_of_another_ones(tmp_path: Path) -> None:

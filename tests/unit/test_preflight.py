@@ -10,8 +10,8 @@ import pytest
 from scripts import script
 
 from checkpointd.authority.command import CommandFence
+from checkpointd.authority.ownership import Content, Source, Volume
 from checkpointd.authority.processes import boot_id
-from checkpointd.authority.volumes import Use, Volumes
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.domain import CpuPolicy
 from checkpointd.errors import (
@@ -554,11 +554,13 @@ def test_an_embedded_guest_has_fewer_items() -> None:
 # -------------------------------------------------------------------- what the secondary says of itself
 
 
-def answered(tmp_path: Path, *, asks: str = "", volumes: str = "", **options: Any) -> Checked:
+def answered(
+    tmp_path: Path, *, asks: str = "", volumes: str = "", generations: tuple[str, ...] = (), **options: Any
+) -> Checked:
     """`asks`: the boot ID of the host that asks; "": this machine. `volumes`: see Check."""
     chosen = {"run_dir": tmp_path, "state_dir": tmp_path, **options}
     return answering.answer(
-        Check(INFO.uuid, "web", asks or boot_id(), volumes=volumes),
+        Check(INFO.uuid, "web", asks or boot_id(), volumes=volumes, generations=generations),
         SecondaryOptions(**chosen),
         EmbeddedHypervisor("secondary", tmp_path),
         "192.0.2.7",
@@ -592,11 +594,12 @@ def test_a_secondary_says_whether_it_could_keep_the_guests_disks(
 
 
 def test_a_secondary_where_the_guest_was_started_has_its_newer_disks(tmp_path: Path) -> None:
-    notes = Volumes(tmp_path)
-    notes.stand_by(INFO.uuid, "web", {"xvda": "/dev/vg/web"})
-    assert answered(tmp_path).claim == ""
-    notes.pass_to(INFO.uuid, Use.GUEST)
-    assert "newer disks are here" in answered(tmp_path).claim
+    records = EmbeddedHypervisor("secondary", tmp_path).records(tmp_path)
+    replica = Volume("/dev/vg/web", "LVM-1", Content.REPLICA, "xvda")
+    records.update(INFO.uuid, lambda old: old.standing_by("192.0.2.7", Source(("first",)), [replica]))
+    assert answered(tmp_path, generations=("first",)).split_brain == ""
+    records.update(INFO.uuid, lambda old: old.failed_over(2))
+    assert "is newer than the primary's" in answered(tmp_path, generations=("first",)).split_brain
 
 
 def test_a_secondary_says_how_the_old_guest_is_stopped(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from disk_writes import no_disks
+from disk_writes import no_disks, no_record
 
 from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
 from checkpointd.hypervisor.port import DomainInfo, HostIdentity
@@ -65,9 +65,11 @@ class Bench:
             forget=lambda _: None,
         )
         nothing: Any = None
-        self.worker = ReplicaWorker(self.budget, restorer, nothing, UUID, no_disks(), image_dir=None, keeper=None)
+        self.worker = ReplicaWorker(
+            self.budget, restorer, nothing, UUID, no_disks(), no_record(), image_dir=None, keeper=None
+        )
         self.hello = Hello(7, 1, INFO, 1, SEED, b"", 1, resume=False)
-        self.worker.begin(self.hello)
+        self.worker.begin(self.hello, "192.0.2.1")
         self.parts: list[Part] = []
 
     def describe(self, info: DomainInfo, static_records: bytes) -> None:
@@ -115,7 +117,7 @@ def test_an_epoch_is_started_as_the_guest_was_when_it_was_taken(bench: Bench, wh
     """A disk was detached while it had no engine, say: the memory of before knows it yet."""
     committed(bench)
     changed = replace(INFO, config={"disks": "none"})
-    bench.worker.begin(replace(bench.hello, session=8, info=changed))
+    bench.worker.begin(replace(bench.hello, session=8, info=changed), "192.0.2.1")
     if whole:
         part = bench.part(2, 0, 0, 8, final=True, reduced=False)
         bench.worker.admit(part)
@@ -202,7 +204,9 @@ def test_prefetching_what_will_fail_fails_when_it_is_due(bench: Bench) -> None:
 def test_a_disk_without_room_for_what_a_failover_adds_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nothing: Any = None
     restorer: Any = SimpleNamespace(look=lambda *_: "")
-    disk = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), image_dir=tmp_path / "images", keeper=None)
+    disk = ReplicaWorker(
+        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), image_dir=tmp_path / "images", keeper=None
+    )
     assert "out of order" in disk.look(INFO)
     (tmp_path / "images").mkdir()
     assert disk.look(INFO) == ""
@@ -215,7 +219,7 @@ def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkey
     able: Any = SimpleNamespace(lacks=lambda _: "")
     restorer = EmbeddedRestorer(able)
     nothing: Any = None
-    memory = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), image_dir=None, keeper=None)
+    memory = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), image_dir=None, keeper=None)
     memory.octets = 3 * MIB  # of the guest's 8
     monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 5 * MIB)
     assert memory.look(INFO) == ""

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import IO
@@ -15,9 +16,12 @@ import pytest
 from fake_xenstore import BACKEND, FakeXenstore
 from scripts import script as program
 
-from checkpointd.authority.records import DaemonLock
-from checkpointd.authority.volumes import DiskState, Epoch, Mark, Use, Volumes, journal_of
-from checkpointd.errors import HypervisorError, VolumeError
+from checkpointd import start_gate
+from checkpointd.authority.ownership import Activation, Content, Ownership, Phase, Source, Volume
+from checkpointd.authority.records import DaemonLock, OwnershipStore
+from checkpointd.authority.volumes import DiskState, Epoch, Mark, journal_of
+from checkpointd.block.volume import identity
+from checkpointd.errors import HypervisorError, OwnershipError, VolumeError
 from checkpointd.hypervisor.xen.disks import rescue, script, tables
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
@@ -61,7 +65,7 @@ class Dom0:
         self.store = FakeXenstore(folder / "xenstore")
         self.mapper = Mapper()
         self.state_dir = folder / "state"
-        self.volumes = Volumes(self.state_dir)
+        self.records = OwnershipStore(self.state_dir)
         self.run_dir = folder / "run"
         self.root = folder / "root"
         self.switch = self.root / "sys/module/xen_blkback/parameters/feature_persistent"
@@ -78,6 +82,12 @@ class Dom0:
         self.store.put(params=str(self.image), mode=mode, dev="xvda")
         self.store.write("/local/domain/4/vm", f"/vm/{WEB}")
         self.store.write("/local/domain/4/name", name)
+
+    def stand_by(self) -> None:
+        """Make this host the guest's standby, with its replica in the image."""
+        replica = Volume(str(self.image), identity(self.image), Content.REPLICA, "xvda")
+        record = Ownership(WEB, 1, name="web").standing_by("192.0.2.1", Source(("first",)), [replica])
+        self.records.update(WEB, lambda _: record)
 
     def add(self) -> None:
         script.add(BACKEND, self.state_dir, self.run_dir, self.root)
@@ -106,7 +116,11 @@ def test_a_guest_gets_its_raw_file_by_a_device_that_goes_with_it(dom0: Dom0) -> 
     assert dom0.store.read("discard-enable") == "0"
     assert dom0.store.read("hotplug-status") == "connected"
     assert dom0.switch.read_text() == "N\n", "or the dirty log misses what the guest reads"
-    assert [(note.name, dict(note.volumes)) for note in dom0.volumes.notes()] == [("web", {"xvda": str(dom0.image)})]
+    (record,) = dom0.records.records()
+    assert (record.name, record.volumes) == (
+        "web",
+        (Volume(str(dom0.image), identity(dom0.image), Content.GUEST, "xvda"),),
+    )
     dom0.remove()
     assert not dom0.mapper.devices
     dom0.remove()
@@ -167,8 +181,8 @@ def test_a_device_that_an_earlier_domain_has_left_is_made_anew(dom0: Dom0) -> No
 
 
 def test_a_replica_is_given_to_nobody(dom0: Dom0) -> None:
-    dom0.volumes.stand_by(WEB, "web", {"xvda": str(dom0.image)})
-    with pytest.raises(VolumeError, match="not whole"):
+    dom0.stand_by()
+    with pytest.raises(OwnershipError, match="is the standby of web"):
         dom0.add()
     assert not dom0.mapper.devices
     assert dom0.store.read("hotplug-status") is None
@@ -177,17 +191,19 @@ def test_a_replica_is_given_to_nobody(dom0: Dom0) -> None:
 def test_a_guest_that_comes_from_another_host_comes_by_a_failover(dom0: Dom0) -> None:
     """Xl migrates a guest without its disks, and would start it here on whatever the volume has."""
     dom0.guest("web--incoming")
-    with pytest.raises(VolumeError, match="protect it to this host"):
+    with pytest.raises(OwnershipError, match="protect it to this host"):
         dom0.add()
-    dom0.volumes.stand_by(WEB, "web", {"xvda": str(dom0.image)})
-    dom0.volumes.pass_to(WEB, Use.GUEST)
-    activations = dom0.state_dir / "activations"
-    activations.mkdir()
-    (activations / f"{WEB}.json").touch()
+    dom0.stand_by()
+    activation = Activation(WEB, "web", "192.0.2.1", 2, 1, Phase.FEEDING, "boot")
+    dom0.records.update(WEB, lambda old: replace(old, activation=activation))
+    with pytest.raises(OwnershipError):
+        dom0.add()  # the term is not stored yet
+    dom0.records.update(WEB, lambda old: old.failed_over(2))
     mark = Mark(1, DiskState.HANDED_OVER, Epoch(1, 1), {"xvda": 4096}, "0" * 32)
+    journal_of(dom0.state_dir, WEB).parent.mkdir()
     journal_of(dom0.state_dir, WEB).write_bytes(mark.render())
     dom0.add()
-    assert [note.name for note in dom0.volumes.notes()] == ["web"]
+    assert [record.name for record in dom0.records.records()] == ["web"]
     assert dom0.mapper.size == 4096, "the size that the guest had, not that of this host's volume"
 
 
@@ -197,10 +213,10 @@ def test_a_boot_loader_reads_the_disk_in_dom0(dom0: Dom0) -> None:
         dom0.store.write(f"{node}/{key}", value)
     script.add(node, dom0.state_dir, dom0.run_dir, dom0.root)
     assert dom0.mapper.devices == {"ckpt-boot-xvda": ("linear", "/dev/loop7")}
-    assert dom0.volumes.notes() == []
+    assert dom0.records.records() == []
     dom0.remove(node)
-    dom0.volumes.stand_by(WEB, "web", {"xvda": str(dom0.image)})
-    with pytest.raises(VolumeError, match="not whole"):
+    dom0.stand_by()
+    with pytest.raises(OwnershipError, match="is the standby of web"):
         script.add(node, dom0.state_dir, dom0.run_dir, dom0.root)
 
 
@@ -209,12 +225,10 @@ def test_a_file_that_somebody_else_uses_is_refused(dom0: Dom0) -> None:
     used.parent.mkdir(parents=True)
     used.write_text(f"{dom0.image}\n")
     other = WEB.replace("1", "2")
-    dom0.volumes.open(other, "shop", "xvda", str(dom0.image))
+    start_gate.admit(dom0.records, other, "shop", "its domain", {"xvda": dom0.image})
     with pytest.raises(VolumeError, match="in use by /dev/loop3"):
         dom0.add()
-    note = dom0.volumes.note(other)
-    assert note is not None
-    assert note.volumes, "the guest that has it keeps it"
+    assert dom0.records.load(other).volumes, "the guest that has it keeps it"
 
 
 def test_a_volume_that_does_not_fit_is_refused(dom0: Dom0) -> None:
@@ -240,7 +254,7 @@ def test_a_program_that_fails_is_named(dom0: Dom0) -> None:
 
 
 def test_xl_is_told_why_a_guest_does_not_get_its_disk(dom0: Dom0) -> None:
-    dom0.volumes.stand_by(WEB, "web", {"xvda": str(dom0.image)})
+    dom0.stand_by()
     program(dom0.store.programs / "checkpointd", f'exec {sys.executable} -P -m checkpointd.cli.main "$@"')
     state = str(dom0.state_dir)
     ended = subprocess.run(
@@ -252,7 +266,7 @@ def test_xl_is_told_why_a_guest_does_not_get_its_disk(dom0: Dom0) -> None:
     )
     assert ended.returncode == 1
     assert dom0.store.read("hotplug-status") == "error"
-    assert "a copy of web to this disk was begun" in (dom0.store.read("hotplug-error") or ended.stderr)
+    assert "This host is the standby of web" in (dom0.store.read("hotplug-error") or ended.stderr)
 
 
 def test_xl_is_told_if_checkpointd_is_missing(dom0: Dom0) -> None:

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from checkpointd.authority.terms import TermStore
 from fake_disks import FakeComparison
 from fake_xenstore import BACKEND, FakeXenstore
 from processes import until
 from shadow import Shadow
 
+from checkpointd.authority.records import DaemonLock
 from checkpointd.block import geometry, stall
 from checkpointd.block.volume import loop_of
 from checkpointd.cli.main import main
@@ -107,9 +107,9 @@ class Host:
             assert shadow.path.read_bytes() == b"".join(disks.read(0, region) for region in range(size // MIB))
             yield disks
 
-    def engine_lock(self) -> closing[TermStore]:
+    def engine_lock(self) -> DaemonLock:
         """Hold what an engine holds during a reboot of its guest."""
-        return closing(TermStore(self.state_dir / "terms/primary" / UUID))
+        return DaemonLock(self.state_dir, UUID)
 
     def close(self) -> None:
         rescue.free(self.run_dir / "xen/legs" / UUID)

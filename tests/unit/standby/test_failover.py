@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from standby_stories import (
@@ -35,7 +36,9 @@ from standby_stories import (
 from checkpointd.authority.activations import Activations
 from checkpointd.authority.fence import FenceResult, HostView
 from checkpointd.authority.ownership import Activation, Ownership, Phase, Side
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.hypervisor.port import EndReason
+from checkpointd.secondary.authority import Authority
 from checkpointd.secondary.parting import at_end
 from checkpointd.secondary.standby import RETRY_NS, Standby, State
 from checkpointd.secondary.standby import events as ev
@@ -216,7 +219,7 @@ def test_a_guest_that_is_fenced_and_runs_nowhere_is_owed_until_it_runs_here() ->
     assert standby.owes_guest, "it is being stopped"
     tell(standby, ev.FenceDone(2, NOT_FENCED, 0))
     assert standby.owes_guest, "nothing is heard of it, though nothing was proved"
-    assert "`checkpointd confirm`" in at_end(standby)
+    assert "`checkpointd failover" in at_end(standby)
     tell(standby, ev.Heard(1))
     assert not standby.owes_guest, "it lives"
     tell(standby, silence(), ev.ProbeDone(3, DEAD, 0), ev.FenceDone(4, FENCED, 0))
@@ -314,16 +317,15 @@ def test_every_crash_during_activation_leaves_at_most_one_runner(tmp_path: Path)
     """
     crashes = 0
     for crash_at in range(1, 100):
-        store = TermStore(tmp_path / str(crash_at))
-        notes = Activations(tmp_path / str(crash_at) / "activations")
+        store = OwnershipStore(tmp_path / str(crash_at))
+        notes = Activations(store)
         done = perform_story(store, notes, crash_at)
         record, note = store.load(UUID), notes.load(UUID)
-        store.close()
         if len(done) < crash_at:
             break
         crashes += 1
         started = any(isinstance(step, ev.StartGuest) for step in done)
-        assert (record.role is Side.LOCAL) or not started
+        assert record.promoted or not started
         again = Standby(POLICY, record, note)
         fenced = any(isinstance(step, ev.Fence) for step in done)
         finished = isinstance(done[-1], ev.ForgetActivation)
@@ -333,7 +335,7 @@ def test_every_crash_during_activation_leaves_at_most_one_runner(tmp_path: Path)
         assert not of_kind(ev.StartGuest, again_silent)
         assert not of_kind(ev.Fence, again_silent)
         out = tell(again, hello(resume=True, guest_here=started))
-        if record.role is Side.LOCAL:
+        if record.promoted:
             assert refused(out) == ["term"]
         else:
             assert of_kind(ev.SendWelcome, out)
@@ -342,14 +344,14 @@ def test_every_crash_during_activation_leaves_at_most_one_runner(tmp_path: Path)
     assert crashes == 14  # each instruction of the story below
 
 
-def perform_story(store: TermStore, notes: Activations, crash_at: int) -> list[ev.Instruction]:
+def perform_story(store: OwnershipStore, notes: Activations, crash_at: int) -> list[ev.Instruction]:
     """Play it with a real term store; gives the instructions performed until the crash."""
     standby = Standby(POLICY, store.load(UUID))
     done: list[ev.Instruction] = []
     events: list[ev.Event] = [hello(), final(1), final(2), silence()]
     while events:
         for step in standby.handle(events.pop(0)):
-            answer = perform(step, store, notes)
+            answer = perform(step, notes)
             done.append(step)
             if len(done) == crash_at:
                 return done
@@ -359,11 +361,10 @@ def perform_story(store: TermStore, notes: Activations, crash_at: int) -> list[e
     return done
 
 
-def perform(step: ev.Instruction, store: TermStore, notes: Activations) -> ev.Event | None:
+def perform(step: ev.Instruction, notes: Activations) -> ev.Event | None:
     match step:
-        case ev.StoreTerm(term, role, next_epoch):
-            store.store(Ownership(UUID, term, role, next_epoch))
-            return ev.TermStored(term, role)
+        case ev.StoreTerm():
+            return Authority(UUID, notes, Mock(), 1.0, int).store_term(step)
         case ev.Commit(epoch):
             return committed(epoch)
         case ev.Probe(attempt):

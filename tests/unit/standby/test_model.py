@@ -81,6 +81,11 @@ def of_a_guest_that_goes_on(word: ev.Event) -> bool:
     return False
 
 
+def after(job: ev.StoreTerm) -> Ownership:
+    """Return the record that this job stores."""
+    return Ownership(UUID, job.term, job.owner, next_epoch=job.next_epoch, promoted=job.owner is Side.LOCAL)
+
+
 class World(RuleBasedStateMachine):
     @initialize()
     def begin(self) -> None:
@@ -306,14 +311,14 @@ class World(RuleBasedStateMachine):
                     life.strikes_until = self.now + POLICY.fence_timeout_ns
                 life.fenced = life.owed = good and not life.retired
                 self.tell(ev.FenceDone(attempt, FenceResult(good, "so"), self.now))
-            case ev.StoreTerm(term, role, next_epoch) if good:
+            case ev.StoreTerm(term, owner, next_epoch) if good:
                 assert term >= self.stored.term
                 assert next_epoch >= self.stored.next_epoch
-                self.stored = Ownership(UUID, term, role, next_epoch)
-                if role is Side.PEER:
+                self.stored = after(job)
+                if owner is Side.PEER:
                     self.note = None
                 self.reset_after_being_superseded()
-                self.tell(ev.TermStored(term, role))
+                self.tell(ev.TermStored(term, owner))
             case ev.StoreTerm():
                 self.tell(ev.TermFailed("disk full", self.now))
             case ev.StartGuest() if good:
@@ -343,7 +348,7 @@ class World(RuleBasedStateMachine):
             self.note = self.noted(Phase.FENCING)
         for job in self.life.jobs:
             if isinstance(job, ev.StoreTerm) and term_written:
-                self.stored = Ownership(UUID, job.term, job.role, job.next_epoch)
+                self.stored = after(job)
                 break
         left = self.note
         if left is not None and not left.is_of(self.stored) and not left.is_ahead_of(self.stored):
@@ -396,7 +401,7 @@ class World(RuleBasedStateMachine):
                 assert life.session_term >= self.stored.term, "welcomed below the stored term"
                 assert not life.fencing
                 assert not life.fenced or life.started or not self.runs_here
-                if self.stored.role is Side.LOCAL:
+                if self.stored.promoted:
                     raise AssertionError("welcomed while this side holds the term")
             case ev.SendAck(epoch, part, final):
                 assert life.session is not None
@@ -434,7 +439,7 @@ class World(RuleBasedStateMachine):
                 assert term > max(self.stored.term, life.session_term), "a term used before"
             case ev.StartGuest(epoch):
                 assert life.fenced, "started without proof"
-                assert self.stored.role is Side.LOCAL, "the term is not stored"
+                assert self.stored.promoted, "the term is not stored"
                 assert self.stored.term > life.session_term
                 assert epoch == life.replica
                 assert epoch > self.void, "started what the primary was told is not here"
@@ -453,7 +458,7 @@ class World(RuleBasedStateMachine):
     @invariant()
     def reset_after_being_superseded(self) -> None:
         """A higher term was adopted: what was fenced and started is history."""
-        if hasattr(self, "life") and self.stored.role is Side.PEER:
+        if hasattr(self, "life") and not self.stored.promoted:
             self.life.fenced = self.life.fenced and self.life.session_term >= self.stored.term
 
 

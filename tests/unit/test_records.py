@@ -1,11 +1,11 @@
-"""Terms on stable storage, on a disk that forgets whatever was not fsynced."""
+"""Ownership records on stable storage, on a disk that forgets whatever was not fsynced."""
 
 from __future__ import annotations
 
 import errno
-import json
 import os
-from collections.abc import Iterator
+import shutil
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from itertools import count
@@ -13,13 +13,40 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from checkpointd.authority.terms import ASK_AGAIN, EPOCH_BLOCK, Epochs, Role, StandbyAddress, TermRecord, TermStore
 
+from checkpointd.authority.ownership import Activation, Content, Ownership, PeerAddress, Phase, Side, Volume
+from checkpointd.authority.records import (
+    ASK_AGAIN,
+    EPOCH_BLOCK,
+    DaemonLock,
+    Epochs,
+    HeldError,
+    OwnershipStore,
+    has_primary,
+)
 from checkpointd.errors import StateError
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
-OLD = TermRecord(UUID, 3, Role.PRIMARY, 20_001)
-NEW = TermRecord(UUID, 4, Role.SECONDARY_ACTIVE, 20_001)
+OTHER = UUID.replace("6", "7")
+OLD = Ownership(
+    UUID,
+    3,
+    standby=Side.PEER,
+    next_epoch=20_001,
+    activation=Activation(UUID, "web", "192.0.2.1", 3, 8, Phase.SEALED, "boot", "it is off", 5, paused=True),
+    generations=("a", "b"),
+    since=1e9,
+    domain="boot 0 0 4",
+    volumes=(Volume("/dev/vg/web", "LVM-1", Content.GUEST, "xvda"),),
+    peer=PeerAddress("192.0.2.2", 7430, "a-key"),
+    conflict="Split brain",
+    name="web",
+)
+NEW = Ownership(UUID, 4, next_epoch=20_001, promoted=True)
+
+
+def put(store: OwnershipStore, record: Ownership) -> None:
+    store.update(UUID, lambda _: record)
 
 
 class CrashError(BaseException):
@@ -27,7 +54,7 @@ class CrashError(BaseException):
 
 
 class Disk:
-    """The calls of `os` that TermStore makes, over a disk that a power cut takes back to what was fsynced.
+    """The calls of `os` that OwnershipStore makes, over a disk that a power cut takes back to what was fsynced.
 
     Octets are on it after fsync of their file, names after fsync of their directory. `crash_at` is the call
     before which the power goes; `fail_at` the one that fails with EIO.
@@ -101,41 +128,65 @@ class Disk:
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[TermStore]:
-    store = TermStore(tmp_path / "terms")
-    yield store
-    store.close()
+def store(tmp_path: Path) -> OwnershipStore:
+    return OwnershipStore(tmp_path)
 
 
-def test_a_record_comes_back_as_it_was_stored(store: TermStore) -> None:
-    store.store(OLD)
+def test_a_record_comes_back_as_it_was_stored(store: OwnershipStore) -> None:
+    put(store, OLD)
     assert store.load(UUID) == OLD
     assert store.load(UUID.upper()) == OLD
     assert list(store.records()) == [OLD]
 
 
-def test_a_record_names_the_standby_as_earlier_releases_did(tmp_path: Path, store: TermStore) -> None:
-    record = replace(OLD, standby=StandbyAddress("192.0.2.2", 7430, "a-key"))
-    store.store(record)
-    assert store.load(UUID) == record
-    line, _ = (tmp_path / "terms" / f"{UUID}.term").read_text().splitlines()
-    assert json.loads(line)["standby"] == "192.0.2.2 7430 a-key"
+@pytest.mark.parametrize("where", ["in place", "another host"])
+def test_load_copied_file_has_no_owner_and_no_ancestry(tmp_path: Path, store: OwnershipStore, where: str) -> None:
+    put(store, OLD)
+    shutil.copytree(tmp_path / "guests", tmp_path / "backup/guests")
+    if where == "in place":
+        (tmp_path / "backup/guests" / f"{UUID}.json").replace(store.path(UUID))
+    else:
+        store = OwnershipStore(tmp_path / "backup")
+    found = store.load(UUID)
+    assert (found.owner, found.generations, found.domain, found.activation) == (None, (), "", None)
+    assert [volume.content for volume in found.volumes] == [Content.UNKNOWN]
+    assert (found.term, found.next_epoch, found.peer) == (OLD.term, OLD.next_epoch, OLD.peer)
+    store.reserve_epochs(UUID)
+    assert store.load(UUID).owner is None, "writing the record again does not make it current"
 
 
-def test_a_domain_never_seen_has_a_blank_record(store: TermStore) -> None:
-    assert store.load(UUID) == TermRecord(UUID, 0, Role.NONE, 1)
+def test_load_renamed_state_directory_is_unchanged(tmp_path: Path) -> None:
+    put(OwnershipStore(tmp_path / "old"), OLD)
+    assert OwnershipStore((tmp_path / "old").rename(tmp_path / "new")).load(UUID) == OLD
+
+
+def test_store_namespaces_are_separate_hosts(tmp_path: Path) -> None:
+    put(OwnershipStore(tmp_path, "a"), OLD)
+    put(OwnershipStore(tmp_path, "b"), NEW)
+    found = {store.namespace: store.records() for store in OwnershipStore.all_in(tmp_path)}
+    assert found == {None: [], "a": [OLD], "b": [NEW]}
+
+
+def test_update_concurrent_callers_lose_no_change(tmp_path: Path) -> None:
+    with ThreadPoolExecutor(4) as pool:
+        blocks = list(pool.map(lambda _: OwnershipStore(tmp_path).reserve_epochs(UUID), range(12)))
+    assert sorted(block.start for block in blocks) == [1 + number * EPOCH_BLOCK for number in range(12)]
+
+
+def test_a_domain_never_seen_has_a_blank_record(store: OwnershipStore) -> None:
+    assert store.load(UUID) == Ownership(UUID, 0, Side.LOCAL, None, 1)
     assert list(store.records()) == []
 
 
-@pytest.mark.parametrize("back", [TermRecord(UUID, 2, Role.NONE, 30_000), TermRecord(UUID, 3, Role.PRIMARY, 20_000)])
-def test_neither_term_nor_epochs_go_back(store: TermStore, back: TermRecord) -> None:
-    store.store(OLD)
+@pytest.mark.parametrize("back", [replace(OLD, term=2, next_epoch=30_000), replace(OLD, next_epoch=20_000)])
+def test_neither_term_nor_epochs_go_back(store: OwnershipStore, back: Ownership) -> None:
+    put(store, OLD)
     with pytest.raises(StateError, match="would go back"):
-        store.store(back)
+        put(store, back)
     assert store.load(UUID) == OLD
 
 
-def test_epochs_are_reserved_in_blocks_that_never_meet(store: TermStore) -> None:
+def test_epochs_are_reserved_in_blocks_that_never_meet(store: OwnershipStore) -> None:
     blocks = [store.reserve_epochs(UUID) for _ in range(3)]
     assert [len(block) for block in blocks] == [EPOCH_BLOCK] * 3
     numbers = [number for block in blocks for number in (block[0], block[-1])]
@@ -144,7 +195,7 @@ def test_epochs_are_reserved_in_blocks_that_never_meet(store: TermStore) -> None
 
 
 def test_epochs_are_asked_for_while_there_are_some_left(
-    store: TermStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    store: OwnershipStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     epochs = Epochs(store, UUID)
     last = epochs.first + EPOCH_BLOCK - 1
@@ -172,55 +223,62 @@ def test_epochs_are_asked_for_while_there_are_some_left(
         lambda data: b"{}\n" + data.split(b"\n")[1] + b"\n",
     ],
 )
-def test_a_garbled_record_stops_the_daemon_and_names_the_file(tmp_path: Path, store: TermStore, damage: object) -> None:
-    store.store(OLD)
-    path = tmp_path / "terms" / f"{UUID}.term"
+def test_a_garbled_record_stops_the_daemon_and_names_the_file(
+    tmp_path: Path, store: OwnershipStore, damage: object
+) -> None:
+    put(store, OLD)
+    path = tmp_path / "guests" / f"{UUID}.json"
     assert callable(damage)
     path.write_bytes(damage(path.read_bytes()))
     for use in (store.load, store.reserve_epochs):
-        with pytest.raises(StateError, match=rf"{UUID}.term is garbled.*remove the file"):
+        with pytest.raises(StateError, match=rf"{UUID}.json is damaged.*remove the file"):
             use(UUID)
-    with pytest.raises(StateError, match="garbled"):
-        store.store(NEW)
+    with pytest.raises(StateError, match="damaged"):
+        put(store, NEW)
 
 
-def test_a_record_of_another_domain_is_not_taken(tmp_path: Path, store: TermStore) -> None:
-    store.store(OLD)
-    other = UUID.replace("6", "7")
-    (tmp_path / "terms" / f"{UUID}.term").rename(tmp_path / "terms" / f"{other}.term")
-    with pytest.raises(StateError, match="garbled"):
-        store.load(other)
+def test_a_record_of_another_domain_is_not_taken(tmp_path: Path, store: OwnershipStore) -> None:
+    put(store, OLD)
+    (tmp_path / "guests" / f"{UUID}.json").rename(tmp_path / "guests" / f"{OTHER}.json")
+    with pytest.raises(StateError, match="damaged"):
+        store.load(OTHER)
 
 
 @pytest.mark.parametrize("uuid", ["", "../../etc/passwd", "6f1c1bd4"])
-def test_only_uuids_name_files(store: TermStore, uuid: str) -> None:
+def test_only_uuids_name_files(store: OwnershipStore, uuid: str) -> None:
     with pytest.raises(StateError, match="not a UUID"):
         store.load(uuid)
 
 
-def test_one_process_at_a_time(tmp_path: Path, store: TermStore) -> None:
-    with pytest.raises(StateError, match=f"in use by another checkpointd .pid {os.getpid()}"):
-        TermStore(tmp_path / "terms")
-    store.close()
-    TermStore(tmp_path / "terms").close()
+@pytest.mark.parametrize("uuid", [None, UUID])
+def test_one_process_at_a_time(tmp_path: Path, uuid: str | None) -> None:
+    assert not has_primary(tmp_path, UUID)
+    with DaemonLock(tmp_path, uuid), DaemonLock(tmp_path, OTHER):
+        assert has_primary(tmp_path, UUID) == (uuid is not None)
+        with pytest.raises(HeldError, match=f"in use by another checkpointd .pid {os.getpid()}"):
+            DaemonLock(tmp_path, uuid)
+    assert not has_primary(tmp_path, UUID)
+    DaemonLock(tmp_path, uuid).close()
 
 
 def test_a_full_disk_does_not_matter_to_a_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
-    with closing(TermStore(tmp_path / "terms")), pytest.raises(StateError, match="in use"):
-        TermStore(tmp_path / "terms")
+    with closing(DaemonLock(tmp_path)), pytest.raises(StateError, match="in use"):
+        DaemonLock(tmp_path)
 
 
 def test_a_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(StateError, match="cannot be used for terms"):
-        TermStore(tmp_path / "file" / "terms")
+    with pytest.raises(StateError, match="cannot be used"):
+        DaemonLock(tmp_path / "file")
+    with pytest.raises(StateError, match="cannot be written"):
+        put(OwnershipStore(tmp_path / "file"), OLD)
 
 
-def test_its_files_are_the_owners_alone(tmp_path: Path, store: TermStore) -> None:
-    store.store(OLD)
-    assert (tmp_path / "terms").stat().st_mode & 0o777 == 0o700
-    assert (tmp_path / "terms" / f"{UUID}.term").stat().st_mode & 0o777 == 0o600
+def test_its_files_are_the_owners_alone(tmp_path: Path, store: OwnershipStore) -> None:
+    put(store, OLD)
+    assert (tmp_path / "guests").stat().st_mode & 0o777 == 0o700
+    assert (tmp_path / "guests" / f"{UUID}.json").stat().st_mode & 0o777 == 0o600
 
 
 # ---------------------------------------------------------------- power cuts
@@ -232,24 +290,25 @@ def disk() -> Disk:
 
 
 @pytest.fixture
-def on_disk(tmp_path: Path, disk: Disk) -> Iterator[TermStore]:
-    store = TermStore(tmp_path, files=disk)
-    store.store(OLD)
-    yield store
-    store.close()
+def on_disk(tmp_path: Path, disk: Disk) -> OwnershipStore:
+    store = OwnershipStore(tmp_path, files=disk, identify=lambda fd: str(disk.handles[fd][1]))
+    put(store, OLD)
+    return store
 
 
 @pytest.mark.parametrize("kept_names", [False, True])
-def test_a_power_cut_before_any_call_leaves_one_whole_record(on_disk: TermStore, disk: Disk, kept_names: bool) -> None:
+def test_a_power_cut_before_any_call_leaves_one_whole_record(
+    on_disk: OwnershipStore, disk: Disk, kept_names: bool
+) -> None:
     seen = set()
     for crash_at in count(1):
         disk.power_cut(kept_names=False)
-        base = TermRecord(UUID, OLD.term + 2 * crash_at, OLD.role, OLD.next_epoch)
-        on_disk.store(base)
-        new = TermRecord(UUID, base.term + 1, NEW.role, NEW.next_epoch)
+        base = replace(OLD, term=OLD.term + 2 * crash_at)
+        put(on_disk, base)
+        new = replace(NEW, term=base.term + 1)
         disk.calls, disk.crash_at = 0, crash_at
         try:
-            on_disk.store(new)
+            put(on_disk, new)
         except CrashError:
             disk.power_cut(kept_names=kept_names)
             found = on_disk.load(UUID)
@@ -263,20 +322,20 @@ def test_a_power_cut_before_any_call_leaves_one_whole_record(on_disk: TermStore,
     assert False in seen
 
 
-def test_a_failing_call_is_told_and_a_retry_makes_it_stable(on_disk: TermStore, disk: Disk) -> None:
+def test_a_failing_call_is_told_and_a_retry_makes_it_stable(on_disk: OwnershipStore, disk: Disk) -> None:
     """Above all the last fsync: after it failed the new record can be read, and is not on the disk."""
     failures = 0
     for fail_at in count(1):
         disk.calls, disk.fail_at = 0, fail_at
-        new = TermRecord(UUID, OLD.term + fail_at, NEW.role, NEW.next_epoch)
+        new = replace(NEW, term=OLD.term + fail_at)
         try:
-            on_disk.store(new)
+            put(on_disk, new)
         except StateError:
             failures += 1
         else:
             break
         disk.fail_at = 0
-        on_disk.store(new)
+        put(on_disk, new)
         disk.power_cut(kept_names=False)
         assert on_disk.load(UUID) == new
     assert failures > 8
