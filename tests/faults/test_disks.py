@@ -19,6 +19,7 @@ from checkpointd.hypervisor.embedded.fresh import FreshGuest
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.native.recorder import REGION_BYTES
 from checkpointd.primary.capture import scrub
+from checkpointd.secondary.disks.monitor import VolumeMonitor
 
 LOAD = "disk:300@1"  # 300 writes a second, all over the disk; a busy machine's standby has to keep up with its copy
 WIDE = "disk:600@1"  # writes to more blocks than there is room for in the record
@@ -112,6 +113,7 @@ def test_what_a_failing_disk_changes_is_mended_and_an_alarm_if_it_changes_again(
 ) -> None:
     monkeypatch.setattr(scrub, "EVERY", 0.05)
     monkeypatch.setattr(scrub, "LOOK_AGAIN", 0.5)
+    monkeypatch.setattr(VolumeMonitor, "tick", lambda *_: None)  # a failing disk changes no modification time
     standby = pair.standby()
     engine = protected(pair.engine(store, standby))
 

@@ -179,6 +179,10 @@ STORIES: dict[str, tuple[Story, dict[float, set[str]]]] = {
         series("disk_damaged_regions", ENGINE, (5, 0), (5, 1)),
         {4: set(), 6: {"DiskDiffers"}},
     ),
+    "storage hangs, and recovers": (
+        series("storage_stalled_seconds", STANDBY, (5, 0), (5, 20), (5, 0)),
+        {4: set(), 6: {"StorageStalled"}, 11: set()},
+    ),
     "more output than the buffer holds": (
         counted("output_dropped_packets_total", ENGINE, 5, 1, 14, 50),
         {4: set(), 7: {"OutputDropped"}, 15: set()},

@@ -54,7 +54,7 @@ def prepare_boot(namespace: Path, uuid: str, size: int) -> None:
     if there > size:
         raise HypervisorError(
             f"the guest's disk {path} has {there} bytes, not {size}, and disks do not shrink. Start the guest with "
-            f"--disk {there}"
+            f"--disk {there >> 10}KiB"
         )
     if there < size:
         with path.open("r+b") as file:

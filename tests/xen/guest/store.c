@@ -175,6 +175,8 @@ int main(int argc, char **argv) {
         }
         if (time(NULL) != told) {
             told = time(NULL);
+            if (lseek(fd, 0, SEEK_END) != size)
+                printf("store resized to %lld\n", (long long)(size = lseek(fd, 0, SEEK_END)));
             static uint64_t ended[BLOCKS];
             memcpy(ended, counts, sizeof ended);
             if (fdatasync(fd) != 0)

@@ -65,9 +65,7 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         _admit(records, domid, uuid, name, {disk: Path(target)}, exclusive=_kind(device) is None)
         if stays:
             _grow(uuid, run_dir)
-        elif name.endswith(
-            _INCOMING
-        ):  # the guest's memory knows the size of its disk, and this host's volume may be larger
+        elif name.endswith(_INCOMING):  # keep the size that the guest had: this host's volume may be larger
             mark = read_mark(journal_of(state_dir, uuid))
             _make(device, target, root, mark.disks.get(disk) if mark else None)
         else:

@@ -1,0 +1,98 @@
+"""`checkpointd disk freeze` and `resize`, and growing an embedded guest's disk, with each daemon in its own process."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from processes import until
+
+from checkpointd.cli import storage
+from checkpointd.cli.daemons import gather
+from checkpointd.cli.main import main
+from checkpointd.daemon import roster
+from checkpointd.daemon.orders import ask
+from checkpointd.demo.rig import Rig
+from checkpointd.errors import StateError, VolumeSizeError
+from checkpointd.hypervisor.xen.disks import resize
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
+MIB = 1 << 20
+
+
+class Site:
+    """A protected guest named web that keeps writing to its disk."""
+
+    def __init__(self, rig: Rig) -> None:
+        self.rig = rig
+        self.secondary = rig.secondary()
+        self.boot(2 * MIB)
+
+    def boot(self, size: int) -> None:
+        options = ("--name", "web", "--uuid", UUID, "--disk", f"{size >> 10}KiB", "--program", "disk:50@2")
+        self.guest = self.rig.guest_is_up(self.rig.guest(4, *options))
+        self.primary = self.rig.primary(4)
+        until(lambda: self.status().get("state") == "protected" and self.status()["secondary_volumes"], "protection")
+
+    def status(self) -> dict[str, Any]:
+        found = (guest for daemon in gather(self.rig.run_dir) for guest in daemon["domains"])
+        return next((guest for guest in found if guest.get("role") == "primary"), {})
+
+    def volume(self, side: str) -> Path:
+        return self.rig.run_dir / "embedded" / side / f"{UUID}.disk"
+
+    def disk(self, action: str, *words: str) -> int:
+        return main(["disk", action, "web", "--run-dir", str(self.rig.run_dir), *words])
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with closing(Rig(tmp_path)) as rig:
+        yield Site(rig)
+
+
+def test_freeze_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp_path: Path) -> None:
+    volume, snapshot = site.volume("secondary"), tmp_path / "snapshot"
+    assert (
+        site.disk(
+            "freeze",
+            "--timeout",
+            "300",
+            "--",
+            "sh",
+            "-c",
+            f"cp {volume} {snapshot}; sleep 0.5; cmp {volume} {snapshot}",
+        )
+        == 0
+    )
+    assert site.disk("freeze", "--timeout", "300", "--", "sh", "-c", "kill -KILL $$") == 128 + signal.SIGKILL
+    outlasts = f"cp {volume} {snapshot}; while cmp -s {volume} {snapshot}; do sleep 0.05; done"
+    assert site.disk("freeze", "--timeout", "0.1", "--", "sh", "-c", outlasts) == StateError.exit_code
+
+
+def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_session(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The kernel's part is in tests/uml/inside/test_storage.py."""
+    monkeypatch.setattr(resize, "sizes", lambda _: {"disk": resize.Size(2 * MIB, 4 * MIB)})
+    monkeypatch.setattr(storage, "CAPACITY_TIMEOUT", 0)
+    since = site.status()["since"]
+    assert site.disk("resize") == VolumeSizeError.exit_code
+    assert site.status()["since"] == since
+    (primary,) = (entry for entry in roster.running(site.rig.run_dir) if entry.role == "primary")
+    ask(primary, "resize")
+    until(lambda: (now := site.status()).get("state") == "protected" and now["since"] > since, "a new session")
+
+
+def test_embedded_guest_booted_with_larger_disk_grows_both_files(site: Site) -> None:
+    site.guest.process.terminate()
+    site.guest.process.wait()
+    site.primary.process.wait()
+    site.boot(4 * MIB)
+    assert [site.volume(side).stat().st_size for side in ("primary", "secondary")] == [4 * MIB] * 2
