@@ -135,6 +135,8 @@ def promote_disks(guest: Guest) -> Report:
         if paths:
             found = files.enter_context(recover(records.host_dir, record.uuid, paths))
             report.data = f"the disks of epoch {found.epoch.number}, {age(found.time)}. "
+            if not found.epoch.number:  # a resync to this former owner was rolled back
+                report.data = "the disks as the guest left them when it last ran on this host. "
             if not found.consistent:
                 report.data += "They are INCONSISTENT: a resync has overwritten parts of them. Run fsck in the guest"
             elif final:

@@ -70,11 +70,6 @@ class Mark:
     undo_end: UndoEnd = UndoEnd()  # noqa: RUF009 - immutable
     resume: bytes = b""  # the resume point of the copy (wire/resume.py); empty: there is none
 
-    @property
-    def has_replica(self) -> bool:
-        """Whether the volumes are a replica from which an operator can force a boot, consistent or not."""
-        return self.state is DiskState.WHOLE or (self.state is DiskState.COPYING and self.undo is not Undo.NONE)
-
     def render(self) -> bytes:
         """Return the mark as the block that stands in its slot. Raises ValueError if there are too many disks."""
         fields = {

@@ -286,7 +286,10 @@ class DiskStory:
         self._given = False  # the volumes were handed over in this life
         if not untouched:  # the store may have stored its first mark, which makes any later start an ordinary one
             promise = promise._replace(states=promise.states | {DiskState.COPYING})
-        self.promises = [promise, self._promise(self.store.state)]
+        taken_up = self._promise(self.store.state)
+        if self.store.exchanged:  # the mark stays, and the next exchange may bring an equal volume back
+            taken_up = taken_up._replace(states=taken_up.states | promise.states)
+        self.promises = [promise, taken_up]
         self.log.errors = self.errors
         with suppress(SessionFailedError):
             for _ in range(self.chance.choice((0, 2, 6, 12))):

@@ -14,12 +14,13 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
 from checkpointd.baseline import Baseline, SyncPoints
 from checkpointd.native import DigestKey
-from checkpointd.native.recorder import REGION_BYTES, RecordsLostError, Synced
+from checkpointd.native.recorder import REGION_BYTES, Recorder, RecordsLostError, Synced
 from checkpointd.primary.capture import disks
 from checkpointd.primary.capture.copying import RegionCopy
 from checkpointd.primary.capture.disks import DiskTaker
 from checkpointd.wire.frames import ALIKE_ENTRY, Kind
 from checkpointd.wire.messages import SyncedDisks
+from checkpointd.wire.resume import SPANS_MAX, ResumePoint, Span
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -142,6 +143,74 @@ def test_regions_that_the_standby_has_already_are_named_and_not_sent(guest: Fake
     assert [*ALIKE_ENTRY.iter_unpack(frame.payload)] == regions
 
 
+def point_of(taker: DiskTaker, arena: int) -> ResumePoint | None:
+    frames = [frame for frame in taker.frames(arena) if frame.kind is Kind.PROGRESS]
+    return ResumePoint.unpack(bytes(frames[0].payload)) if frames else None
+
+
+@pytest.fixture
+def large() -> Iterator[FakeDisks]:
+    """Two disks of 20 regions each, which a standby has completely, and of which every second region changes then."""
+    made = FakeDisks((20 * REGION_BYTES, 20 * REGION_BYTES))
+    taker = begun(made)
+    taker.take(0, KEY, made.recorder.close_epoch(), 1)
+    taker.synced(1)
+    taker.drop()
+    for disk in (0, 1):
+        made.recorder.mark(disk, range(0, 20, 2))
+    yield made
+    made.close()
+
+
+def interrupted(guest: FakeDisks, there: SyncedDisks, parts: int) -> tuple[int, SyncedDisks]:
+    """Run a new engine for some parts of one region. Return how many regions it had to copy, and the next WELCOME."""
+    guest.detach()
+    taker = DiskTaker(guest, 2, FakeComparison(guest, KEY), Mock())
+    taker.meet(there)
+    taker.copy()
+    left = taker.to_copy // REGION_BYTES
+    for _ in range(parts):
+        guest.copy_some()
+        taker.take(0, KEY)
+        there = SyncedDisks(SESSION, 0, resume=point_of(taker, 0))
+        taker.settle(0)
+    taker.drop()
+    return left, there
+
+
+def test_resync_interrupted_repeatedly_repeats_only_the_last_part_and_new_writes(large: FakeDisks) -> None:
+    left, there = interrupted(large, replica(1), 8)
+    assert left == 20
+    left, there = interrupted(large, there, 8)
+    assert left == 13
+    for region in (1, 3, 5):  # behind the resume point, so the next engine starts at the top again
+        large.write(0, region * REGION_BYTES, b"x" * BLOCK)
+    left, there = interrupted(large, there, 2)
+    assert left == 6 + 3
+    assert interrupted(large, there, 0)[0] == 6 + 2
+
+
+def test_resume_point_of_another_recorder_leads_to_a_full_comparison(large: FakeDisks) -> None:
+    sessions = large.recorder.sessions
+    _, there = interrupted(large, replica(1), 8)
+    large.recorder.sessions = sessions  # as in a clone, or after a restore from a backup
+    assert interrupted(large, there, 0)[0] == 40
+
+
+def test_resume_point_survives_sessions_that_send_nothing(large: FakeDisks) -> None:
+    _, there = interrupted(large, replica(1), 8)
+    assert [interrupted(large, there, 0)[0] for _ in range(8)] == [13] * 8
+
+
+def test_resume_point_with_many_interruptions_stays_small_and_overstates_nothing() -> None:
+    point = ResumePoint(1, (Span(100, 0),))
+    for closed, end in enumerate(range(90, 0, -10), 1):
+        point = point.advanced(end, closed)
+        assert ResumePoint.unpack(point.pack()) == point
+    assert len(point.spans) == SPANS_MAX
+    assert point.spans == ((10, 9), (80, 2), (90, 1), (100, 0))
+
+
 class Model(RuleBasedStateMachine):
     """A guest that writes, engines that come and go, and a standby that applies whole epochs to its volumes. An engine
     does what the state machine of protection has it do.
@@ -152,6 +221,7 @@ class Model(RuleBasedStateMachine):
         self.guest = FakeDisks(SIZES)
         self.volumes = [bytearray(size) for size in SIZES]
         self.there = NOTHING
+        self.point: ResumePoint | None = None  # the last one that has arrived
         self.epoch = 1
         self.begin()
 
@@ -240,11 +310,12 @@ class Model(RuleBasedStateMachine):
     def part_arrives(self) -> None:
         arena, epoch, then = self.flights.pop(0)
         self.arrived += written(self.taker, arena)
+        self.point = point_of(self.taker, arena) or self.point
         self.taker.settle(arena)
         if epoch is None:
             return
         self.apply()
-        self.there = replica(epoch)
+        self.there, self.point = replica(epoch), None
         same = self.volumes == then  # not in the assertion: pytest would look for the difference for hours
         assert same, "the standby has another disk"
 
@@ -271,14 +342,17 @@ class Model(RuleBasedStateMachine):
     def standby_syncs(self) -> None:
         self.taker.synced(self.there.epoch)
 
-    @rule(dies=st.booleans(), whole=st.booleans())
-    def engine_follows(self, dies: bool, whole: bool) -> None:
-        """Begin another session. Unless the disks there are `whole`, they have the beginning of a copy."""
+    @rule(dies=st.booleans(), whole=st.booleans(), resumes=st.booleans())
+    def engine_follows(self, dies: bool, whole: bool, resumes: bool) -> None:
+        """Begin another session. Unless the disks there are `whole`, they have the beginning of a copy. `resumes`: the
+        standby has kept its resume point.
+        """
         if not dies:
             self.taker.drop()
         if not whole:
             self.apply()
-            self.there = NOTHING
+            self.there = SyncedDisks(SESSION, 0, resume=self.point if resumes else None)
+        self.point = self.there.resume
         self.begin()
 
     def teardown(self) -> None:
@@ -296,7 +370,7 @@ class Planted(NamedTuple):
 
     where: type
     name: str
-    mistake: Callable[..., object]
+    mistake: object
     story: Callable[[Model], None]
 
 
@@ -348,8 +422,28 @@ def writes_in_memory(model: Model) -> None:
     there_and_back(model)
 
 
+def interrupted_copy(model: Model) -> None:
+    """All regions differ, and the session ends after the first two have arrived."""
+    for disk, size in enumerate(SIZES):
+        for at in range(0, size, REGION_BYTES):
+            model.guest.write(disk, at, b"x" * BLOCK)
+    model.live_part()
+    model.part_arrives()
+    for _ in SIZES:
+        model.standby_answers()
+        model.engine_reads()
+    for _ in range(2):
+        model.copy_goes_on()
+        model.live_part()
+        model.part_arrives()
+    model.engine_follows(dies=True, whole=False, resumes=True)
+
+
 _begin = RegionCopy.begin
 PLANTED = {
+    "a resume point counts regions that are only requested": Planted(
+        Recorder, "copy_from", property(lambda _: 3), interrupted_copy
+    ),
     "a copy that was cut short counts as whole": Planted(
         RegionCopy, "begin", lambda self, _: _begin(self, self._recorder.close_epoch()), writes_of_before
     ),

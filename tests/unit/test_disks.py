@@ -90,7 +90,7 @@ def is_found(seed: int, deaf: str = "", exchanges: float = 0.0) -> bool:
     return False
 
 
-@pytest.mark.parametrize("deaf", ["batch", "volume", "mark", "left", "undo"])
+@pytest.mark.parametrize("deaf", ["batch", "volume", "mark", "left"])
 def test_a_sync_that_is_left_out_is_found(deaf: str) -> None:
     assert any(is_found(seed, deaf) for seed in range(PLANTED))
 
@@ -103,6 +103,10 @@ def test_a_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_writing_in_place_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskStore, "_write_ahead", lambda _, __: None)
     assert any(is_found(seed) for seed in range(PLANTED))
+
+
+def test_undo_log_not_synced_is_found() -> None:
+    assert any(is_found(seed, "undo") for seed in range(PLANTED))
 
 
 def test_undo_log_applied_oldest_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

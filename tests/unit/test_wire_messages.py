@@ -44,6 +44,7 @@ from checkpointd.wire.messages import (
     decode,
     encode,
 )
+from checkpointd.wire.resume import ResumePoint, Span
 
 SESSION, TERM = 0xFEDCBA9876543210, 3
 HOST = HostIdentity("0b9f3a2e-boot", 4711, 123456, "/run/checkpointd/4.sock")
@@ -112,7 +113,14 @@ messages = st.one_of(
         st.builds(HostIdentity, text, st.integers(1, 2**31 - 1), i63, text),
         st.integers(1, 2**63 - 1),
         st.integers(1, 2**63 - 1),
-        st.none() | st.builds(SyncedDisks, session_ids, i63, st.dictionaries(st.integers(0, 15), baselines)),
+        st.none()
+        | st.builds(
+            SyncedDisks,
+            session_ids,
+            i63,
+            st.dictionaries(st.integers(0, 15), baselines),
+            st.sampled_from([None, ResumePoint(7, (Span(3, 9), Span(8, 0)))]),
+        ),
     ),
     st.builds(Refused, st.just(SESSION), st.just(TERM), st.sampled_from(["term", "memory"]), text),
     st.builds(Echo, u64, u64, st.none() | u64, u64, u64),

@@ -206,8 +206,11 @@ def test_a_copy_rests_where_the_engine_says(guest: Guest) -> None:
         until(lambda: guest.epoch() >= 0 and recorder.copy_left <= SIZE // 2, "half of the disk is copied")
         time.sleep(10 * module.COPYING_LOOK)
         assert recorder.copy_left >= SIZE // 2 - recorder.ring_bytes // module.SHARE, "one piece too many at most"
+        done = recorder.copy_from * REGION_BYTES
+        assert 0 < done <= SIZE - recorder.copy_left, "the resume point is behind the copy"
         recorder.rest_at(0)
         until(lambda: guest.epoch() >= 0 and not recorder.copy_left, "all is copied")
+        assert recorder.copy_from == REGIONS
     guest.require_equal()
 
 

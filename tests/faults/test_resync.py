@@ -1,0 +1,157 @@
+"""An interrupted resync continues where it stopped, and the loss of the primary during one leaves bootable disks."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from pair import Engine, Gate, Guest, Pair, Standby
+from processes import until
+from vitals import value_of
+
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.hypervisor.embedded.volume import NAME as DISK
+from checkpointd.native.recorder import REGION_BYTES
+from checkpointd.primary.capture import scrub
+from checkpointd.primary.protection import machine
+from checkpointd.secondary.disks import DirectFile
+from checkpointd.secondary.disks.recovery import recover
+from checkpointd.wire.frames import Header, Kind
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+MIB = REGION_BYTES
+REGIONS = 32
+STOP = 24 * MIB  # bytes that are sent before the interruption
+# Bytes that may be repeated: the parts in transit and the one before them, of 2 MiB at most, and partial regions.
+REPEATED = 8 * MIB
+OPTIONS: dict[str, Any] = {"disk_journal": MIB, "silence": 3600 * 10**9}
+
+
+@pytest.fixture(autouse=True)
+def no_scrub(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scrub reads the disks, too, and would be counted."""
+    monkeypatch.setattr(scrub.Scrub, "look", lambda *_: [])
+
+
+def disk_of(guest: Guest) -> Path:
+    return guest.run_dir / "embedded" / "primary" / f"{guest.info.uuid}.disk"
+
+
+def change(guest: Guest, regions: range) -> None:
+    """Fill regions of an idle guest's disk with new data, and record that as the guest's writes would."""
+    with closing(EmbeddedHypervisor("primary", guest.run_dir).attach(guest.info.domid)) as domain:
+        assert domain.disks is not None
+        domain.disks.recorder.mark(0, regions)
+    with disk_of(guest).open("r+b") as disk:
+        for region in regions:
+            os.pwrite(disk.fileno(), Random(region + len(regions)).randbytes(MIB), region * MIB)
+
+
+def outdated_standby(pair: Pair, guest: Guest, **options: Any) -> Standby:
+    """Return a new secondary process with a consistent disk that differs from the guest's in all regions but one."""
+    standby = pair.standby(**OPTIONS)
+    engine = pair.engine(guest, standby)
+    engine.wait("protected")
+    until(lambda: engine.domain.disks and engine.domain.disks.recorder.synced, "the synced epoch")
+    engine.stop()
+    standby.stop()
+    change(guest, range(REGIONS - 1))
+    return pair.standby(**OPTIONS, **options)
+
+
+def stalled(pair: Pair, guest: Guest, standby: Standby, monkeypatch: pytest.MonkeyPatch) -> Engine:
+    """Start an engine, and return it once its link has stalled after STOP bytes."""
+
+    def held(gate: Gate, header: Header) -> bool:
+        return header.kind is Kind.WRITES and gate.disk_bytes >= STOP
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Gate, "_held", held)
+        engine = pair.engine(guest, standby)
+        engine.gate.hold(lambda header: held(engine.gate, header))
+    until(lambda: engine.gate.waiting, "the stall")
+    return engine
+
+
+@pytest.fixture
+def guest(pair: Pair) -> Guest:
+    made = pair.guest(disk=REGIONS * MIB)
+    change(made, range(REGIONS))
+    return made
+
+
+@pytest.mark.parametrize("first_copy", [True, False], ids=["first copy", "resync"])
+@pytest.mark.parametrize("lost", ["secondary", "engine", "link"])
+def test_copy_after_an_interruption_reads_and_sends_only_the_remainder(
+    pair: Pair, guest: Guest, first_copy: bool, lost: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    standby = pair.standby(**OPTIONS) if first_copy else outdated_standby(pair, guest)
+    engine = stalled(pair, guest, standby, monkeypatch)
+    volume, disks = standby.volume(guest), type(engine.domain.disks)
+    counted = {"compared": 0, "copied": 0, "read on the secondary": 0}
+
+    def count(owner: Any, method: str, what: str, size: Any) -> None:
+        original = getattr(owner, method)
+
+        def counting(*arguments: Any) -> Any:
+            counted[what] += size(*arguments)
+            return original(*arguments)
+
+        monkeypatch.setattr(owner, method, counting)
+
+    if lost == "secondary":
+        standby.owe_nobody()
+        standby.stop()
+    elif lost == "link":
+        link = standby.acks(guest)
+        link.mute = True
+        with monkeypatch.context() as patch:
+            patch.setattr(machine, "FIRST_COPY", 0)  # the timeout expires at once
+            until(lambda: engine.machine.state != "syncing", "the engine's timeout")
+    else:
+        engine.gate.let_go = lambda: None  # type: ignore[method-assign]  # nothing more may leave
+        engine.stop()
+        standby.driver(guest)._worker.disks.sync()
+    count(disks, "read", "compared", lambda *_: MIB)
+    count(disks, "copy", "copied", lambda _, __, regions: len(regions) * MIB)
+    count(DirectFile, "read", "read on the secondary", lambda file, _, length: length * (file.name == str(volume)))
+    sent = 0 if lost == "engine" else engine.gate.disk_bytes
+    if lost == "link":
+        link.stop()
+        engine.gate.let_go()
+    elif lost == "secondary":
+        engine.gate.let_go()
+        standby = pair.standby(**OPTIONS, control_port=standby.ports[0], bulk_port=standby.ports[1])
+    else:
+        engine = pair.engine(guest, standby)
+    engine.wait("protected")
+    engine.committed()
+    counted["sent"] = engine.gate.disk_bytes - sent
+    engine.stop()
+    assert max(counted.values()) <= REGIONS * MIB - STOP + REPEATED, counted
+    equal = volume.read_bytes() == disk_of(guest).read_bytes()
+    assert equal
+
+
+@pytest.mark.parametrize("overflow", [False, True], ids=["within the bound", "overflow"])
+def test_primary_lost_during_a_resync_leaves_disks_that_boot(
+    pair: Pair, guest: Guest, overflow: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = disk_of(guest).read_bytes()
+    standby = outdated_standby(pair, guest, disk_undo_log=STOP // 2 if overflow else 2 * STOP)
+    stalled(pair, guest, standby, monkeypatch)
+    until(lambda: value_of(standby.metrics, "disks_copied_bytes", uuid=guest.info.uuid) > STOP * 3 // 4, "the resync")
+    assert value_of(standby.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid) == overflow
+    volume = standby.volume(guest)
+    host_dir = EmbeddedHypervisor("secondary", guest.run_dir).records(pair.directory / "state").host_dir
+    guest.kill()
+    standby.owe_nobody()
+    standby.stop()
+    with recover(host_dir, guest.info.uuid, {DISK: volume}) as recovered:
+        restored = volume.read_bytes() == before
+    assert recovered.consistent == restored == (not overflow)
