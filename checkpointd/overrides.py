@@ -215,10 +215,11 @@ def _ask_peer(guest: Guest, domain: str) -> Report:
         return Report(unverified=[f"whether the standby has failed over: {objection.text}", peer_is_off(peer.host)])
     if objection.reason in (Reason.RUNNING, Reason.REPLICA):
         raise OwnershipError(f"Nothing is changed, because of the copy on {peer.host}. {objection.text}")
+    has = "has" if objection.reason is Reason.STALE else "may have"  # unrelated histories do not show which is newer
     return Report(
         verified=[
             f"{peer.host} does not run the guest",
-            f"{peer.host} has WRITES THAT ARE MISSING HERE. This is a split brain: `checkpointd discard` resolves it",
+            f"{peer.host} {has} WRITES THAT ARE MISSING HERE. This is a split brain: `checkpointd discard` resolves it",
         ]
     )
 

@@ -49,7 +49,7 @@ def at_end(machine: Standby) -> str:
             f"its old guest is stopped, and epoch {epoch} is here alone; mend this, and it is started within a second: "
             f"{machine.reason}"
         )
-    return f"not ending yet: {why}. To give this guest up for good: `Giving a guest up` in docs/operating.md"
+    return f"not ending yet: {why}. To give up this copy, run `checkpointd discard GUEST`"
 
 
 class Parting:

@@ -50,7 +50,7 @@ def require_force(args: argparse.Namespace) -> None:
     """Raise UsageError unless --force was given."""
     if not args.force:
         raise UsageError(
-            f"checkpointd cannot verify that the other host of {args.guest} is off, so nothing is changed. Make sure "
+            f"This command cannot verify that the other host of {args.guest} is off, so nothing is changed. Make sure "
             f"of it (`checkpointd {args.command} --help`), and add --force"
         )
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 FILES = """\
 /etc/checkpointd.toml     options of the daemons, by role; an example is in /usr/share/doc/checkpointd/examples
-/var/lib/checkpointd      keys, and records of who may run each guest
+/var/lib/checkpointd      keys, ownership records (guests/) and disk journals (disks/)
 /run/checkpointd          sockets of the daemons that run"""
 
 

@@ -95,7 +95,7 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#the-standby-does-not-start-the-guest"
           summary: "The old {{ $labels.domain }} could not be stopped, so {{ $labels.instance }} did not start the new one"
           description: >-
-            Do not restart the standby: it may have the only copy. Mend the fence, or see that the old host is off and say so on
+            Do not restart the standby: it may have the only copy. Repair the fence, or make sure that the old host is off and run on
             the standby: `checkpointd failover {{ $labels.domain }} --force`.
 
       - alert: CheckpointdStandbyNotReady

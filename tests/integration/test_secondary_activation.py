@@ -221,7 +221,7 @@ def test_a_fenced_guest_that_cannot_be_started_holds_up_the_end(
     assert "epoch 1 is here alone; mend this" in told
     assert str(trouble) in told
     note = lab.directory / "activations" / f"{INFO.uuid}.json"
-    assert "for good: `Giving a guest up` in docs/operating.md" in told
+    assert "To give up this copy, run `checkpointd discard GUEST`" in told
     assert note.exists()
     assert lab.secondary.service.status()["stopping"]
     hypervisor.trouble = None

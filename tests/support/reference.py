@@ -60,7 +60,7 @@ STATUS = {
     "schema": "the version of this format",
     "daemons": "the daemons that run on this host",
     "held": "guests whose users get no answers, because their engine has ended and left the output shut",
-    "closed_disks": "guests that may not be started from their disks on this host, with the reason in `why`",
+    "blocked": "guests that have a split brain, or may not boot on this host, with the reason in `code` and `why`",
 }
 DAEMON = {
     "role": "`primary` or `secondary`",
@@ -89,7 +89,7 @@ BOTH = {
     "epoch_age_ns": "the age of the last epoch that the secondary has: what a failover would lose of the guest's work",
     "interval_ns": "the interval between two epochs; with `--on-demand` the longest one at this moment",
     "ram_pages": "the guest's memory, in pages of 4 KiB",
-    "confirmable": "true if `checkpointd confirm` would let the guest go on",
+    "confirmable": "true if `standalone --force` (primary) or `failover --force` (secondary) would take effect",
     "disks": "the guest's disks, see below; null if none is a part of its epochs",
 }
 PRIMARY = {
@@ -126,6 +126,8 @@ STANDBY = {
     "replica_bytes": "how much memory or disk the replica takes",
     "unverified": "a list of what a failover needs here and cannot be tested in advance",
     "no_fence": "why a fence would fail",
+    "suspect": "why the replica may be wrong; null if there is no such reason",
+    "host_dir": "the directory with the guest's ownership record and disk journal",
     "alarm": "the last alarm of this guest",
     "warm": "whether the guest's domain is kept ready, so that a failover takes no time for that",
 }

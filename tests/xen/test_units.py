@@ -134,13 +134,10 @@ def test_a_guest_is_given_up_as_the_document_says(
     rig.a.ssh("pkill -KILL -f checkpointd")  # the watcher, too
     wait_on(rig.b, f"journalctl -u {SECONDARY} --no-pager | grep -q 'not fenced'")
 
-    section = MANUAL.read_text(encoding="utf-8").partition("### Giving a guest up")[2]
-    commands = section.split("```")[1].replace("UUID", living.uuid).replace("web", KEPT.name).strip()
-    for command in commands.splitlines():
-        if command.startswith("xl destroy"):
-            assert "p" in rig.state(rig.b, KEPT.name)
-        rig.b.ssh(command, timeout=float(START_LIMIT) + 60)
-    assert not rig.state(rig.b, KEPT.name)
+    section = MANUAL.read_text(encoding="utf-8").partition("### Discarding the standby's copy")[2]
+    rig.b.ssh(section.split("```")[1].replace("web", KEPT.name).strip())
+    wait_on(rig.b, f"! xl list | grep -q {KEPT.name}")
+    rig.b.ssh(f"systemctl restart {SECONDARY}", timeout=float(START_LIMIT) + 60)  # it no longer refuses to exit
     (daemon,) = daemons.status(rig.b)["daemons"]
     assert daemon["domains"] == []
     rig.a.ssh(f"checkpointd release --domid {living.domid}")
