@@ -78,6 +78,14 @@ def test_a_reboot_finds_what_was_saved_and_engines_go_on_where_they_were(
         assert (baseline.points, sum(baseline.dirty)) == ((POINTS,), 1)
 
 
+def test_volume_on_new_host_with_the_primarys_namespace_is_created(primary: Side) -> None:
+    """Two hosts have the same paths. Removing the directory turns this one into a standby that never had a guest."""
+    info = primary.guest(disk=SIZE)
+    wait_exit(info.host.pid, signal.SIGKILL)
+    shutil.rmtree(primary.hypervisor.namespace)
+    assert primary.hypervisor.volumes(info)["disk"].stat().st_size == SIZE
+
+
 def test_a_guest_boots_from_the_disk_of_a_host_that_was_killed(
     primary: Side, transports: list[UdpTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import closing
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.authority.records import OwnershipStore
@@ -19,6 +18,8 @@ from checkpointd.hypervisor.embedded.place import namespace_directory, read_all,
 from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from checkpointd.authority.activations import Activations
     from checkpointd.hypervisor.port import DomainInfo, EndReason
 
@@ -115,11 +116,8 @@ class EmbeddedHypervisor:
         """Do nothing: an embedded guest names no programs and no paths."""
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
-        """Return the file of the guest's disk. If the guest runs elsewhere, this host will stand by for it: the file is
-        made if it is missing.
-        """
-        if not Path(info.host.control).is_relative_to(self.namespace):
-            paths.private(self.namespace)
+        """Return the file of the guest's disk. The file and its directory are created if they are missing."""
+        paths.private(self.namespace)
         return {name: volume.make(self.namespace, info.uuid, size) for name, size in info.disks.items()}
 
     def change_logs(self, state_dir: Path) -> Path:
