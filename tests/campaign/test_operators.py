@@ -3,6 +3,7 @@
     deploy/test --campaign tests/campaign/test_operators.py --seeds 1-24 --minutes 5
 
 plays these seeds and puts them into docs/campaigns.md, in place of what stands there of the same seeds.
+`-k storage --operations 500` selects the storage operator, and `-k random` the other one.
 What went wrong is in .state/operators: the story of a seed, and every log.
 """
 
@@ -144,3 +145,46 @@ def test_random_operators(
             if result["violations"]:
                 wrong.append(failure(result))
     assert not wrong, "\n\n".join(wrong)
+
+
+# -------------------------------------------------------------------- the storage operator
+
+
+def storage_text(results: list[dict[str, Any]]) -> str:
+    """Return the report of one run: operations and outcomes by kind, with a column for each seed."""
+
+    def table(title: str, field: str) -> str:
+        kinds = sorted({kind for result in results for kind in result[field]}, key=lambda kind: kind.strip("`"))
+        lines = [[title, *(f"seed {result['seed']}" for result in results), "all"], ["---", *["---:"] * columns]]
+        for kind in kinds:
+            counts = [result[field].get(kind, 0) for result in results]
+            lines.append([kind, *map(str, (*counts, sum(counts)))])
+        return "".join(f"| {' | '.join(line)} |\n" for line in lines)
+
+    columns = len(results) + 1
+    operations = sum(sum(result["operations"].values()) for result in results)
+    violations = [f"- seed {result['seed']}: {text}\n" for result in results for text in result["violations"]]
+    return (
+        f"Commit {commit()}, {dt.datetime.now(dt.UTC).date()}: **{operations} operations, {len(violations)} "
+        f"violations**, in {sum(result['seconds'] for result in results) / 60:.0f} min.\nMachine: {machine()}.\n"
+        f"{''.join(violations)}\n{table('operation', 'operations')}\n{table('outcome', 'outcomes')}"
+    )
+
+
+@pytest.mark.campaign
+def test_storage_operator_destroys_no_acknowledged_write(
+    tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
+) -> None:
+    base = tmp_path_factory.mktemp("o")
+    chosen = seeds(pytestconfig.getoption("--seeds", "1-2"))
+    operations = str(pytestconfig.getoption("--operations", 500))
+    with ThreadPoolExecutor(pytestconfig.getoption("--at-once", 1)) as pool:
+        results = list(pool.map(lambda seed: play(base, seed, "--storage", operations), chosen))
+    write_section("storage", storage_text(results))
+    assert {result["seed"]: result["violations"] for result in results if result["violations"]} == {}
+
+
+@pytest.mark.campaign
+def test_storage_operator_with_ancestry_ignored_finds_a_lost_write(tmp_path_factory: pytest.TempPathFactory) -> None:
+    result = play(tmp_path_factory.mktemp("o"), SHORT_SEED, "--storage", "1000", "--plant")
+    assert any(text.startswith("lost write") for text in result["violations"]), result

@@ -6,6 +6,7 @@ from itertools import islice
 
 import pytest
 from operators.judges import QUICKEST_RETURN, Answer, Copies, History, Whereabouts
+from operators.ledger import Ledger
 from operators.orders import LASTING, WEIGHTS, bursts
 
 
@@ -117,6 +118,57 @@ def test_an_order_to_end_drops_the_replica_of_a_living_guest_only() -> None:
     found.killed("a.1:guest-7", "killed")
     found.told_to_end("in order")
     assert found.left == ["b.1:secondary-8"], "what nobody may throw away"
+
+
+# ------------------------------------------------------------ the ledger
+
+
+def ledger() -> Ledger:
+    """Key 1 is on both volumes, key 2 only on a's, key 3 only on b's."""
+    found = Ledger()
+    found.acknowledge({1, 2, 3})
+    assert not found.audit({"a": {1, 2}, "b": {1, 3}})
+    return found
+
+
+def test_ledger_overwritten_only_copy_is_lost() -> None:
+    assert ledger().audit({"a": {1, 2}, "b": {1, 2}}) == {3}
+
+
+def test_ledger_acknowledged_key_on_no_volume_is_lost() -> None:
+    found = ledger()
+    found.acknowledge({4})
+    assert found.audit({"a": {1, 2, 5}, "b": {1, 3}}) == {4}
+
+
+def test_ledger_discard_covers_only_that_host() -> None:
+    found = ledger()
+    found.discarded("b", {1, 3})
+    assert found.missing({"a": {1, 2}, "b": {1, 2}}) == set()
+    assert found.missing({"a": {1, 3}, "b": {1, 3}}) == {2}
+    assert found.missing({"a": {2}, "b": {2}}) == {1}, "a's copy of it was not discarded"
+
+
+def test_ledger_discard_covers_nothing_after_reinstatement() -> None:
+    found = ledger()
+    found.discarded("b", {1, 3})
+    found.reinstated("b")
+    assert found.audit({"a": {1, 2}, "b": {1, 2}}) == {3}
+
+
+def test_ledger_destroyed_volume_does_not_cover_the_other_copy() -> None:
+    found = ledger()
+    found.destroyed({1, 2})
+    assert found.audit({"a": set(), "b": {1, 3}}) == set()
+    assert found.audit({"a": set(), "b": set()}) == {1, 3}
+
+
+def test_ledger_key_that_reappears_is_guarded_again() -> None:
+    found = ledger()
+    found.destroyed({1, 2})
+    assert found.audit({"a": set(), "b": {1, 3}}) == set()
+    assert found.audit({"a": set(), "b": {1, 2, 3}}) == set(), "the journal was replayed"
+    assert found.audit({"a": set(), "b": {1, 3}}) == {2}
 
 
 # ------------------------------------------------------------ orders

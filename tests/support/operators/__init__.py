@@ -6,6 +6,9 @@ machines  hosts as namespaces of this machine, with cables and a power switch
 clients   the guests' users, who count
 estate    the hosts, their daemons and guests, and what the manual says to do after each trouble
 campaign  orders, repairs and judgements in turns
+ledger    which acknowledged writes are on which volume, and which losses the operator has accepted (pure)
+site      one guest with a disk on the two hosts: its client, its volumes, and the documented way back to `protected`
+storage   the storage operator: cold starts, overrides, state directories, volumes, clones, interrupted resyncs
 
 `python -m operators` plays one seed. It wants to be the first process of namespaces of its own: box() makes them.
 """

@@ -7,10 +7,12 @@ import json
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 from operators.campaign import Campaign
 from operators.machines import BOX
+from operators.storage import StorageCampaign
 
 INSIDE = "--inside"
 
@@ -21,6 +23,8 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--bursts", type=int, help="most of them")
+    parser.add_argument("--storage", type=int, metavar="N", help="run the storage operator instead, for N operations")
+    parser.add_argument("--plant", action="store_true", help="with --storage: ignore ancestry, until a write is lost")
     parser.add_argument(INSIDE, action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if not options.inside:
@@ -29,9 +33,13 @@ def main(arguments: list[str]) -> int:
         return subprocess.run(command, check=False, env={**os.environ, "PYTHONPATH": path}).returncode
     options.directory.mkdir(parents=True)
     with (options.directory / "story").open("w", buffering=1) as story:
-        campaign = Campaign(options.directory, options.seed, lambda line: story.write(line + "\n"))
-        result = campaign.play(options.minutes * 60, options.bursts)
-    sys.stdout.write(json.dumps(result.document()) + "\n")
+        log = partial(print, file=story)
+        if options.storage:
+            result = StorageCampaign(options.directory, options.seed, log, plant=options.plant).run(options.storage)
+        else:
+            campaign = Campaign(options.directory, options.seed, log)
+            result = campaign.play(options.minutes * 60, options.bursts).document()
+    sys.stdout.write(json.dumps(result) + "\n")
     return 0
 
 

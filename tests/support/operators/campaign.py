@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 import time
 from collections import Counter
@@ -308,7 +309,8 @@ class Campaign:
 
     def _confirm_falsely(self, host: Machine, guest: Guest) -> None:
         """Everything is well, so nobody may believe that the other host is off."""
-        code, text = host.call("confirm", "confirm", guest.uuid)
+        command = "standalone" if host is self.estate.runner(guest) else "failover"
+        code, text = host.call(command, command, guest.uuid, "--force")
         if code == 0:
             self._wrong(f"{host.name} believed that the other host is off, which it hears: {text.strip()}")
 
@@ -319,8 +321,8 @@ class Campaign:
         if lost.on or not guests:
             return
         for guest in guests:
-            code, text = host.call("confirm", "confirm", guest.uuid)
-            self._say(f"{guest.name}: confirmed on {host.name} that its standby is off: {code} {text.strip()}")
+            code, text = host.call("standalone", "standalone", guest.uuid, "--force")
+            self._say(f"{guest.name}: standalone --force on {host.name}: {code} {text.strip()}")
         said = time.monotonic()
 
         def judge() -> None:
@@ -334,16 +336,18 @@ class Campaign:
     def _copy(self, host: Machine, guest: Guest) -> None:
         """The guest is well, so no standby may take a copy of it for the guest."""
         domid = COPY_DOMID + guest.number
-        words = ("--name", "copy", "--domid", str(domid), "--uuid", guest.uuid, "--memory", "4MiB")
+        which = ("--domid", str(domid), "--namespace", COPY)
+        words = ("--name", "copy", *which, "--uuid", guest.uuid, "--memory", "4MiB")
         copy = host.start(COPY, "guest", *words, "--listen", f"127.0.0.1:{COPY_PORT + guest.number}")
         until(lambda: " runs: " in copy.text() or copy.code is not None, "a copy of a guest")
         standby = self.estate.other(host).link
-        engine = host.start("copy-primary", "primary", "--domid", str(domid), "--secondary", standby)
+        engine = host.start("copy-primary", "primary", *which, "--secondary", standby)
         if not engine.daemon.ended(REFUSED):
             self._wrong(f"a copy of {guest.name} on {host.name} is {engine.state()}, and was not refused")
         self._say(f"the copy's primary ended with {engine.code}: {engine.text().strip().rpartition(chr(10))[2]}")
         copy.signal(signal.SIGTERM)
         copy.daemon.ended(REFUSED)
+        shutil.rmtree(host.state_dir / "embedded" / COPY, ignore_errors=True)  # the next copy is a new one
 
     def _look(self, host: Machine, guest: Guest, words: tuple[str, ...]) -> None:
         if host.on:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 HOSTS = "ab"
 STANDBY = "secondary"
+NAMESPACE = "primary"  # of all guests, booted or failed over: as on Xen, a host has one record and one volume of each
 COPY = "copy"  # name of the program that runs a copy of a guest, which is nobody's guest
 INTERVAL = "50ms"
 FENCE_TIMEOUT = 1.0  # s
@@ -176,16 +177,16 @@ class Estate(Closing):
     def create(self, guest: Guest, machine: Machine) -> None:
         """Start a new guest, with users who know no other."""
         guest.uuid = str(uuid.uuid4())
-        self._boot(guest, machine, "primary")
+        self._boot(guest, machine)
         self._invite(guest)
 
-    def _boot(self, guest: Guest, machine: Machine, namespace: str) -> Program:
+    def _boot(self, guest: Guest, machine: Machine) -> Program:
         guest.runner = machine.name
         guest.gone_since = None
         guest.copies = Copies()
         return machine.start(
             guest.name,
-            *("guest", "--name", guest.name, "--uuid", guest.uuid, "--memory", MEMORY, "--namespace", namespace),
+            *("guest", "--name", guest.name, "--uuid", guest.uuid, "--memory", MEMORY, "--namespace", NAMESPACE),
             *("--listen", f"0.0.0.0:{guest.port}", *["--disk", DISK] * guest.has_disk),
         )
 
@@ -209,7 +210,8 @@ class Estate(Closing):
         until(lambda: engine.code is not None and not self.lives(guest), f"the end of {guest.name} and its primary")
         if LACKS in engine.text():
             self.violations.append(f"{guest.name} was protected, and its standby lacks what it wrote last")
-        again = self._boot(guest, there, "secondary")
+        self.command(there, "failover", guest.uuid, "--force")
+        again = self._boot(guest, there)
         until(lambda: " runs: " in again.text() or again.code is not None, f"{guest.name} to boot")
         self.say(f"{guest.name} was shut down on {life.host.name}, and runs from its disk on {there.name}")
         found = guest.users.booted()
@@ -237,7 +239,7 @@ class Estate(Closing):
         return [
             *("secondary", "--listen", machine.link, "--silence", f"{SILENCES[machine.name] * 1000:.0f}ms"),
             *("--fence-command", str(self.switch.command), "--fence-timeout", f"{FENCE_TIMEOUT * 1000:.0f}ms"),
-            *("--engine-restart", "5s"),
+            *("--engine-restart", "5s", "--namespace", NAMESPACE),
         ]
 
     def start_engine(self, guest: Guest, life: Life) -> Program:
@@ -337,8 +339,8 @@ class Estate(Closing):
             if state in ("failed", "engine-lost") and now - guest.confirmed > AGAIN_AFTER:
                 guest.confirmed = now
                 # True: no process that runs it is left anywhere.
-                code, text = machine.call("confirm", "confirm", guest.uuid)
-                self.say(f"{guest.name}: confirmed on {machine.name}: {code} {text.strip()}")
+                code, text = machine.call("failover", "failover", guest.uuid, "--force")
+                self.say(f"{guest.name}: failover --force on {machine.name}: {code} {text.strip()}")
             if state in ("probing", "fencing", "activating", "failed", "engine-lost"):
                 return f"{guest.name} is {state} on {machine.name}"
         if now - guest.gone_since > LOST_AFTER[not guest.copies.left]:

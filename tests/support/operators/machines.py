@@ -32,15 +32,15 @@ if TYPE_CHECKING:
 PROGRAM = Path(sys.executable).with_name("checkpointd")
 # Starts a command with a network, mounts and processes of its own, which all end with it.
 BOX = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
-# Sizes of a host's disk and of the one with its guests' volumes, as mount has them. The first has keys, terms, the
-# host's history, and a journal for each guest with a disk.
-DISK, VOLUMES = "16m", "256m"
+# Sizes of a host's disk and of the one with its guests' volumes, as mount has them. The first has keys, ownership
+# records, the host's history, and a journal and an undo log for each guest with a disk.
+DISK, VOLUMES = "32m", "256m"
 JOURNAL = "1MiB"  # for the writes of one guest, twice: a copy of a whole disk is larger
 BRIDGE = "hosts"  # between them; nobody else is on it
 # What a host does once it has power. Its first process lives as long as the pipe to its maker, and collects orphans.
 BOOT = """
 mount -t tmpfs run /run && mkdir -p /var/lib/checkpointd && mount --bind "$1" /var/lib/checkpointd || exit
-find "$5" -mindepth 2 -maxdepth 2 ! -name '*.disk' -exec rm -r {} + || exit
+find "$5" -mindepth 2 -maxdepth 2 ! -name '*.disk' ! -name '*.disk.*' -exec rm -r {} + || exit
 install -d -m 700 /run/checkpointd /run/checkpointd/embedded && mount --bind "$5" /run/checkpointd/embedded || exit
 mount --bind "$2" /proc/sys/kernel/random/boot_id && echo mounted && read -r _ || exit
 ip link set lo up && ip addr add "$3" dev link && ip link set dev link up || exit
@@ -118,6 +118,11 @@ class Program:
         states = [word for word in self.daemon.said if word.startswith("STATUS=")]
         return states[-1].removeprefix("STATUS=") if states else ""
 
+    def is_ready(self) -> bool:
+        """Return whether the daemon has reported that it serves."""
+        self.state()
+        return "READY=1" in self.daemon.said
+
     def text(self) -> str:
         return self.daemon.log.read_text(errors="replace")
 
@@ -136,11 +141,12 @@ class Machine(Closing):
         self.boot_id = ""
         self.boots = 0
         self.programs: list[Program] = []
+        self.executable = PROGRAM  # replaced to plant a bug
         self._started = 0
         self._power: subprocess.Popen[bytes] | None = None
         self._init = 0
-        self._disk, self._volumes = self.directory / "state", self.directory / "volumes"
-        for path, size in ((self._disk, DISK), (self._volumes, VOLUMES)):
+        self.state_dir, self.volumes = self.directory / "state", self.directory / "volumes"
+        for path, size in ((self.state_dir, DISK), (self.volumes, VOLUMES)):
             path.mkdir(mode=0o700, parents=True)
             run("mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "disk", str(path))
         (self.directory / "logs").mkdir()
@@ -167,8 +173,8 @@ class Machine(Closing):
         self._power = subprocess.Popen(
             [
                 *BOX,
-                *("bash", "-c", BOOT, "init", str(self._disk), str(identity)),
-                *(f"{self.link}/24", f"{self.users}/24", str(self._volumes)),
+                *("bash", "-c", BOOT, "init", str(self.state_dir), str(identity)),
+                *(f"{self.link}/24", f"{self.users}/24", str(self.volumes)),
             ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -223,12 +229,12 @@ class Machine(Closing):
     def close(self) -> None:
         self.cut_power()
         self._clean_up()
-        run("umount", str(self._disk), str(self._volumes))
+        run("umount", str(self.state_dir), str(self.volumes))
 
     # ------------------------------------------------------------ processes
 
-    def start(self, name: str, *arguments: str) -> Program:
-        """Run `checkpointd ARGUMENTS` there, with the directories that it has without being told.
+    def start(self, name: str, *arguments: str, faults: str = "") -> Program:
+        """Run `checkpointd ARGUMENTS` there, with its default directories. `faults`: see checkpointd.faults.
 
         On a host that is off it has ended at once.
         """
@@ -239,9 +245,11 @@ class Machine(Closing):
         notify.bind(str(address))
         mine = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINTD_")}
         mine["CHECKPOINTD_DISK_JOURNAL"] = JOURNAL
+        if faults:
+            mine["CHECKPOINTD_FAULTS"] = faults
         with log.open("wb") as output:
             process = subprocess.Popen(
-                ["nsenter", "-t", str(self._init), "-n", "-m", "-p", str(PROGRAM), *arguments],
+                ["nsenter", "-t", str(self._init), "-n", "-m", "-p", str(self.executable), *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -324,11 +332,11 @@ class Machine(Closing):
 
     def forget_disk(self, uuid: str) -> None:
         """Remove all that the host has of the disk of a guest that is lost."""
-        for path in (*self._volumes.glob(f"*/{uuid}.*"), *self._disk.glob(f"disks/{uuid}.*")):
+        for path in (*self.volumes.glob(f"*/{uuid}.*"), *self.state_dir.glob(f"embedded/*/disks/{uuid}.*")):
             path.unlink(missing_ok=True)
 
     def fill_disk(self, *, full: bool) -> None:
-        ballast = self._disk / "ballast"
+        ballast = self.state_dir / "ballast"
         ballast.unlink(missing_ok=True)
         if full:
             with suppress(OSError), ballast.open("wb", buffering=0) as file:
