@@ -46,7 +46,7 @@ def test_layout_is_that_of_the_specification() -> None:
         flags=1,
     )
     assert pack(header).hex() == (
-        "43484b310d00440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
+        "43484b310e00440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
     )
     pages = replace(PAGES, digest=bytes(range(16)))
     assert pack(pages)[40:].hex() == "05000000" + "10000000" + bytes(range(16)).hex()
@@ -63,6 +63,8 @@ def test_kinds_are_those_of_the_specification() -> None:
         "REGIONS_WANTED": 0x07,
         "CHECK": 0x20,
         "CHECKED": 0x60,
+        "START_REQUEST": 0x21,
+        "START_REPLY": 0x61,
         "WELCOME": 0x41,
         "REFUSED": 0x42,
         "ECHO": 0x43,
