@@ -431,7 +431,6 @@ class SecondaryService:
                 self._budget,
                 self._hypervisor.volumes,
                 undo_limit=self._options.disk_undo_log,
-                change_logs=self._hypervisor.change_logs(self._options.state_dir),
             ),
             Consent(self._records, self._hypervisor, record.uuid),
             image_dir=self._options.image_dir,

@@ -327,10 +327,6 @@ class Hypervisor(Protocol):
         """
         ...
 
-    def change_logs(self, state_dir: Path) -> Path:
-        """Return the directory in which this host keeps the change logs of volumes (tracking/change_log.py)."""
-        ...
-
     def unannounced(self, config: str) -> str:
         """Say why this host could not tell its network where the guest is once it runs here; "": it could, or the guest
         has no network. `config`: see lacks().

@@ -6,7 +6,7 @@
 The dirty regions are those in the record, and those that the map shows as written in the record's era or later. Each
 run starts with an empty map, and the previous one is merged into the record, so the kernel never loads old metadata.
 
-A change log is an optimization: without one, all regions are compared. So a log that is missing, damaged or in doubt
+A change log is an optimization: without one, all regions are compared. So a log that is missing, damaged or outdated
 yields no baseline, and is never an error.
 """
 
@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd import baseline as bitmaps
 from checkpointd.authority import durable
+from checkpointd.authority.volumes import journal_of
 from checkpointd.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.block.statx import file_id
 from checkpointd.block.volume import identity
@@ -60,15 +61,15 @@ class Record:
     fingerprint: tuple[Sample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
 
 
-def modified_offline(directory: Path, uuid: str, disk: str, volume: Path) -> bool:
+def modified_offline(host_dir: Path, uuid: str, disk: str, volume: Path) -> bool:
     """Return whether a volume no longer has the content with which its guest last stopped cleanly on this host, for
     example because it was restored from a backup. Call this before ChangeLog.start(). Changes nothing.
 
-    `directory`: see ChangeLog. Reads up to FINGERPRINT_REGIONS MiB. Growing or moving a volume is no modification. The
+    `host_dir`: see ChangeLog. Reads up to FINGERPRINT_REGIONS MiB. Growing or moving a volume is no modification. The
     result is False if there is no fingerprint, as after a crash or a failover, and if the volume cannot be read.
     """
     try:
-        record = ChangeLog(directory, uuid, disk).load()
+        record = ChangeLog(host_dir, uuid, disk).load()
         return record is not None and record.closed and not evidence.matches(volume, record.fingerprint)
     except (OSError, ValueError):
         return False
@@ -79,11 +80,17 @@ class ChangeLog:
     change is on stable storage when its method returns. All methods raise OSError.
     """
 
-    def __init__(self, directory: Path, uuid: str, disk: str) -> None:
-        """`directory`: Hypervisor.change_logs() of the port."""
-        self._directory = directory
+    def __init__(self, host_dir: Path, uuid: str, disk: str) -> None:
+        """`host_dir`: OwnershipStore.host_dir. The log is beside the guest's disk journal."""
+        self._directory = directory = journal_of(host_dir, uuid).parent
         self._stem = f"{uuid}.{disk}"
         self._path = directory / f"{self._stem}.changes"
+
+    @classmethod
+    def of(cls, era_file: Path) -> ChangeLog:
+        """Return the change log that an era map belongs to."""
+        uuid, _, disk = era_file.name.rsplit(".", 2)[0].partition(".")
+        return cls(era_file.parents[1], uuid, disk)
 
     # ------------------------------------------------------------ while the guest runs on this host
 
@@ -102,7 +109,7 @@ class ChangeLog:
             # Without a sync point, the bitmap refers to the current content, which later sessions descend from.
             dirty = record.dirty if record.points else _clean(size)
             self._store(replace(record, dirty=dirty, map_name=path.name, map_format=kind))
-            return path
+            return path.absolute()
 
     def stop(self, era_file: Path) -> None:
         """Store the fingerprint of the volume, because the run with this era map has ended cleanly."""

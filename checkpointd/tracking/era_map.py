@@ -33,7 +33,7 @@ _SUPERBLOCK: Final = struct.Struct("<I 4x Q 16x Q I 128x 8x I I I Q Q Q")
 _NODE: Final = struct.Struct("<4x I 8x I I I 4x")  # B-tree node: flags, entries, capacity, size of a value
 _ARRAY_BLOCK: Final = struct.Struct("<4x I I I 8x")  # capacity, entries, size of a value
 _WRITE_SET: Final = struct.Struct("<I Q")  # bits, root
-_MAGIC, _VERSION, _INTERNAL_NODE, _NO_ROOT = 2126579579, 1, 1, (1 << 64) - 1
+_MAGIC, _VERSION, _INTERNAL_NODE, _NO_ROOT = 2126579579, 1, 1, 0
 _SUPERBLOCK_XOR, _NODE_XOR, _ARRAY_XOR = 146538381, 121107, 595846735  # each kind of block has its own checksum
 
 

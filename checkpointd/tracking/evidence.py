@@ -85,7 +85,7 @@ def written_since(volume: Path, then: Stamp, *, closed: bool) -> bool:
     """Return whether the kernel shows writes to a volume after its last tracked writer stopped. Raises OSError.
 
     `closed`: `then` was taken after the last tracked write. Otherwise the writer crashed at an unknown time, and only
-    writes after a reboot can be told from its own.
+    writes after a reboot can be distinguished from its own.
     """
     now = stamp(volume)
     if now.boot == then.boot:

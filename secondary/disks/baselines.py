@@ -67,13 +67,12 @@ def _session_of(sessions: Iterable[Session], epoch: Epoch) -> Session | None:
 class Baselines:
     """The baselines of one guest's volumes. Only the replica's thread may call the methods, except current()."""
 
-    def __init__(self, state_dir: Path, uuid: str, change_logs: Path | None = None) -> None:
-        """`change_logs`: Hypervisor.change_logs() of the port; None: beside the journal."""
+    def __init__(self, state_dir: Path, uuid: str) -> None:
         self.session = ""  # the identifier of the current session, set by begin()
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
         self._path = self._journal.with_suffix(".sessions")
-        self._change_logs = change_logs or self._journal.parent
+        self._state_dir = state_dir
         self._sessions: list[Session] = []
         self._sizes: Mapping[str, int] = {}
         self._reported: dict[int, Baseline] = {}  # from the change logs as of begin(), by disk number
@@ -147,7 +146,7 @@ class Baselines:
             log.warning("cannot start a change log: %s. The next resync compares the entire disk", error)
 
     def _log(self, disk: str) -> ChangeLog:
-        return ChangeLog(self._change_logs, self._uuid, disk)
+        return ChangeLog(self._state_dir, self._uuid, disk)
 
     def _load(self, store: DiskStore) -> list[Session]:
         """Return the sessions of a store's journal, newest first. Raises OSError."""

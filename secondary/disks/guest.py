@@ -64,11 +64,10 @@ class GuestDisks:
         find: Callable[[DomainInfo], Mapping[str, Path]],
         *,
         undo_limit: int,
-        change_logs: Path | None = None,
     ) -> None:
         """`area`: bytes of writes that the journal takes at least. `budget`: for writes that wait in memory. `find`
         returns where this host has the guest's disks, or raises HypervisorError. `undo_limit`: the largest size of the
-        undo log, in bytes. `change_logs`: see Baselines.
+        undo log, in bytes.
         """
         self.trouble = ""  # why the last sync() has failed; "": it has not
         # Why a region could not be read, by disk and offset, until it can be. The guest would get that error.
@@ -78,7 +77,7 @@ class GuestDisks:
         self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
-        self._baselines = Baselines(state_dir, uuid, change_logs)
+        self._baselines = Baselines(state_dir, uuid)
         self._area = area
         self._undo_limit = undo_limit
         self._undo_lost = ""  # the last value of DiskStore.undo_lost that was logged

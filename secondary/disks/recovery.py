@@ -27,9 +27,7 @@ class Recovered(NamedTuple):
 
 
 @contextmanager
-def recover(
-    state_dir: Path, uuid: str, paths: Mapping[str, Path], change_logs: Path | None = None
-) -> Iterator[Recovered]:
+def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[Recovered]:
     """Bring the volumes of a guest's replica to their last consistent epoch, and mark them as handed over.
 
     Replays the journal, or rolls an interrupted resync back.
@@ -37,8 +35,6 @@ def recover(
     `paths`: the volume of each disk, such as xvda. The journal and the volumes stay open exclusively during the `with`
     block, so that the secondary cannot take them back before the caller has recorded their new owner. The call can be
     repeated after an error or a crash, as long as no guest has written to the volumes.
-
-    `change_logs`: see Baselines.
 
     Raises StateError if a file cannot be opened, read or written, if the volumes never held a consistent copy, or if
     they were exchanged.
@@ -55,5 +51,5 @@ def recover(
         consistent = store.state is DiskState.WHOLE or store.roll_back()
         epoch = store.hand_over()
         if consistent:
-            Baselines(state_dir, uuid, change_logs).handed_over(store, paths)
+            Baselines(state_dir, uuid).handed_over(store, paths)
         yield Recovered(epoch, store.time or None, consistent)

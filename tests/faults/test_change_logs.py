@@ -86,7 +86,7 @@ class Hosts:
             client.save(f"{prefix}{number}")
 
     def await_clean_bitmap(self, host: str) -> None:
-        (era_file,) = self.hypervisor(host).namespace.glob("*.eras")
+        (era_file,) = self.hypervisor(host).records(self.rig.directory / "state").host_dir.glob("disks/*.eras")
         tracker, client = tracker_of(self.info(host), era_file), self.client()
 
         def is_clean() -> bool:

@@ -125,9 +125,6 @@ class FakeHypervisor:
     def require_allowed(self, info: DomainInfo) -> None:
         pass
 
-    def change_logs(self, state_dir: Path) -> Path:
-        return state_dir / "disks"
-
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         return {disk: self.disks / disk for disk in info.disks}
 

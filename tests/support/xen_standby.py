@@ -55,9 +55,6 @@ class FakeXen:
     def require_allowed(self, info: DomainInfo) -> None:
         permissions.require_allowed(str(info.config["xl"]), (), info.disks)
 
-    def change_logs(self, state_dir: Path) -> Path:
-        return state_dir / "disks"
-
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         return {disk: self._folder / disk for disk in info.disks}
 

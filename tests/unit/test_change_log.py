@@ -126,7 +126,7 @@ def test_baseline_across_restarts_accumulates_dirty_regions(host: Host, clean: b
         host.start()
         host.write(region)
     assert dirty(host.baseline()) == dirty(host.log.reopen(host.volume)) == [5, 7, 8]
-    assert not [*host.state.glob("*.eras")]
+    assert not [*host.state.glob("disks/*.eras")]
 
 
 def test_baseline_of_a_grown_volume_has_the_new_regions_dirty(host: Host) -> None:
@@ -147,9 +147,9 @@ def restore_state(host: Host) -> None:
 
 
 def restore_record_in_place(host: Host) -> None:
-    (record,) = host.state.glob("*.changes")
+    (record,) = host.state.glob("disks/*.changes")
     saved = record.read_bytes()
-    record.with_suffix(".kept").hardlink_to(record)  # without birth times, a reused inode would look the same
+    record.with_suffix(".kept").hardlink_to(record)  # without birth times, a reused inode would pass
     host.log.extend(host.era_file, POINTS)
     record.write_bytes(saved)
 
@@ -159,7 +159,7 @@ FAULTS: dict[str, Callable[[Host], object]] = {
     "volume restored in place": lambda host: shutil.copyfile(host.backup, host.volume),
     "state directory restored": restore_state,
     "record restored in place": restore_record_in_place,
-    "record damaged": lambda host: overwrite(next(host.state.glob("*.changes")), 20, b"?"),
+    "record damaged": lambda host: overwrite(next(host.state.glob("disks/*.changes")), 20, b"?"),
     "era map lost": lambda host: host.era_file.unlink(),
 }
 

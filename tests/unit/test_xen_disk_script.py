@@ -22,7 +22,7 @@ from checkpointd.authority.records import DaemonLock, OwnershipStore
 from checkpointd.authority.volumes import DiskState, Epoch, Mark, journal_of
 from checkpointd.block.volume import identity
 from checkpointd.errors import HypervisorError, OwnershipError, VolumeError
-from checkpointd.hypervisor.xen.disks import rescue, script, tables
+from checkpointd.hypervisor.xen.disks import era, rescue, script, tables
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = f"ckpt-{WEB}-xvda"
@@ -101,6 +101,10 @@ def dom0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dom0:
     made = Dom0(tmp_path)
     monkeypatch.setenv("PATH", f"{made.store.programs}:{os.environ['PATH']}")
     monkeypatch.setattr(script, "tables", made.mapper)
+    # tests/uml/inside/test_change_tracking.py has the kernel's dm-era.
+    monkeypatch.setattr(era, "create", lambda _device, volume, *_: volume)
+    monkeypatch.setattr(era, "remove", made.mapper.remove)
+    monkeypatch.setattr(era, "release", lambda _device: None)
     return made
 
 

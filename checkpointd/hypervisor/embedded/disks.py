@@ -32,7 +32,7 @@ ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cos
 def tracker_of(info: DomainInfo, era_file: Path) -> Tracker:
     """Return the change tracking of a running guest's disk, whose host writes this era map."""
     return Tracker(
-        ChangeLog(era_file.parent, info.uuid, NAME),
+        ChangeLog.of(era_file),
         era_file,
         info.disks[NAME],
         ERA,

@@ -103,7 +103,7 @@ def build(guest: FreshGuest) -> Host:
         memory_fd = os.memfd_create(f"checkpointd-guest-{place.domid}", os.MFD_CLOEXEC)
         try:
             os.truncate(memory_fd, guest.memory)
-            host = Host(place, Build(info, memory_fd))
+            host = Host(place, Build(info, memory_fd, guest.state_dir))
         finally:
             os.close(memory_fd)
     except BaseException:

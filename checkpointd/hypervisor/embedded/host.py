@@ -15,10 +15,12 @@ import time
 from collections import deque
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from checkpointd import faults
+from checkpointd.daemon import paths
 from checkpointd.errors import DomainBusyError, HypervisorError
 from checkpointd.hypervisor.embedded import inputlog, protocol
 from checkpointd.hypervisor.embedded.lib import HOST_POINTS, arm, check, ffi, lib
@@ -81,6 +83,7 @@ class Build:
 
     info: DomainInfo
     memory_fd: int  # file with the guest's RAM
+    state_dir: str  # see FreshGuest
     populated: bytes | None = None  # bitmap of the pages with memory behind them; None: all have
     base_step: int = 0  # step of the replica from which the guest goes on; 0: a fresh guest
     devices: bytes = b""  # the state of the replica's device; b"": as it is when the machine is switched on
@@ -108,7 +111,8 @@ class Host:
         try:
             os.write(input_log, start)
             if disk:
-                self._volume = Volume(place.directory.parent, build.info.uuid, disk)
+                state_dir = Path(build.state_dir) if build.state_dir else paths.state_dir()
+                self._volume = Volume(place.directory.parent, build.info.uuid, disk, state_dir)
             faults.point("host.before-bind")
             udp = bind(str(config["address"]), bind_timeout)
             populated = ffi.NULL if build.populated is None else ffi.from_buffer("uint64_t[]", build.populated)

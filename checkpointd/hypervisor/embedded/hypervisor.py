@@ -120,10 +120,6 @@ class EmbeddedHypervisor:
         paths.private(self.namespace)
         return {name: volume.make(self.namespace, info.uuid, size) for name, size in info.disks.items()}
 
-    def change_logs(self, state_dir: Path) -> Path:
-        """Return the directory of the disks, because a guest's host needs no state directory."""
-        return self.namespace
-
     def unannounced(self, config: str) -> str:
         """Return "" always: an embedded guest has the addresses of its machine."""
         return ""

@@ -232,7 +232,7 @@ def main(argv: Sequence[str]) -> int:
     try:
         context = Context.parse(tail)
         _check_memory(info, context, memory_fd, populated)
-        host = _build(Build(info, memory_fd, populated, context.step, devices), namespace)
+        host = _build(Build(info, memory_fd, order["state_dir"], populated, context.step, devices), namespace)
     except CheckpointdError as error:
         protocol.send(channel, protocol.failure(error))
         return error.exit_code

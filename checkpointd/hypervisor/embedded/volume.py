@@ -3,7 +3,8 @@ stays when the guest ends, so that a guest of the same UUID boots from it.
 
 UUID.disk     what the guest has written. The guest's host locks it (flock)
 UUID.running  the memory of the recorder (csrc/recorder.h) while a host serves the disk
-UUID.disk.*   the change log (tracking/change_log.py), from which an engine learns which regions the standby is missing
+
+The change log (tracking/change_log.py) is in the state directory, as it is for a Xen guest.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import logging
 import os
 from typing import TYPE_CHECKING
 
+from checkpointd.authority.records import OwnershipStore
 from checkpointd.block import geometry
 from checkpointd.errors import DomainBusyError, HypervisorError
 from checkpointd.hypervisor.embedded.lib import check, lib
@@ -72,13 +74,13 @@ def _lock(fd: int, path: Path) -> None:
 class Volume:
     """A guest's disk, which this process serves until close() or until the process dies."""
 
-    def __init__(self, namespace: Path, uuid: str, size: int) -> None:
+    def __init__(self, namespace: Path, uuid: str, size: int, state_dir: Path) -> None:
         """Open the disk. Raises HypervisorError if there is none of at least this size, and DomainBusyError if another
         process serves it.
         """
         path = path_of(namespace, uuid)
         self._running = path.with_suffix(".running")
-        self._change_log = ChangeLog(namespace, uuid, NAME)
+        self._change_log = ChangeLog(OwnershipStore(state_dir, namespace.name).host_dir, uuid, NAME)
         if not path.exists():
             raise HypervisorError(f"the guest's disk is not here: there is no {path}")
         if (there := geometry.measure(path).size) < size:
@@ -89,6 +91,9 @@ class Volume:
             self._fds.append(self._make_memory(size))
             self.era_file = self._change_log.start(path, size, Format.FLAT)
             self._fds.append(os.open(self.era_file, os.O_RDWR | os.O_CLOEXEC))
+        except OSError as error:
+            self.close()
+            raise HypervisorError(f"cannot track writes to {path}: {error}. The guest is not started") from error
         except BaseException:
             self.close()
             raise

@@ -155,9 +155,6 @@ class XenHypervisor:
         theirs = specs.parse(str(info.config.get(VOLUMES, "{}")))
         return specs.find_here(str(info.config["xl"]), theirs) if theirs else {}
 
-    def change_logs(self, state_dir: Path) -> Path:
-        return state_dir / "disks"
-
     def unannounced(self, config: str) -> str:
         missing = lacking() if needs.has_network(config) else None
         if missing:

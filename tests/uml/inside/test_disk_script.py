@@ -66,7 +66,7 @@ def test_a_raw_file_is_the_guests_until_it_lets_go(dom0: Dom0) -> None:
         os.fsync(disk.fileno())
         with pytest.raises(OSError, match="busy"):
             dom0.remove()
-    assert loops() == [str(dom0.image)]
+    assert sorted(loops()) == [*map(str, dom0.state_dir.glob("disks/*.eras")), str(dom0.image)]
     dom0.remove()
     until(lambda: loops() == [], "the loop device has gone with the guest's")
     assert dom0.image.read_bytes()[4096:4100] == b"new!"
@@ -96,7 +96,7 @@ def test_a_volume_that_a_standby_or_somebody_else_uses_is_refused(dom0: Dom0) ->
     """The script refuses such a volume also without a note, as with another state directory."""
     found = subprocess.run(["losetup", "--find", "--show", dom0.image], check=True, capture_output=True, text=True)
     volume = Path(found.stdout.strip())
-    with closing(DirectFile(volume)), pytest.raises(VolumeError, match="cannot be used"):
+    with closing(DirectFile(volume)), pytest.raises(VolumeError, match="is in use"):
         dom0.add(volume)
     assert tables.kind(DEVICE) is None
     dom0.add(volume)

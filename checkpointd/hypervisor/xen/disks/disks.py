@@ -15,15 +15,16 @@ import os
 import select
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.stall import DeviceProgress
 from checkpointd.errors import CheckpointdError, HypervisorError
-from checkpointd.hypervisor.xen.disks import sync_log, tables
+from checkpointd.hypervisor.xen.disks import era, sync_log, tables
 from checkpointd.hypervisor.xen.disks.leg import Leg
 from checkpointd.hypervisor.xen.disks.nbd import MARGIN
-from checkpointd.hypervisor.xen.disks.plan import Plan, State, Step
+from checkpointd.hypervisor.xen.disks.plan import ALIVE, Plan, State, Step
 from checkpointd.native.recorder import REGION_BYTES
 from checkpointd.wire.wake import Wake
 
@@ -63,6 +64,10 @@ class XenDisks:
                 _Disk(leg.recorder, number, info.uuid, disk, info.disks[disk], leg.devices[disk])
                 for number, disk in enumerate(info.disks)
             ]
+            self.trackers: dict[int, Tracker] = {}
+            for number, (disk, size) in enumerate(info.disks.items()):
+                if tracker := era.tracker(tables.device_name(info.uuid, disk), size, partial(self._drain, number)):
+                    self.trackers[number] = tracker
             self._events = tables.Events()
             _remove_detached(info)
         except OSError as error:
@@ -71,7 +76,6 @@ class XenDisks:
         except BaseException:
             leg.close()
             raise
-        self.trackers: dict[int, Tracker] = {}
         self._wanted = os.dup(leg.wanted)
         self._lock = threading.Lock()  # guards the disks, whose tables both watch() and the thread change
         self._blind = False  # the guest's writes are recorded in memory that this engine does not have
@@ -140,6 +144,15 @@ class XenDisks:
 
     # ------------------------------------------------------------ what is behind it
 
+    def _drain(self, number: int) -> None:
+        """Wait for the writes that are in flight to a disk. Any thread may call this. Raises OSError."""
+        disk = self._disks[number]
+        disk.read(0)  # if the storage hangs, wait here and not with the lock
+        with self._lock:
+            if self._ended or disk.plan.state is not State.MIRRORED:
+                raise OSError(errno.EAGAIN, f"disk {disk.name} is not in sync")
+            disk.drain()
+
     def _replace_leg(self) -> None:
         """Start another leg if the last one has died with its keeper. The kernel keeps the guest's writes for a while,
         so that usually none is lost. Raises HypervisorError.
@@ -159,7 +172,8 @@ class XenDisks:
 
     def _rest(self) -> None:
         """End the thread. Idempotent."""
-        self._ended = True
+        with self._lock:  # so that _drain() changes no table after this
+            self._ended = True
         self._wake.set()
         self._thread.join()
         self._wake.close()
@@ -233,7 +247,8 @@ class _Disk:
                 "start the guest anew"
             )
         self._size = size
-        self._volume = tables.volume_of(table)
+        self._volume = tables.volume_of(table)  # the era device, if the disk has one
+        self._storage = era.volume_below(self._device, table)  # the operator's volume
         self._stat = Path("/sys/dev/block/{}:{}/stat".format(*tables.number(self._device)))
         self._progress = DeviceProgress(f"the volume of disk {name}")
         self.plan = Plan(_state_of(table))
@@ -241,7 +256,7 @@ class _Disk:
     @property
     def failure(self) -> str:
         """Why the disk is protected no more, once its plan is FAILED."""
-        major, minor = self._volume
+        major, minor = self._storage
         return (
             f"the volume of the guest's disk {self.name} (/dev/block/{major}:{minor}) has given an error, which the "
             "guest gets, too: see the kernel's log, and protect the guest anew once the volume works"
@@ -295,6 +310,15 @@ class _Disk:
         self._given = []
         self.perform(self.plan.watch(mirror))
 
+    def drain(self) -> None:
+        """Reload the mirror, for which the kernel waits until the volume and the NBD server have completed all writes
+        in flight. Raises OSError.
+        """
+        mirror = tables.mirror(self._device)
+        if mirror is None or mirror.devices != ALIVE:  # a reload would hide that from look()
+            raise OSError(errno.EAGAIN, f"disk {self.name} is not in sync")
+        self._mirror(None)
+
     def copy(self, regions: Sequence[int]) -> None:
         """See XenDisks.copy()."""
         self._lacking = sorted({*self._lacking, *regions})
@@ -334,7 +358,7 @@ class _Disk:
         """Put the volume alone behind the device, and remove the device unless a guest has it open. Raises OSError."""
         self.perform([Step.GIVE_UP, Step.TO_LINEAR])
         with contextlib.suppress(OSError):
-            tables.remove(self._device)
+            era.remove(self._device)
 
     def _copy_some(self, count: int) -> None:
         """Have the kernel copy so many of the regions that the standby lacks."""
@@ -364,7 +388,7 @@ def _remove_detached(info: DomainInfo) -> None:
     mine = {tables.device_name(info.uuid, disk) for disk in info.disks}
     for name in set(tables.names(tables.device_name(info.uuid, ""))) - mine:
         with contextlib.suppress(OSError):  # somebody has it open
-            tables.remove(name)
+            era.remove(name)
 
 
 def _state_of(table: tables.Table) -> State:

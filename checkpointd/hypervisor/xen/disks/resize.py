@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from checkpointd.block import geometry
 from checkpointd.errors import HypervisorError
-from checkpointd.hypervisor.xen.disks import tables
+from checkpointd.hypervisor.xen.disks import era, tables
 
 _LOOP_SET_CAPACITY: Final = 0x4C07  # <linux/loop.h>: read the size of the backing file again
 
@@ -33,7 +33,9 @@ def sizes(uuid: str) -> dict[str, Size]:
     try:
         for name in tables.names(prefix):
             if table := tables.read(name):
-                found[name.removeprefix(prefix)] = Size(table.sectors * tables.SECTOR, _capacity(table))
+                found[name.removeprefix(prefix)] = Size(
+                    table.sectors * tables.SECTOR, _capacity(era.volume_below(name, table))
+                )
     except OSError as error:
         raise HypervisorError(f"the disks of guest {uuid} cannot be measured: {error}") from error
     return found
@@ -61,19 +63,22 @@ def _grow(device: str, size: int) -> None:
     table = tables.read(device)
     if table is None:  # the guest has released it meanwhile
         return
-    volume = tables.volume_of(table)
+    volume = era.volume_below(device, table)
     if _backing_file(volume):
         fd = os.open(tables.path_of(volume), os.O_RDWR | os.O_CLOEXEC)
         try:
             fcntl.ioctl(fd, _LOOP_SET_CAPACITY, 0)
         finally:
             os.close(fd)
-    tables.exchange(device, tables.linear(min(size, geometry.of_device(*volume).size), volume))
+    size = min(size, geometry.of_device(*volume).size)
+    tracked = era.grow(device, size)
+    tables.exchange(device, tables.linear(size, tracked or volume))
+    if tracked is None:
+        era.release(device)
 
 
-def _capacity(table: tables.Table) -> int:
+def _capacity(volume: tables.Device) -> int:
     """Return the size of the volume below a guest's device. A loop device lags behind its file."""
-    volume = tables.volume_of(table)
     file = _backing_file(volume)
     return (geometry.measure(file) if file else geometry.of_device(*volume)).size
 

@@ -23,7 +23,8 @@ from checkpointd.authority.volumes import journal_of, read_mark
 from checkpointd.block import geometry
 from checkpointd.domain import HostIdentity, domain_identity
 from checkpointd.errors import HypervisorError, VolumeError
-from checkpointd.hypervisor.xen.disks import resize, tables
+from checkpointd.hypervisor.xen.disks import era, resize, tables
+from checkpointd.tracking.change_log import ChangeLog
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,14 +63,15 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
                 "protection, and start it again"
             )
         # A device of the guest's last domain is no other user of the volume: _make() frees it.
-        _admit(records, domid, uuid, name, {disk: Path(target)}, exclusive=_kind(device) is None)
+        _admit(records, domid, uuid, name, {disk: Path(target)}, exclusive=not _exists(device))
+        change_log = ChangeLog(state_dir, uuid, disk)
         if stays:
             _grow(uuid, run_dir)
         elif name.endswith(_INCOMING):  # keep the size that the guest had: this host's volume may be larger
             mark = read_mark(journal_of(state_dir, uuid))
-            _make(device, target, root, mark.disks.get(disk) if mark else None)
+            _make(device, target, root, change_log, mark.disks.get(disk) if mark else None)
         else:
-            _make(device, target, root)
+            _make(device, target, root, change_log)
     else:
         start_gate.admit_boot_loader(records, Path(target))
         device = _boot_device(disk, target, root)
@@ -122,8 +124,8 @@ def remove(backend: str, state_dir: Path, run_dir: Path) -> None:
     device = os.path.basename(path)
     if backend.split("/")[2] == "0" and tables.guest_of(device) != _BOOT:
         return  # the boot loader has only borrowed the guest's device
-    if not _is_protected(device, state_dir, run_dir) and _kind(device) is not None:
-        tables.remove(device)
+    if not _is_protected(device, state_dir, run_dir) and _exists(device):
+        era.remove(device)
 
 
 def _boot_device(disk: str, target: str, root: Path) -> str:
@@ -171,13 +173,27 @@ def _kind(device: str) -> str | None:
         return None
 
 
-def _make(device: str, target: str, root: Path, size: int | None = None) -> None:
-    """Make the device-mapper device over a volume that nobody else uses. `size`: its bytes; None: the volume's."""
+def _exists(device: str) -> bool:
+    """Return whether a guest's device exists, or its era device, which a script that was killed can leave behind."""
+    return _kind(device) is not None or _kind(era.name_of(device)) is not None
+
+
+def _make(device: str, target: str, root: Path, change_log: ChangeLog | None = None, size: int | None = None) -> None:
+    """Make the device-mapper device over a volume that nobody else uses. `change_log`: tracks the writes; None: there
+    are none. `size`: its bytes; None: the volume's.
+    """
     try:
-        if _kind(device) is not None:
-            tables.remove(device)  # an earlier domain of the guest has left it
+        if _exists(device):
+            era.remove(device)  # an earlier domain of the guest has left it
         with _as_device(target, root) as volume:
-            tables.create_linear(device, volume, size)
+            below = volume
+            if change_log is not None:
+                below = era.create(device, volume, size, change_log, Path(target), _loop_devices_locked(root))
+            try:
+                tables.create_linear(device, below, size)
+            except OSError:
+                era.release(device)  # it would keep the volume busy
+                raise
     except OSError as error:
         raise HypervisorError(
             f"the kernel gives no device for {target} ({error.strerror}): `modprobe dm-mod`, and see what "

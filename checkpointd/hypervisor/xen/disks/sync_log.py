@@ -12,6 +12,8 @@ import struct
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.hypervisor.xen.disks import tables
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
@@ -44,18 +46,17 @@ def device(log: bytes) -> Iterator[tuple[int, int]]:
     file = os.memfd_create("checkpointd-mirror-log")
     try:
         os.write(file, log)
-        loop = _attach(file)
+        loop = attach(file)
     finally:
         os.close(file)  # the loop device has it now
     try:
-        number = os.fstat(loop).st_rdev
-        yield os.major(number), os.minor(number)
+        yield tables.number_of_open(loop)
     finally:
         os.close(loop)
 
 
-def _attach(file: int) -> int:
-    """Put a file behind a free loop device, and return a descriptor of that."""
+def attach(file: int) -> int:
+    """Put a file behind a free loop device, and return a descriptor of that. The device goes with its last user."""
     control = os.open("/dev/loop-control", os.O_RDWR | os.O_CLOEXEC)
     try:
         while True:

@@ -33,7 +33,9 @@ _HEAD: Final = struct.Struct("=3I I I I i I I I Q 128s 129s 7x")
 _ROW: Final = struct.Struct("=Q Q i I 16s")
 _ANSWER: Final = 16 << 10  # bytes; one row is a few hundred
 _VERSION: Final = (4, 0, 0)  # of the interface; each newer kernel of the same 4 takes it
-_CREATE, _REMOVE, _SUSPEND, _INFO, _LOAD, _CLEAR, _STATUS, _ARM = 3, 4, 6, 7, 9, 10, 12, 16
+_CREATE, _REMOVE, _SUSPEND, _INFO, _LOAD, _CLEAR, _STATUS, _MESSAGE, _ARM = 3, 4, 6, 7, 9, 10, 12, 14, 16
+_STOP: Final = 1 << 1  # DM_SUSPEND_FLAG: suspend the device; without it the same call resumes it
+_DEFERRED: Final = 1 << 17  # DM_DEFERRED_REMOVE: a device that is open is removed when it is closed
 _TABLE: Final = 1 << 4  # DM_STATUS_TABLE_FLAG: the table itself, not how it is
 _SKIP_LOCKFS: Final = 1 << 10  # the file systems on the device are the guest's, and not mounted here
 _NOFLUSH: Final = 1 << 11  # writes that the old table could not finish go to the new one; else they end with an error
@@ -75,10 +77,14 @@ def create_linear(name: str, volume: str, size: int | None = None) -> Device:
     """Make a device that is a block device as it is, and return its major and minor number. Raises OSError: EBUSY if
     the name is taken, or if somebody has the volume for himself. `size`: bytes to use of it; None: all.
     """
-    device, size = number_of(volume), size or size_of(volume)
+    return create(name, linear(size or size_of(volume), number_of(volume)))
+
+
+def create(name: str, table: Table) -> Device:
+    """Make a device with this table, and return its major and minor number. Raises OSError."""
     _call(_CREATE, name)
     try:
-        exchange(name, linear(size, device))
+        exchange(name, table)
         return number(name)
     except OSError:
         remove(name)
@@ -137,11 +143,40 @@ def exchange(name: str, table: Table) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def remove(name: str) -> None:
-    """Remove a device. Its volume stays as it is. Raises OSError: ENXIO if there is none, EBUSY while somebody has it
-    open.
+def reload_suspended(name: str, table: Table) -> None:
+    """Like exchange(), for a target that reads its metadata when it is loaded: the old one must have written it first.
+    Raises OSError.
     """
-    _call(_REMOVE, name, cookie=_UDEV)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # it must not stay suspended
+    try:
+        _call(_SUSPEND, name, flags=_STOP | _SKIP_LOCKFS)
+        try:
+            exchange(name, table)
+        except OSError:
+            _call(_SUSPEND, name, cookie=_UDEV)
+            raise
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def remove(name: str, *, deferred: bool = False) -> None:
+    """Remove a device. Its volume stays as it is. Raises OSError: ENXIO if there is none, EBUSY while somebody has it
+    open. With `deferred`, an open device is removed once it is closed instead.
+    """
+    _call(_REMOVE, name, flags=_DEFERRED * deferred, cookie=_UDEV)
+
+
+def message(name: str, text: str) -> None:
+    """Send a message to the target of a device. Raises OSError."""
+    _call(_MESSAGE, name, bytes(8) + text.encode() + b"\0", what=f"send '{text}' to")  # struct dm_target_msg
+
+
+def status(name: str) -> list[str]:
+    """Return the words in which the target of a device reports its state. Raises OSError."""
+    row = _row(name, 0)
+    if row is None or row.words == "Error":
+        raise OSError(errno.ENXIO, os.strerror(errno.ENXIO), name)
+    return row.words.split()
 
 
 def names(prefix: str) -> list[str]:
@@ -187,6 +222,12 @@ def number_of(path: str) -> Device:
     if not stat.S_ISBLK(found.st_mode):
         raise OSError(errno.ENOTBLK, os.strerror(errno.ENOTBLK), path)
     return os.major(found.st_rdev), os.minor(found.st_rdev)
+
+
+def number_of_open(fd: int) -> Device:
+    """Return the major and minor number of an open block device."""
+    device = os.fstat(fd).st_rdev
+    return os.major(device), os.minor(device)
 
 
 def path_of(device: Device) -> str:
