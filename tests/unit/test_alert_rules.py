@@ -106,6 +106,10 @@ STORIES: dict[str, tuple[Story, dict[float, set[str]]]] = {
         | {minute: {"Failover", "Unprotected"} for minute in (6.5, 7, 8, 9)}
         | {minute: {"Failover", "Unprotected", "HostNotSeen"} for minute in range(10, 16)},
     ),
+    "a split brain, until one copy is discarded": (
+        series("split_brain", STANDBY, (5, 0), (10, 1), (5, 0)),
+        {4: set(), 5: {"SplitBrain"}, 14: {"SplitBrain"}, 15: set()},
+    ),
     "protected again from its standby": (
         states(STANDBY, (5, "standby"), (15, "active"))
         | states({**ENGINE, "instance": "b"}, (8, ""), (1, "syncing"), (11, "protected"))

@@ -7,13 +7,14 @@ import re
 import uuid
 from dataclasses import replace
 from types import MappingProxyType
-from typing import get_args
+from typing import Any, get_args
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from checkpointd.baseline import Baseline, SyncPoints
+from checkpointd.domain import GENERATIONS_MAX
 from checkpointd.hypervisor.port import DomainInfo, EndReason, HostIdentity
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, FrameError, Header, Kind, pack
 from checkpointd.wire.messages import (
@@ -39,6 +40,8 @@ from checkpointd.wire.messages import (
     Retire,
     Retired,
     RetireWanted,
+    StartReply,
+    StartRequest,
     SyncedDisks,
     Welcome,
     decode,
@@ -89,6 +92,7 @@ baselines = st.builds(
     st.lists(st.builds(SyncPoints, session_ids, i63, i63), min_size=1, max_size=3).map(tuple),
     st.lists(st.integers(0, 1)).map(bytes),
 )
+generations = st.lists(session_ids, max_size=GENERATIONS_MAX).map(tuple)
 seeds = st.binary(min_size=32, max_size=32)
 
 
@@ -134,7 +138,13 @@ messages = st.one_of(
     st.builds(Retired, st.just(SESSION)),
     st.builds(EngineLost, st.uuids().map(str), st.sampled_from(LeftGuest), text),
     st.builds(EngineLostHeard, st.just(SESSION)),
-    st.builds(Check, st.uuids().map(str), text, st.uuids().map(str), text, text, text),
+    st.builds(
+        Check, st.uuids().map(str), text, st.uuids().map(str), text, text, text, st.just({"xvda": 4096}), generations
+    ),
+    st.builds(StartRequest, st.uuids().map(str), generations, text, st.booleans()),
+    st.builds(StartReply, st.sampled_from(["", "split-brain"]), text),
+    generations.map(lambda each: replace(HELLO, generations=each)),
+    text.map(lambda each: replace(CHECKED, split_brain=each)),
     st.builds(
         Checked,
         text,
@@ -188,6 +198,13 @@ def test_what_is_encoded_is_decoded(message: Message) -> None:
     header, decoded = decode(parts, channel(parts))
     assert decoded == message
     assert (header.session, header.term) == (SESSION, TERM)
+
+
+@pytest.mark.parametrize("bad", [("a",) * (GENERATIONS_MAX + 1), ("",), ("a" * 65,), (1,), "ab"])
+def test_generations_out_of_bounds_are_rejected(bad: Any) -> None:
+    for message in (replace(HELLO, generations=bad), StartRequest(INFO.uuid, bad)):
+        with pytest.raises(FrameError, match="generations"):
+            decode(encode(message, session=SESSION, term=TERM), Channel.CONTROL)
 
 
 def test_each_message_has_an_example() -> None:

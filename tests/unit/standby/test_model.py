@@ -6,7 +6,7 @@ instruction against them; it knows nothing of the machine's states.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
@@ -141,7 +141,8 @@ class World(RuleBasedStateMachine):
         self.taken_by_copy = copy and fresh and (served or last_copy)
         where = "another host" if copy and fresh else ""
         away = where != ""
-        self.tell(ev.HelloReceived(session, term, resume, self.runs_here, True, another, first, copy, where, away))
+        event = ev.HelloReceived(session, term, resume, self.runs_here, True, another, first, copy, where, away)
+        self.tell(replace(event, stored_term=self.stored.term))
         self.taken_by_copy = False
 
     @precondition(lambda self: self.life.session is not None)
@@ -260,6 +261,23 @@ class World(RuleBasedStateMachine):
         self.heard()
         self.all_is_heard()
         self.tell(ev.RetireReceived(self.life.session, "its machine shuts down"))
+
+    @rule(delta=st.sampled_from([-1, 0, 1, 5]))
+    def hello_of_a_diverged_copy(self, delta: int) -> None:
+        life = self.life
+        if self.runs_here or (life.replica is not None and not life.fenced):
+            self.next_session += 1
+            session, term = self.next_session - 1, max(1, self.stored.term + delta)
+            out = life.machine.handle(ev.HelloReceived(session, term, False, self.runs_here, split_brain="diverged"))
+            assert out == [ev.SendRefused(session, "split-brain", "diverged")], "it displaces a replica or a guest"
+
+    @precondition(lambda self: self.life.machine.releasable and not self.runs_here)
+    @rule()
+    def operator_releases(self) -> None:
+        self.tell(ev.ReleaseRequested("discarded"))
+        assert self.life.replica is None
+        assert self.life.retired
+        assert self.note is None
 
     @rule()
     def all_jobs_done(self) -> None:
