@@ -161,7 +161,8 @@ class Ownership:
     def standalone(self, term: int, *, inherit: bool) -> Ownership:
         """Return the record of a guest that continues or boots here without its peer. For `inherit` see started()."""
         record = self._next_generation(inherit=inherit).in_term(term)
-        return replace(record, standby=None, peer=None, volumes=self._relabel(TRACKED, Content.GUEST))
+        domain = self.domain if self.owner is Side.LOCAL else ""  # a standby's record names the peer's domain
+        return replace(record, standby=None, peer=None, domain=domain, volumes=self._relabel(TRACKED, Content.GUEST))
 
     def superseded(self) -> Ownership:
         """Return the record of a guest that the peer has taken over."""
