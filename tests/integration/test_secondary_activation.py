@@ -49,12 +49,15 @@ def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> 
     assert lab.secondary.records.load(INFO.uuid).promoted
 
     back = lab.engine(resume=True)
-    assert back.wait(m.Refused).code == "term"
+    # A heartbeat of the old session may overtake its HELLO, and is refused as "active".
+    until(lambda: any(isinstance(got, m.Refused) and got.code == "term" for got in list(back.got)), "its refusal")
     lab.restart_secondary()
     again = lab.engine(session=8)
     assert again.wait(m.Refused).code == "term"
-    assert lab.engine(session=9, term=2).wait(m.Refused).code == "active"
-    assert lab.engine(session=10, term=3).wait(m.Refused).code == "active"  # it runs here
+    later = (*lab.secondary.records.load(INFO.uuid).generations, "later")
+    assert lab.engine(session=9, term=2, generations=later).wait(m.Refused).code == "active"
+    assert lab.engine(session=10, term=3, generations=later).wait(m.Refused).code == "active"  # it runs here
+    assert lab.engine(session=11, term=3, generations=("first", "forced")).wait(m.Refused).code == "split-brain"
     assert not any(isinstance(got, m.Welcome) for got in back.got + again.got)
 
 
@@ -220,9 +223,8 @@ def test_a_fenced_guest_that_cannot_be_started_holds_up_the_end(
     (told,) = [text for text in caplog.messages if "not ending yet: its old guest is stopped" in text]
     assert "epoch 1 is here alone; mend this" in told
     assert str(trouble) in told
-    note = lab.directory / "activations" / f"{INFO.uuid}.json"
     assert "To give up this copy, run `checkpointd discard GUEST`" in told
-    assert note.exists()
+    assert lab.secondary.records.load(INFO.uuid).activation is not None
     assert lab.secondary.service.status()["stopping"]
     hypervisor.trouble = None
     until(lambda: not lives(), "the end")

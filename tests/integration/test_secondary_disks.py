@@ -29,7 +29,7 @@ X, Y = b"x" * 512, b"y" * 512
 
 @pytest.fixture
 def lab(tmp_path: Path) -> Iterator[Lab]:
-    (tmp_path / "xvda").write_bytes(b"?" * SIZE)
+    (tmp_path / "xvda").write_bytes(bytes(SIZE))
     with lab_in(tmp_path) as lab:
         yield lab
 
@@ -76,7 +76,7 @@ def test_the_primary_learns_which_epoch_is_on_stable_storage(lab: Lab) -> None:
     assert disks.session != disks.baselines[0].points[0].session
 
 
-def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_copied_anew(lab: Lab) -> None:
+def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_overwritten_only_after_discard(lab: Lab) -> None:
     engine = protected(lab)
     until(lambda: any(isinstance(got, m.Echo) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
     engine.close()
@@ -84,8 +84,18 @@ def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_copied_anew(l
     (lab.directory / "xvda").write_bytes(b"?" * SIZE)
     lab.restart_secondary(silence=60 * 10**9)
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("state") == "unknown", "a look at what is left")
-    again = lab.engine(session=8, info=GUEST)
+    refused = lab.engine(session=8, info=GUEST)
+    assert refused.wait(m.Refused).code == "split-brain"
+    assert volume(lab) == b"?" * 512
+    refused.close()
+    overrides.discard(overrides.find(lab.directory, GUEST.uuid, None, lambda _: True))
+    again = lab.engine(session=9, info=GUEST)
     assert again.wait(m.Welcome).disks.epoch == 0, "all has to be compared"
+
+
+def test_session_volume_that_a_process_writes_to_is_refused(lab: Lab) -> None:
+    with (lab.directory / "xvda").open("r+b"):  # without a lock, as a loop device has it
+        assert "is in use by process" in lab.engine(info=GUEST).wait(m.Refused).text
 
 
 @pytest.mark.parametrize("all_written", [True, False])

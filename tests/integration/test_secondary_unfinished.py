@@ -153,7 +153,7 @@ def test_a_fence_without_a_term_is_told_and_a_primary_that_is_back_begins_anew(s
     with scene.next_life() as life:
         domain = told(life, State.UNFINISHED)
         assert f"Epoch {EPOCH}" in domain["reason"]
-        assert "Look at 127.0.0.1" in domain["alarm"]
+        assert "Start the guest on 127.0.0.1" in domain["alarm"]
         (why,) = life.service.not_ready()
         assert why.startswith(f"guest ({UUID}): unfinished: an earlier process")
         assert scene.pauses != 0
@@ -199,7 +199,7 @@ def test_with_its_image_on_disk_the_guest_is_built_anew(scene: Scene) -> None:
         refused_as(scene, "term")
         assert scene.fences() == 1
         until(lambda: not list((scene.folder / "images").iterdir()), "the image is let go")
-        until(lambda: not list((scene.folder / "activations").iterdir()), "forgotten")
+        until(lambda: OwnershipStore(scene.folder).load(UUID).activation is None, "forgotten")
 
 
 DISK = bytes(1 << 20)

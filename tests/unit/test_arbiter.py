@@ -183,6 +183,7 @@ class Host:
     data: set[int] = field(default_factory=set)  # the writes on its volume
     up: bool = True
     running: bool = False
+    blocked: bool = False  # its guest runs with held output, because its standby has failed over
     replica_of: Host | None = None  # the host whose guest it has a complete replica of, memory included
     discarded: bool = False  # the operator has allowed the loss of `data`
     overridden_by: Host | None = None  # the operator has forced that host, and confirmed that this one is off
@@ -220,7 +221,7 @@ class World:
             assert not any(each.running for each in self.hosts.values()), "it runs on another host"
             assert self.acknowledged <= host.data, "its disk is outdated"
         host.record = replace(host.record.started(f"domain {next(self.numbers)}", [OWN], inherit=True), standby=None)
-        host.running = True
+        host.running, host.blocked = True, False
         self.acknowledged |= host.data  # clients can now read all of it
 
     def boot(self, host: Host) -> None:
@@ -239,6 +240,8 @@ class World:
             self.run(host)
 
     def write(self, host: Host) -> None:
+        if host.blocked:
+            return
         number = next(self.numbers)
         host.data.add(number)
         if standby := self.standby(host):
@@ -247,14 +250,15 @@ class World:
 
     def protect(self, host: Host) -> None:
         target = self.dice.choice([each for each in self.hosts.values() if each is not host])
-        if host.record.standby or target.running or target.replica_of or not target.up:
+        retries = host.blocked and target is self.peer(host)
+        if (host.record.standby and not retries) or target.running or target.replica_of or not target.up:
             return
         host.record = host.record.protected_by(PeerAddress(target.name, 7070), ["xvda"])
         probes = [replace(DISK, blank=not target.data)]
         if arbiter.may_overwrite(target.record, host.source, probes, created=False):
             self.seen["overwrite refused"] += 1
             if not self.careful and self.dice.random() < 0.7:
-                host.record = replace(host.record, standby=None)
+                host.record = replace(host.record, standby=Side.PEER if retries else None)
                 return
             target.record, target.discarded = target.record.discarded(), True
             assert arbiter.may_overwrite(target.record, host.source, probes, created=False) is None
@@ -263,13 +267,13 @@ class World:
         assert target.data & self.acknowledged <= host.data, "acknowledged writes are overwritten"
         self.seen["failback" if target.record.volumes == (OWN,) else "overwrite"] += 1
         target.record = target.record.in_term(host.record.term).standing_by(host.name, host.source, [COPY])
-        target.overridden_by = None
+        target.overridden_by, host.blocked = None, False
         if self.dice.random() < 0.8:  # otherwise the copy never completes, and is rolled back
             target.data, target.replica_of = set(host.data), host
 
     def stop_protection(self, host: Host, *, final: bool = False) -> None:
         peer = self.peer(host)
-        if host.record.standby is Side.PEER and peer and peer.up and not peer.running:
+        if host.record.standby is Side.PEER and peer and peer.up and not (peer.running or host.blocked):
             if peer.record.peer == PeerAddress(host.name):
                 peer.record = peer.record.without_replica(final=final and peer.replica_of is host)
                 peer.replica_of = None
@@ -291,8 +295,7 @@ class World:
         if self.careful or self.dice.random() < 0.5:  # a careless operator forces it beside a primary that runs
             self.lose(host.replica_of)
         old, host.replica_of = host.replica_of, None
-        if old.running and old.record.standby is Side.PEER and self.peer(old) is host:
-            old.record = old.record.standalone(old.record.term + LATER, inherit=True)  # or its output stays blocked
+        old.blocked = old.blocked or (old.record.standby is Side.PEER and self.peer(old) is host)
         steps = self.dice.choice((0, 1, 2, 2, 2, 2))
         if steps > 0:
             host.record = host.record.failed_over(host.record.term + 1)
@@ -310,6 +313,7 @@ class World:
         record = host.record
         inherit = record.volumes[0].content is Content.FINAL if record.replicas else record.owner is not None
         host.record = record.with_volumes([OWN]).standalone(record.term + LATER, inherit=inherit)
+        host.blocked = False
         self.seen["force"] += 1
         for other in self.hosts.values():
             other.overridden_by = None if other is host else host

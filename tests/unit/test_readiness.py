@@ -33,14 +33,14 @@ def test_users_without_answers_come_first_and_what_to_do(state: State) -> None:
     text = told(state, "the secondary is silent", waiting_ns=20 * SECOND, heard=False)
     assert text.startswith("its users get no answers since 2023-11-14 22:13:00Z; ")
     assert "Start the secondary at standby.lan" in text
-    assert "checkpointd confirm shop" in text
+    assert "checkpointd standalone shop --force" in text
 
 
 @pytest.mark.parametrize("state", [State.PROTECTED, State.SYNCING])
 def test_nobody_is_told_to_confirm_that_a_standby_is_off_which_is_heard(state: State) -> None:
     text = told(state, waiting_ns=20 * SECOND)
     assert "no answers since" in text
-    assert "confirm" not in text
+    assert "standalone" not in text
 
 
 def test_a_copy_to_a_secondary_that_is_silent_does_not_look_as_if_it_went_on() -> None:
@@ -48,14 +48,14 @@ def test_a_copy_to_a_secondary_that_is_silent_does_not_look_as_if_it_went_on() -
 
 
 def test_an_operator_learns_what_to_do_before_users_ask() -> None:
-    assert "checkpointd confirm shop" in told(State.HOLDING, "the secondary is silent", heard=False)
-    assert "confirm" not in told(State.CONNECTING, "waiting for the secondary", heard=False)
+    assert "checkpointd standalone shop --force" in told(State.HOLDING, "the secondary is silent", heard=False)
+    assert "standalone" not in told(State.CONNECTING, "waiting for the secondary", heard=False)
 
 
 def test_an_operator_learns_that_nobody_need_act_where_a_command_does() -> None:
     text = told(State.HOLDING, "the secondary is silent", heard=False, fences=True)
     assert "--standby-fence-command has switched its host off" in text
-    assert text.endswith("say so here: checkpointd confirm shop")
+    assert text.endswith("checkpointd standalone shop --force")
 
 
 def test_trouble_just_protected_ignores_the_delay_of_the_previous_state() -> None:

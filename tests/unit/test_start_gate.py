@@ -181,7 +181,7 @@ def hotplug(host: OwnedHost, command: str = "online", name: str = "web", program
     variables = {"XENBUS_PATH": VIF, "CHECKPOINTD_STATE_DIR": str(host.state_dir), "HOOK": str(HOOK)}
     env = {**os.environ, **variables, "PATH": f"{store.programs}:/usr/bin:/bin"}
     ended = subprocess.run(["bash", "-c", VIF_SCRIPT, "vif-bridge", command], env=env, check=False)
-    nodes = [store.programs / "xenstore-read", f"{VIF}/hotplug-status", f"{VIF}/hotplug-error"]
+    nodes = [str(store.programs / "xenstore-read"), f"{VIF}/hotplug-status", f"{VIF}/hotplug-error"]
     status, error, *_ = subprocess.check_output(nodes, text=True).split("\n")
     assert ended.returncode == (status != "connected")
     return status, error

@@ -200,11 +200,16 @@ def test_what_is_encoded_is_decoded(message: Message) -> None:
     assert (header.session, header.term) == (SESSION, TERM)
 
 
+def round_trip(message: Message) -> Message:
+    parts = encode(message, session=SESSION, term=TERM)
+    return decode(parts, channel(parts))[1]
+
+
 @pytest.mark.parametrize("bad", [("a",) * (GENERATIONS_MAX + 1), ("",), ("a" * 65,), (1,), "ab"])
 def test_generations_out_of_bounds_are_rejected(bad: Any) -> None:
     for message in (replace(HELLO, generations=bad), StartRequest(INFO.uuid, bad)):
         with pytest.raises(FrameError, match="generations"):
-            decode(encode(message, session=SESSION, term=TERM), Channel.CONTROL)
+            round_trip(message)
 
 
 def test_each_message_has_an_example() -> None:

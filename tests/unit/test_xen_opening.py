@@ -72,7 +72,7 @@ def test_output_stays_shut_while_a_standby_may_have_a_replica(
     tmp_path: Path, domain: FileDomain, opened: list[int]
 ) -> None:
     path = leave(tmp_path)
-    assert "`checkpointd confirm`" in opening.settle(tmp_path, DOMID, domain)
+    assert "`checkpointd standalone GUEST --force`" in opening.settle(tmp_path, DOMID, domain)
     assert opened == []
     assert path.exists()
 

@@ -284,9 +284,9 @@ def test_a_guest_that_has_lived_on_in_a_higher_term_is_not_taken_back() -> None:
 def test_a_guest_whose_records_are_lost_is_not_taken_for_an_old_one() -> None:
     """The answer `term` would pause it, and it may be the only one there is."""
     standby = machine(Ownership(UUID, 3, next_epoch=20_001))
-    assert refused(tell(standby, hello(first_epoch=1))) == ["state"]
-    assert refused(tell(standby, hello(first_epoch=10_001))) == ["term"]
-    assert refused(tell(standby, hello(first_epoch=1, resume=True))) == ["term"]
+    assert refused(tell(standby, hello(came_since=True))) == ["returned"]
+    assert refused(tell(standby, hello(came_since=False))) == ["term"], "its data is superseded"
+    assert refused(tell(standby, hello(came_since=True, resume=True))) == ["term"]
 
 
 def test_a_higher_term_that_cannot_be_stored_puts_no_fence_off() -> None:

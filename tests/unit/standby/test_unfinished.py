@@ -103,7 +103,7 @@ def test_a_fence_without_a_term_is_told_and_nothing_is_ever_started(phase: Phase
     standby = life(BEFORE, note(phase))
     assert state(standby) is State.UNFINISHED
     assert says in standby.reason
-    assert "Look at 192.0.2.1" in standby.reason
+    assert "Start the guest on 192.0.2.1" in standby.reason
     (alarm,) = standby.handle(ev.Tick(0, 0))
     assert alarm == ev.Alarm(standby.reason)
     for now in range(0, 100 * SECOND, SECOND):
