@@ -225,6 +225,7 @@ class Engine:
         static: bytes = b"",
         tail: bytes = TAIL,
         generations: tuple[str, ...] = ("first",),
+        first_epoch: int = 1,
     ) -> None:
         """`static`: records that begin its stream; `tail`: those that end each epoch."""
         endpoint = Endpoint("127.0.0.1", keys.trusted()["loopback"], *ports)
@@ -243,7 +244,9 @@ class Engine:
         )
         self.bulk = BulkLink(context, endpoint, keys.own())
         self.control.start()
-        self.control.hello(m.Hello(session, term, info, 10**8, SEED, static, 1, resume=resume, generations=generations))
+        self.control.hello(
+            m.Hello(session, term, info, 10**8, SEED, static, first_epoch, resume=resume, generations=generations)
+        )
 
     def wait(self, kind: type[m.Message], count: int = 1) -> Any:
         def found() -> list[m.Message]:

@@ -352,14 +352,14 @@ def play(size: int, *, careful: bool) -> Counter[str]:
 def test_no_guest_starts_twice_or_from_an_outdated_disk(size: int) -> None:
     seen = play(size, careful=True)
     outcomes = ("boot", "failover", "failback", "force", Reason.NOT_OWNER, Reason.RUNNING, Reason.STALE)
-    assert [outcome for outcome in outcomes if seen[outcome] < SEEDS // 10] == []
+    assert [outcome for outcome in outcomes if seen[outcome] < SEEDS // 20] == []
 
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_model_careless_operator_loses_no_acknowledged_write_without_discard(size: int) -> None:
     seen = play(size, careful=False)
     outcomes = ("overwrite", "overwrite refused", "failback", "force", Reason.RESTORED)
-    assert [outcome for outcome in outcomes if seen[outcome] < SEEDS // 10] == []
+    assert [outcome for outcome in outcomes if seen[outcome] < SEEDS // 20] == []
 
 
 MAY_START, ANCESTRY, STANDALONE = arbiter.may_start, arbiter.ancestry, Ownership.standalone
