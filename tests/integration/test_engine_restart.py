@@ -122,7 +122,7 @@ def test_a_guest_that_was_taken_over_is_left_to_the_other_side(pair: Pair, tmp_p
     assert ending.exit_code == RefusedError.exit_code
     assert toolstack.look(guest.info).paused
     hypervisor = Mock(find=lambda **_: guest.info, records=lambda _: records)
-    options = PrimaryOptions(domid=guest.info.domid, state_dir=tmp_path / "state", run_dir=tmp_path / "run")
+    options = PrimaryOptions(domid=guest.info.domid, state_dir=tmp_path / "locks", run_dir=tmp_path / "run")
     with (
         patch.object(node, "choose_hypervisor", return_value=hypervisor),
         patch.object(node, "_protect", return_value=ending),

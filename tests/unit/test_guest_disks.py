@@ -328,7 +328,7 @@ def test_a_guest_gets_its_disks_as_they_were_at_the_epoch_of_its_memory(host: Ho
     assert host.xvda() == b"x" * 512
     assert host.disks.settle(2) == (1, 2), "if its start is tried again"
     host.disks.hand_over()
-    host.disks.begin(INFO, 2, 4)
+    host.disks.begin(INFO, 2, 4, untouched=False)
     assert host.disks.synced is None, "the guest has had them since"
 
 
