@@ -3,7 +3,7 @@ logs.
 
 A consistent replica equals one sync point, and needs no change log. Its journal names the epoch by term and number;
 the file UUID.sessions beside it translates that into the session's identifier. Any other volume has a baseline only if
-it has a valid change log, as the old primary's has after a failover.
+it has a valid change log, as the old primary's has after a failover, and as a replica has during a resync.
 """
 
 from __future__ import annotations
@@ -109,6 +109,17 @@ class Baselines:
         """Return whether an entry of ALIKE refers to the reported baseline, and the region is clean there."""
         baseline = self._reported.get(disk)
         return baseline is not None and digest.hex() == self.session and baseline.dirty[region : region + 1] == b"\0"
+
+    def will_resync(self, store: DiskStore, paths: Mapping[str, Path]) -> None:
+        """Start change logs for a consistent, synced replica that a resync is about to overwrite. A resume point ends
+        with the guest's run, but these logs still limit the next resync after a restart. Raises DiskFailedError.
+        """
+        self.handed_over(store, paths)
+        with self._errors():
+            for disk, size in self._sizes.items():
+                if baseline := self._log(disk).reopen(paths[disk]):
+                    self._dirty[disk] = bytearray(resized(baseline.dirty, region_count(size)))
+        self.will_write(store.admitted)
 
     def will_write(self, writes: Iterable[Write]) -> None:
         """Mark the regions of a resync as dirty, before they are written. Raises DiskFailedError."""

@@ -389,6 +389,9 @@ class GuestDisks:
             raise JournalFullError("the memory for epochs (--epoch-memory) is in use")
         try:
             writes = [*self._writes(frames)]
+            if store.state is DiskState.WHOLE:
+                store.sync()
+                self._baselines.will_resync(store, self._paths)
             if store.state is not DiskState.COPYING:
                 store.copy(self._committed_point)
             self._baselines.will_write(writes)

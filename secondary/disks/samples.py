@@ -206,7 +206,7 @@ def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[Sample]:
 
 
 def _beginning(volume: File) -> bytes:
-    with suppress(OSError):  # whoever needs that place will hear of it. At worst the disk is compared anew some day
+    with suppress(OSError):  # a later read or write reports the error. At worst the disk is compared again
         return volume.read(0, min(BEGINNING, volume.size) // volume.sector * volume.sector)
     return b""
 

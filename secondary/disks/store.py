@@ -37,13 +37,12 @@ from checkpointd.wire.resume import ResumePoint
 from .journal import Batch, length_of, room
 from .samples import Samples, Sentinels
 from .undo import UndoLog, UndoLostError
-from .writes import Extent, WriteSet
+from .writes import Extent, Write, WriteSet
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from .files import File, LogFile
-    from .writes import Write
 
 
 # Bytes of a copy that wait for the volumes at most, except in one part that has more. The last part of a copy is acked
@@ -123,7 +122,7 @@ class DiskStore:
         self.resume: ResumePoint | None = None
         self._resume_before: ResumePoint | None = None
         self._resume_stored: ResumePoint | None = None  # the one in the last mark
-        self._copy_failed = False  # an error has left a part of a copy in doubt, so this store takes no other copy
+        self._copy_failed = False  # an error may have lost a part of a copy, so this store accepts no other copy
         self._slot = 0  # where the last mark is
         self._closed = False  # the files are. Set by close()
         self._samples = Samples(dict.fromkeys(volumes, ()))  # of what the volumes are without `_batch`
@@ -161,6 +160,12 @@ class DiskStore:
     def unsynced(self) -> bool:
         """Whether a sync() would free memory."""
         return self._committed.count > 0 or self._copying > 0 or self._batch is not None
+
+    @property
+    def admitted(self) -> list[Write]:
+        """The writes that were admitted and are not committed."""
+        with self._memory:
+            return [Write(disk, start, end - start, data) for disk, (start, end, data) in self._admitted]
 
     @property
     def undo_bytes(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import tracemalloc
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any
 from unittest.mock import Mock
@@ -291,6 +292,24 @@ def test_resync_that_fits_the_journal_goes_to_the_volumes_unless_a_failover_need
     for part in range(3):
         secondary.disks.admit(2, [written(0, part * 4096, noise(part, 4096), 2)], final=False, alone=alone)
     assert secondary.status["state"] == ("copying" if alone else "whole")
+
+
+def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: Secondary) -> None:
+    """The guest's new recorder does not recognize the resume point, and must not have to compare all regions."""
+    disks, info = secondary.disks, replace(INFO, disks={"xvda": 4 * REGION_BYTES})
+    disks.begin(info, 1, 1)
+    disks.admit(1, [zeroed(0, 0, 4 * REGION_BYTES)], final=True, alone=True)
+    disks.commit(1)
+    disks.begin(info, 1, 2)
+    assert disks.greeting is not None
+    points = disks.greeting.baselines[0].points
+    disks.admit(2, [written(0, REGION_BYTES, noise(1, 512), 2)], final=False, alone=True)  # still fits the journal
+    disks.admit(2, [written(0, 3 * REGION_BYTES, noise(2), 2)], final=False, alone=True)
+    disks.sync()
+    secondary.restart()
+    secondary.disks.begin(info, 1, 3)
+    assert secondary.disks.greeting is not None
+    assert secondary.disks.greeting.baselines == {0: (points, b"\0\1\0\1")}
 
 
 # ---------------------------------------------------------------- memory
