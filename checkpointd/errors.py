@@ -126,6 +126,8 @@ class VolumeError(CheckpointdError):
 class VolumeSizeError(HypervisorError):
     """A volume of the secondary is smaller than the guest's disk. The primary retries until it has been grown."""
 
+    exit_code = 21
+
     @classmethod
     def of(cls, path: str, size: int, disk: str, needed: int) -> VolumeSizeError:
         """Return the error for the volume `path` of `size` bytes, whose `disk` has `needed` bytes."""

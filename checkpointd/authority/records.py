@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.authority.durable import REAL, make_directory, put
+from checkpointd.authority.durable import REAL, fsync_directory, make_directory, put
 from checkpointd.authority.ownership import Activation, Content, Ownership, PeerAddress, Phase, Side, Volume
 from checkpointd.block.statx import file_id
 from checkpointd.closing import Closing
@@ -120,6 +120,8 @@ class OwnershipStore:
                     )
                 if new != old or always:
                     put(self._directory, path.name, lambda fd: _encode(new, self._identify(fd)), files=self._files)
+                else:  # an earlier update may have renamed the file, and failed or died before its last fsync
+                    fsync_directory(self._directory, self._files)
         except OSError as error:
             raise StateError(
                 f"{path} cannot be written ({error.strerror}), so the guest's ownership cannot change. Free space "
