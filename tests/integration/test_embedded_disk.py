@@ -168,10 +168,13 @@ def test_a_host_that_cannot_write_to_the_disk_is_lost(primary: Side) -> None:
 
 
 def test_a_disk_that_does_not_fit_is_refused(primary: Side, secondary: Side) -> None:
+    stopped = primary.guest(disk=SIZE)
+    primary.processes[-1].kill()
+    primary.processes[-1].wait()
     info = primary.guest(disk=SIZE)
     for options, what in (
-        ({"uuid": info.uuid, "disk": SIZE}, "another guest runs from the disk"),
-        ({"uuid": info.uuid, "disk": SIZE // 2}, f"has {SIZE} bytes, not {SIZE // 2}"),
+        ({"uuid": info.uuid, "disk": SIZE}, "is in use by process"),
+        ({"uuid": stopped.uuid, "disk": SIZE // 2}, f"has {SIZE} bytes, not {SIZE // 2}"),
         ({"program": "disk:3000", "disk": SIZE}, "does not fit"),
         ({"program": "disk:30"}, "does not fit"),
         ({"pages": 300, "disk": SIZE}, "does not fit"),

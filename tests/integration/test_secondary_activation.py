@@ -202,7 +202,7 @@ def test_who_returns_is_answered_once_it_is_known_whether_the_guest_runs_here(la
     hypervisor = lab.secondary.hypervisor
     hypervisor.started.clear()  # it was migrated back
     hypervisor.blind = 3
-    back = lab.engine(session=8, info=replace(INFO, domid=99))
+    back = lab.engine(session=8, info=replace(INFO, domid=99), generations=("first", "migrated back"))
     assert back.wait(m.Refused).code == "returned"
     assert hypervisor.blind == 0
 

@@ -162,7 +162,7 @@ messages = st.one_of(
         starts_at_boot=st.booleans(),
         lacking=text,
         clock_ns=i63,
-        claim=text,
+        split_brain=text,
     ),
     st.builds(
         Hello,
@@ -400,6 +400,8 @@ json_values = st.recursive(
 )
 json_kinds = st.sampled_from(
     [
+        Kind.START_REQUEST,
+        Kind.START_REPLY,
         Kind.HELLO,
         Kind.RETIRE,
         Kind.END,
@@ -421,6 +423,8 @@ GOOD: dict[Kind, Message] = {
     Kind.MISSING: Missing(0, 0, ((0, 3), (9, 9))),
     Kind.CHECK: Check(INFO.uuid, INFO.name, INFO.host.boot_id),
     Kind.CHECKED: CHECKED,
+    Kind.START_REQUEST: StartRequest(INFO.uuid, ("a", "b"), "boot 0 0 4"),
+    Kind.START_REPLY: StartReply("stale", "text"),
 }
 
 

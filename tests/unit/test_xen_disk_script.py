@@ -20,7 +20,8 @@ from checkpointd import start_gate
 from checkpointd.authority.ownership import Activation, Content, Ownership, Phase, Source, Volume
 from checkpointd.authority.records import DaemonLock, OwnershipStore
 from checkpointd.authority.volumes import DiskState, Epoch, Mark, journal_of
-from checkpointd.block.volume import identity
+from checkpointd.block import volume
+from checkpointd.block.volume import identity, user_of
 from checkpointd.errors import HypervisorError, OwnershipError, VolumeError
 from checkpointd.hypervisor.xen.disks import era, rescue, script, tables
 
@@ -224,12 +225,13 @@ def test_a_boot_loader_reads_the_disk_in_dom0(dom0: Dom0) -> None:
         script.add(node, dom0.state_dir, dom0.run_dir, dom0.root)
 
 
-def test_a_file_that_somebody_else_uses_is_refused(dom0: Dom0) -> None:
+def test_a_file_that_somebody_else_uses_is_refused(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> None:
     used = dom0.root / "sys/block/loop3/loop/backing_file"
     used.parent.mkdir(parents=True)
     used.write_text(f"{dom0.image}\n")
     other = WEB.replace("1", "2")
     start_gate.admit(dom0.records, other, "shop", "its domain", {"xvda": dom0.image})
+    monkeypatch.setattr(volume, "user_of", lambda path, _root: user_of(path, dom0.root))
     with pytest.raises(VolumeError, match="in use by /dev/loop3"):
         dom0.add()
     assert dom0.records.load(other).volumes, "the guest that has it keeps it"

@@ -278,6 +278,8 @@ class World(RuleBasedStateMachine):
         assert self.life.replica is None
         assert self.life.retired
         assert self.note is None
+        self.stored = self.stored.discarded()
+        self.life.fenced = self.life.started = False  # the operator has chosen the other host's copy
 
     @rule()
     def all_jobs_done(self) -> None:
