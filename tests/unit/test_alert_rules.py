@@ -110,6 +110,10 @@ STORIES: dict[str, tuple[Story, dict[float, set[str]]]] = {
         series("split_brain", STANDBY, (5, 0), (10, 1), (5, 0)),
         {4: set(), 5: {"SplitBrain"}, 14: {"SplitBrain"}, 15: set()},
     ),
+    "the undo log overflows, until the resync completes": (
+        series("disks_undo_log_overflowed", STANDBY, (5, 0), (10, 1), (5, 0)),
+        {4: set(), 5: {"UndoLogOverflowed"}, 14: {"UndoLogOverflowed"}, 15: set()},
+    ),
     "protected again from its standby": (
         states(STANDBY, (5, "standby"), (15, "active"))
         | states({**ENGINE, "instance": "b"}, (8, ""), (1, "syncing"), (11, "protected"))
