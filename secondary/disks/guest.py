@@ -16,7 +16,7 @@ from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import faults
-from checkpointd.authority.volumes import DiskState, Epoch, journal_of
+from checkpointd.authority.volumes import DiskState, Epoch, journal_of, read_mark
 from checkpointd.block.stall import PendingCalls
 from checkpointd.domain import EndReason
 from checkpointd.errors import StateError, VolumeSizeError
@@ -126,6 +126,20 @@ class GuestDisks:
         self._fit(store)
         self._log_overflow(store)
         return True
+
+    @property
+    def copy_interrupted(self) -> bool:
+        """Whether the volumes were closed during a copy. Call poll_mark() periodically then."""
+        left = self._left
+        return self._store is None and left is not None and left.state is DiskState.COPYING
+
+    def poll_mark(self) -> None:
+        """Update status() once a forced failover, which runs in another process, has ended the interrupted copy."""
+        left = self._left
+        with suppress(OSError):  # the next session reports it
+            mark = read_mark(self._journal)
+            if mark is not None and mark.state is not DiskState.COPYING and self._left is left:
+                self._left = Left(mark.state, mark.epoch, mark.time, mark.undo)
 
     def _log_overflow(self, store: DiskStore) -> None:
         reason, logged = store.undo_lost, self._undo_lost

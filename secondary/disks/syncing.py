@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from .guest import GuestDisks
 
 AGAIN_NS: Final = 1_000_000_000  # after an error; soon enough once the disk is mended, and a log that can be read
+POLL_NS: Final = 1_000_000_000  # between two reads of a closed journal; an operator does not notice that delay
 
 
 class Syncing:
@@ -33,12 +34,16 @@ class Syncing:
         self._alarm = alarm
         self._under_way = False
         self._not_before_ns = 0  # when the next call may begin
+        self._poll_ns = 0  # when a closed journal is read next
         self._told = ""  # the trouble of which `alarm` knows; cleared by a sync that went well
 
     def tick(self, now_ns: int) -> None:
         if self._disks.are_open and not self._under_way and now_ns >= self._not_before_ns:
             self._under_way = True
             self._jobs.do(self._disks.sync, lambda well: self._done(now_ns, well=well))
+        elif self._disks.copy_interrupted and not self._under_way and now_ns >= self._poll_ns:
+            self._under_way, self._poll_ns = True, now_ns + POLL_NS
+            self._jobs.do(self._disks.poll_mark, lambda _: self._done(now_ns, well=True))
 
     def compare(self, wanted: RegionsWanted, key: Digester, then: Callable[[Regions], None]) -> None:
         """Read some regions between two syncs, and call `then` with the answer for the primary."""

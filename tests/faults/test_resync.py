@@ -81,6 +81,7 @@ def stalled(pair: Pair, guest: Guest, standby: Standby, monkeypatch: pytest.Monk
 @pytest.fixture
 def guest(pair: Pair) -> Guest:
     made = pair.guest(disk=REGIONS * MIB)
+    made.client("boot").request("ping")  # the guest reads its disk while it boots, and crashes on random data
     change(made, range(REGIONS))
     return made
 
@@ -152,6 +153,15 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     guest.kill()
     standby.owe_nobody()
     standby.stop()
+    standby = pair.standby(**OPTIONS)
+
+    def reports(state: str, *, alert: bool) -> bool:
+        disks = standby.driver(guest).status()["disks"] or {}
+        overflowed = value_of(standby.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid)
+        return (disks.get("state"), overflowed) == (state, alert)
+
+    until(lambda: reports("copying", alert=overflow), "the state that the previous process has left")
     with recover(host_dir, guest.info.uuid, {DISK: volume}) as recovered:
         restored = volume.read_bytes() == before
     assert recovered.consistent == restored == (not overflow)
+    until(lambda: reports("handed-over", alert=False), "the end of the warning")
