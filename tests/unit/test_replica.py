@@ -364,7 +364,9 @@ class Built:
         self.made = 0
         self.discarded = 0
 
-    def prepare(self, info: DomainInfo, memory_fd: int) -> Built:  # one object plays both
+    def prepare(
+        self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None
+    ) -> Built:  # one object plays both
         self.made += 1
         return self
 
