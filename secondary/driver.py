@@ -15,7 +15,7 @@ from checkpointd import faults
 from checkpointd.authority.arbiter import Reason
 from checkpointd.authority.fence import FenceResult
 from checkpointd.authority.ownership import Side
-from checkpointd.errors import StateError
+from checkpointd.errors import StateError, VolumeError
 from checkpointd.native import DigestKey
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Header, Kind
@@ -377,7 +377,14 @@ class Driver:
             return False  # not_ready() reports a record that cannot be read
 
     def force(self, now_ns: int) -> None:
-        """Let an operator's confirmation at `now_ns` replace the fence. From any thread."""
+        """Let an operator's confirmation at `now_ns` replace the fence. From any thread. Raises VolumeError if the
+        guest could not start from its volumes, which no confirmation changes.
+        """
+        if problem := self._worker.disks.changed or self._worker.disks.stall:
+            raise VolumeError(
+                f"The guest is not started: {problem}. Restore access to the original volume, and retry. To start the "
+                f"guest on its other host instead, run `checkpointd discard {self.uuid}` here"
+            )
         self._authority.forced_ns = now_ns
 
     def release(self, reason: str, *, replica: bool, then: Callable[[bool], None]) -> None:

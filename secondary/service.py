@@ -217,7 +217,7 @@ class SecondaryService:
 
     def failover(self, guest: str) -> None:
         """Start `guest`, a UUID, from its replica without a fence, because an operator confirms that its old host is
-        off. From any thread. Raises FenceError if the standby is not waiting for that.
+        off. From any thread. Raises FenceError if the standby is not waiting for that, and VolumeError.
         """
         now_ns = self._clock()  # first: a later heartbeat must void this confirmation
         driver = self._drivers.get(guest)

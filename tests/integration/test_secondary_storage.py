@@ -15,7 +15,7 @@ from processes import until
 from secondary_rig import INFO, Engine, Lab, lab_in
 
 from checkpointd.block import stall
-from checkpointd.errors import StateError
+from checkpointd.errors import StateError, VolumeError
 from checkpointd.secondary.disks import freeze, monitor
 from checkpointd.secondary.disks.recovery import recover
 from checkpointd.secondary.standby import State
@@ -114,6 +114,19 @@ def test_volume_changed_just_before_failover_fences_nothing(
     engine.close()
     until(lambda: "not fenced" in (reason := lab.secondary.domain()["reason"]) and str(volume) in reason, "a refusal")
     assert not lab.secondary.hypervisor.started
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_forced_failover_from_changed_volume_is_refused(
+    lab: Lab, volume: Path, change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor.VolumeMonitor, "tick", lambda *_: None)
+    engine = protect(lab)
+    CHANGES[change](volume)
+    engine.close()
+    until(lambda: str(volume) in lab.secondary.domain()["reason"], "a refusal")
+    with pytest.raises(VolumeError, match=f"{volume}.*checkpointd discard {INFO.uuid}"):
+        lab.secondary.service.failover(INFO.uuid)
 
 
 def test_volume_replaced_after_fence_starts_only_once_it_is_back(

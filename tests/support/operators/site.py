@@ -22,7 +22,7 @@ from processes import NotSeenError, until
 from checkpointd.errors import OwnershipError, SplitBrainError
 from operators.estate import NAMESPACE, Estate, Guest
 from operators.ledger import Ledger
-from operators.machines import is_gone
+from operators.machines import is_gone, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 # Bytes. Four regions, and more than the journal holds, so that a resync writes in place. The guest finds its keys only
 # while the number of whole MiB stays the same, so the disk grows in small steps up to DISK_MAX.
 DISK, DISK_STEP, DISK_MAX = 4 << 20, 64 << 10, (5 << 20) - (64 << 10)
+STATE_SIZE = "128m"  # of the file system, as mount takes it; an undo log leaves 64 MiB of it free
 BATCH = 8  # writes sent at once; the guest's disk queue has 16 slots
 ACK_WAIT = 0.1  # s; several epochs. Later acknowledgements are collected with the next batch
 SETTLE = 4.0  # s that the operator waits for a daemon that may be unable to proceed
@@ -107,6 +108,8 @@ class Site(Estate):
 
     def __init__(self, directory: Path, log: Callable[[str], None]) -> None:
         super().__init__(directory, 0, 0, log)
+        for host in self.machines:
+            run("mount", "-o", f"remount,size={STATE_SIZE}", str(host.state_dir))
         self.guest = Guest(0)
         self.ledger = Ledger()
         self.size = DISK
@@ -278,35 +281,35 @@ class Site(Estate):
         if not wait(lambda: not self.primary(life.host), SETTLE / 4) and (primary := self.primary(life.host)):
             self.stop(primary, signal.SIGKILL)
 
-    def force(self, host: Machine, command: str) -> bool:
-        """Run `failover --force` or `standalone --force`, and return whether it has succeeded. Its warning covers only
-        what the command itself removes from this host's volume, by rolling a resync back.
+    def force(self, host: Machine, command: str) -> str:
+        """Run `failover --force` or `standalone --force`, and return its refusal; "": there was none. Its warning
+        covers only what the command itself removes from this host's volume, by rolling a resync back.
         """
         self.audit()
         before = self.keys(host)
         code, text = self.call(host, command, self.guest.uuid, "--force", "--namespace", NAMESPACE)
         if code > 0 and host.on:
-            return False
+            return text
         self.doubt = f"{command} --force"  # also if a fence has interrupted it
         if code == 0 and not ("erified: " in text and "Data: " in text):
             raise ViolationError(f"no warning: {command} --force has printed {text!r}")
         if code or "are missing" in text:
             self.ledger.destroyed(before - self.keys(host))
         self.counts[f"`{command} --force` accepted"] += code == 0
-        return code == 0
+        self.counts["resyncs rolled back by `failover --force`"] += bool(before - self.keys(host))
+        return ""
 
-    def discard(self, host: Machine) -> bool:
-        """Run `discard`, and return whether it has succeeded. Its warning covers the volumes that it names."""
+    def discard(self, host: Machine) -> None:
+        """Run `discard`. Its warning covers the volumes that it names."""
         self.audit()
         before = self.keys(host)
         code, text = self.call(host, "discard", self.guest.uuid, "--namespace", NAMESPACE)
         if code > 0 and host.on:
-            return False
+            return
         self.doubt = "discard"
         if self.volume(host).name in text:
             self.ledger.discarded(host.name, before | self.keys(host))
         self.counts["`discard` accepted"] += code == 0
-        return code == 0
 
     # ------------------------------------------------------------ the runbook
 
@@ -363,8 +366,8 @@ class Site(Estate):
                 self.stop(primary, signal.SIGKILL)
         for host in self.machines:
             if (state := host.standing_by().get(self.guest.uuid)) in FAILING_OVER:
-                if not wait(self.running, SETTLE / 2):
-                    self.force(host, "failover")
+                if not wait(self.running, SETTLE / 2) and "`checkpointd discard" in self.force(host, "failover"):
+                    self.discard(host)
                 return f"the secondary on {host.name} is {state}"
         if self.running():
             return "the guest has just failed over"
