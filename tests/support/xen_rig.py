@@ -13,7 +13,7 @@ from typing import Any
 from lab import daemons, machine
 from lab.console import TICK_LIMIT, Console, Follower
 from lab.daemons import Daemon
-from lab.guests import ADDRESS, ECHO_PORT, STORE, STORED_TO, Guest
+from lab.guests import ADDRESS, BOOT, ECHO_PORT, STORE, STORE_UUID, STORED_TO, Guest
 from lab.image import VENV
 from lab.machine import Machine
 from lab.places import SUITES, LabError
@@ -91,6 +91,15 @@ class Rig(Closing):
         self.b.ssh(_EMPTY_STORE)
         if guest and guest.hvm:
             put_boot_disk(self.b, guest)
+            self.assign(STORE_UUID, STORE, BOOT, discard=True)
+        else:
+            self.assign(STORE_UUID, STORE)
+
+    def assign(self, uuid: str, *volumes: str, discard: bool = False) -> None:
+        """Let the secondary on host b write to these volumes. `discard`: also if they are not blank."""
+        self.b.ssh(f"checkpointd disk assign {uuid} {shlex.join(volumes)}", timeout=CHECK_LIMIT)
+        if discard:
+            self.b.ssh(f"checkpointd discard {uuid}", timeout=CHECK_LIMIT)
 
     def mend_b(self) -> None:
         """Switch host b on after it was lost, as it was when it was kept, and let it stand by for host a."""

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from lab import database, needs
-from lab.database import DATABASE, SIZE, plugged_in
+from lab.database import DATABASE, DRIVE, SIZE, UUID, plugged_in
 from lab.guests import ADDRESS
 from lab.machine import Machine
 from lab.places import LabError, Place
@@ -136,6 +136,7 @@ def test_a_database_loses_its_host_and_nothing_that_it_has_confirmed(
             hosts = power_again()
         shutil.copyfile(file_system, drives[0])
         with Rig(hosts["a"], hosts["b"]) as rig, plugged_in(rig.a, drives[0]), plugged_in(rig.b, drives[1]):
+            rig.assign(UUID, DRIVE, discard=turn > 0)
             kill_to_commit, tellers = lose_host_a(rig, wire, choose.uniform(0, 2))
             shut_down(rig)
             assert "recover" not in needs.run("e2fsck", "-f", "-n", drives[1]), "the file system was not unmounted"

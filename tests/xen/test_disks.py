@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 from lab import daemons, machine
 from lab.console import CONSOLES
-from lab.guests import STORE, STORED_TO
+from lab.guests import STORE, STORE_UUID, STORED_TO
 from lab.places import SUITES
 from processes import PATIENCE, until
 from xen_disks import STORED, Recorders, found, goes_on
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 JUDGED = 5  # power failures in a campaign
 ENDED = 600  # s from what ends protection to the end of its daemon
 SECOND_DISK = "/root/second.img"
-REFUSED = "may not start from its disks here"
 
 
 def protect(rig: Rig) -> tuple[Living, Daemon]:
@@ -63,6 +62,14 @@ def starts_from_disk(rig: Rig, host: Machine, *, whole: bool = True) -> None:
     assert was.old == 0 or not whole, f"{was.old} blocks are older than others know"
 
 
+def start_is_refused(rig: Rig, host: Machine, hint: str) -> None:
+    """Check that `xl create` fails on `host` with this hint, and leaves no domain."""
+    created = host.ssh(f"xl create -q {rig.configure(STORED, host)}", check=False, timeout=FAILOVER_LIMIT)
+    assert created.code, "the guest has started"
+    assert hint in created.out + created.err, created
+    assert not rig.state(host, STORED.name)
+
+
 def shut_down(rig: Rig, host: Machine) -> None:
     host.ssh(f"xl shutdown -w {STORED.name}", timeout=FAILOVER_LIMIT)
     until(lambda: not rig.state(host, STORED.name), "xl has not destroyed the domain", PATIENCE)
@@ -84,7 +91,8 @@ def test_what_a_toolstack_does_to_a_protected_guest(rig: Rig) -> None:
     goes_on(living.console, time.monotonic(), PROTECT_LIMIT)
 
     for host in (rig.a, rig.b):
-        host.ssh(f"truncate -s 2M {SECOND_DISK}")
+        host.ssh(f"rm -f {SECOND_DISK} && truncate -s 2M {SECOND_DISK}")
+    rig.assign(STORE_UUID, SECOND_DISK)
     second = f"format=raw,vdev=xvdb,access=rw,script=block-checkpointd,target={SECOND_DISK}"
     for order in (f"block-attach {living.domid} {second}", f"block-detach {living.domid} xvdb"):
         rig.a.ssh(f"xl {order}")
@@ -154,9 +162,8 @@ def test_a_power_failure_leaves_memory_and_disk_of_one_moment(
 
 @pytest.mark.loses_host
 def test_both_hosts_lose_power(rig: Rig) -> None:
-    """Neither host starts the guest from its disk unasked, and status says on both what to do. `checkpointd confirm`
-    lets it start on its own host, from a disk as it would be without checkpointd; or on the other one, from a whole
-    epoch.
+    """Neither host starts the guest from its disk without an operator. On its own host it then starts from a disk as it
+    would be without checkpointd; on the other one, from a whole epoch.
     """
     living, _ = protect(rig)
     acked = rig.domain(rig.a, "primary")["acked_epoch"]
@@ -166,23 +173,19 @@ def test_both_hosts_lose_power(rig: Rig) -> None:
         host.pull_plug()
     machine.boot(rig.a.place, suites, print)
 
-    rig.secondary(name="after")
-    for host in (rig.a, rig.b):
-        said = host.ssh("checkpointd status").out
-        assert REFUSED in said, said
-        assert f"checkpointd confirm {STORED.name}" in " ".join(said.split()), said
-        created = host.ssh(f"xl create -q {rig.configure(STORED, host)}", check=False)
-        assert created.code, "started without a word of the operator"
-        assert "checkpointd confirm" in created.out + created.err, created
+    standalone, failover = (f"checkpointd {command} {STORED.name} --force" for command in ("standalone", "failover"))
+    start_is_refused(rig, rig.a, standalone)
+    start_is_refused(rig, rig.b, failover)
+    assert failover in " ".join(rig.b.ssh("checkpointd status").out.split())
 
-    said = rig.a.ssh(f"checkpointd confirm {STORED.name}").out
-    assert "as they were when this host went down" in said, said
+    said = rig.a.ssh(standalone).out
+    assert "NOT verified: whether the standby has failed over" in said, said
     starts_from_disk(rig, rig.a, whole=False)
     rig.a.ssh(f"xl destroy {STORED.name}")
 
     # As if host a had never come back.
-    said = rig.b.ssh(f"checkpointd confirm {STORED.name}").out
-    epoch = re.search(r"as they were at epoch (\d+)", said)
+    said = rig.b.ssh(failover).out
+    epoch = re.search(r"the disks of epoch (\d+)", said)
     assert epoch, said
     assert int(epoch[1]) >= acked, "an epoch that had long been acked is not on the disk"
     starts_from_disk(rig, rig.b)
@@ -191,13 +194,13 @@ def test_both_hosts_lose_power(rig: Rig) -> None:
 @pytest.mark.loses_host
 def test_a_guest_with_a_disk_goes_home(rig: Rig) -> None:
     """After a failover the mended host gets what has changed since. The guest goes back to it as docs/disks.md says:
-    shut down on host b, started on host a.
+    shut down on host b, taken over and started on host a.
     """
     living, _ = protect(rig)
     rest = sum_of_the_rest(rig.a)
     there = fails_over(rig, living)
     machine.boot(rig.a.place, {"a": SUITES[machine.suite_of(rig.a)]}, print)
-    assert REFUSED in rig.a.ssh("checkpointd status").out
+    start_is_refused(rig, rig.a, "The guest runs there")
     daemons.exchange_keys(rig.b, rig.a)
     with Rig(rig.b, rig.a) as reverse:
         reverse.secondary(name="reverse")
@@ -207,4 +210,6 @@ def test_a_guest_with_a_disk_goes_home(rig: Rig) -> None:
         shut_down(rig, rig.b)
         assert primary.wait(ENDED) == 0, primary.said()
         assert sum_of_the_rest(rig.a) == rest
+        said = rig.a.ssh(f"checkpointd failover {STORED.name} --force").out
+        assert "every write up to that shutdown" in said, said
         starts_from_disk(rig, rig.a)

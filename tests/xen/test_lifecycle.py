@@ -212,7 +212,7 @@ def test_what_is_not_protected_is_refused_or_said(rig: Rig) -> None:
 
 
 @pytest.mark.loses_host
-def test_without_a_fence_nobody_is_started_until_an_operator_confirms(rig: Rig) -> None:
+def test_without_a_fence_nobody_is_started_until_an_operator_forces_it(rig: Rig) -> None:
     """Host b has neither a fence command nor --unsafe-no-fencing, and says so while the guest lives. Once the guest's
     host is lost, host b starts the guest only after an operator has confirmed that the host is off.
     """
@@ -225,6 +225,6 @@ def test_without_a_fence_nobody_is_started_until_an_operator_confirms(rig: Rig) 
     assert secondary.alive()
     assert rig.domain(rig.b, "secondary")["state"] in ("failed", "fencing"), "it tries again and again"
     there = rig.console(rig.b, IDLE.name)
-    rig.b.ssh(f"checkpointd confirm {IDLE.name}")
+    rig.b.ssh(f"checkpointd failover {IDLE.name} --force")
     ticks = there.wait_ticks(3, FAILOVER_LIMIT)
     assert all(tick.ok for _, tick in ticks), there.text

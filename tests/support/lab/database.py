@@ -31,6 +31,7 @@ LEFT_OUT = (
 )
 SIZE = 384 << 20  # bytes; a quarter of it is free for what the database writes
 MODULES = ("xen-blkfront", "xen-netfront", "ext4")
+UUID = "0d5b8a52-3c0e-4f6e-8a55-6a0f3f0f7c11"
 DRIVE = "/dev/nvme0n1"  # in dom0 of either host
 MEMORY = 192  # MiB
 UNPLUGGED = 60  # s; dom0 lets go of a drive in milliseconds on real hosts
@@ -42,7 +43,7 @@ class DatabaseGuest(Guest):
     def config(self) -> str:
         return f"""
 name = "{self.name}"
-uuid = "0d5b8a52-3c0e-4f6e-8a55-6a0f3f0f7c11"
+uuid = "{UUID}"
 type = "pvh"
 kernel = "/root/vmlinuz"
 ramdisk = "/root/{self.name}.initrd"
