@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from checkpointd.alone import go_on_alone
 from leaks import nothing_leaks
 from processes import state_of, until
 from vitals import status_of
@@ -25,7 +24,15 @@ from checkpointd.daemon.metrics import ExporterMetrics
 from checkpointd.daemon.orders import ask
 from checkpointd.demo.proof import prove_guest, prove_image
 from checkpointd.demo.rig import Daemon, Rig
-from checkpointd.errors import DomainBusyError, FenceError, HostLostError, ProtectionLostError, RefusedError, UsageError
+from checkpointd.errors import (
+    DomainBusyError,
+    FenceError,
+    HostLostError,
+    OwnershipError,
+    ProtectionLostError,
+    RefusedError,
+    UsageError,
+)
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
@@ -195,40 +202,38 @@ def test_a_standby_that_is_lost_for_good_is_given_up_by_an_operators_word(site: 
     site.client("user").set("key", "before")
     (entry,) = (entry for entry in roster.running(site.rig.run_dir) if entry.role == "primary")
     with pytest.raises(FenceError, match="is heard"):
-        ask(entry, "confirm", guest=site.info.uuid)
+        ask(entry, "standalone", guest=site.info.uuid)
     secondary.kill()
     primary.state("holding")
     until(lambda: _takes(entry, site.info), "a silence that is long enough")
     assert site.client("after").set("key", "alone").version == 2
     site.rig.secondary(*QUICK).ready().state("standby")
-    term = read_record(site.rig.directory / "state" / "terms" / "primary" / site.info.uuid, site.info.uuid).term
-    assert term == 3, "the lost standby could have taken term 2"
+    assert status_of(site.rig, primary)["term"] == 3, "the lost standby could have taken term 2"
 
 
 def _takes(entry: roster.Entry, guest: DomainInfo) -> bool:
     try:
-        return bool(ask(entry, "confirm", guest=guest.uuid))
+        return bool(ask(entry, "standalone", guest=guest.uuid))
     except FenceError:
         return False
 
 
 def test_it_is_given_up_where_no_engine_runs_any_more(site: Site) -> None:
-    state, run = site.rig.directory / "state", site.rig.run_dir
-    primary, secondary = site.protect()
+    standalone = "standalone", site.info.name, "--force"
+    primary, secondary = site.protect(secondary=("--silence", "1h"))
     primary.kill()
-    with pytest.raises(FenceError, match="can be reached"):
-        go_on_alone(state, run, site.info.name)
+    refused = site.checkpointd(*standalone)
+    assert refused.returncode == OwnershipError.exit_code
+    assert "may fail over to it" in refused.stderr
     secondary.kill()
     assert site.view().shut
     own = ExporterMetrics()
-    own.left_shut = lambda: held_alone(run, [])
+    own.left_shut = lambda: held_alone(site.rig.run_dir, [])
     shut = f'checkpointd_output_left_shut{{domain="{site.info.name}",role="exporter",uuid="{site.info.uuid}"}} 1.0'
     assert shut in own.text()
-    assert "unprotected" in go_on_alone(state, run, site.info.name)
+    assert "unprotected" in site.checkpointd(*standalone).stdout
     assert shut not in own.text()
     assert site.client("after").set("key", "alone").version == 1
-    with pytest.raises(FenceError, match="none has a replica"):
-        go_on_alone(state, run, site.info.uuid)
 
 
 def test_an_engine_does_not_forget_another_standby_that_may_start_its_guest(site: Site) -> None:
@@ -246,8 +251,6 @@ def test_a_survivor_may_have_any_standby(site: Site) -> None:
     site.guest.kill()
     standby.state("active")
     words = ("--domid", str(DOMID), "--namespace", "secondary", "--secondary", "127.0.0.1:1:2")
-    with pytest.raises(FenceError, match="none has a replica"):
-        go_on_alone(site.rig.directory / "state", site.rig.run_dir, site.info.uuid)
     site.rig.start("back", "primary", *words).ready()
 
 

@@ -12,7 +12,6 @@ from pair import Engine, Guest, Pair, Standby
 from processes import end, until
 from vitals import value_of
 
-from checkpointd.authority.volumes import journal_of
 from checkpointd.demo.proof import prove_guest
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.fresh import FreshGuest
@@ -85,7 +84,7 @@ def test_a_standby_gets_only_what_differs_though_nobody_knows_which_epoch_it_has
     standby = pair.standby()
     protected(pair.engine(store, standby)).stop()
     standby.stop()
-    journal_of(pair.directory / "state", store.info.uuid).unlink()
+    standby.journal(store).unlink()
     client = store.client("later")
     client.set("1", "second")
     client.save("1")
@@ -168,8 +167,9 @@ def test_a_guest_that_writes_all_over_its_disk_goes_on_elsewhere(pair: Pair) -> 
     end(activated.host.pid, signal.SIGKILL)
     hypervisor = EmbeddedHypervisor("secondary", run_dir)
     until(lambda: not hypervisor.domains(), "its end")
+    state = str(pair.directory / "state")
     process, booted = toolstack.create(
-        FreshGuest(str(hypervisor.namespace), LOAD, 2 << 20, domid=9, uuid=guest.info.uuid, disk=SIZE)
+        FreshGuest(str(hypervisor.namespace), LOAD, 2 << 20, domid=9, uuid=guest.info.uuid, disk=SIZE, state_dir=state)
     )
     until(lambda: process.poll() is not None or toolstack.look(booted).step > 1000, "a guest that has read its disk")
     assert process.poll() is None

@@ -19,7 +19,6 @@ from proxy import Proxy
 from vitals import value_of
 
 from checkpointd import faults
-from checkpointd.authority.activations import Activations
 from checkpointd.errors import HypervisorError, ProtectionLostError, StateError
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
@@ -451,8 +450,7 @@ def test_a_standby_that_cannot_fence_activates_once_an_operator_has_confirmed(pa
     until(lambda: standby.driver(guest).parting.told, "its word that the only copy is here")
     assert not standby.thread.over
     assert "active" not in standby.states
-    activations = Activations(pair.directory / "state" / "activations")
-    activations.confirm(guest.info.uuid, time.monotonic_ns())
+    standby.service.failover(guest.info.uuid)
     until(lambda: "active" in standby.states, "its activation, after which the standby ends")
 
 

@@ -15,7 +15,6 @@ import pytest
 from pair import Guest, Pair, Standby
 from processes import until
 
-from checkpointd.authority.volumes import journal_of
 from checkpointd.hypervisor.embedded.lib import lib
 from checkpointd.hypervisor.embedded.replay import _newest, moment, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
@@ -110,7 +109,7 @@ def test_volumes_written_without_the_journal_when_the_power_goes(
     if planted:
         monkeypatch.setattr(DiskStore, "_write_ahead", lambda self, batch: None)
     guest, standby, engine = pair.protected(LOAD, disk=SIZE)
-    journal, volume = journal_of(pair.directory / "state", guest.info.uuid), standby.volume(guest)
+    journal, volume = standby.journal(guest), standby.volume(guest)
     left = tmp_path / "journal-left", tmp_path / "volume-left"
     write_volumes = DiskStore._write_volumes
     gone = threading.Event()

@@ -21,6 +21,7 @@ from checkpointd import faults, start_gate
 from checkpointd.authority.ownership import PeerAddress
 from checkpointd.authority.processes import ProcessWatch, kill, start_time
 from checkpointd.authority.records import DaemonLock
+from checkpointd.authority.volumes import journal_of
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.settings import Endpoint as Address
@@ -73,6 +74,7 @@ class Guest:
             memory=memory,
             domid=domid,
             disk=disk,
+            state_dir=str(run_dir.with_name("state")),
             address=f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}",
         )
         self.process, self.info = toolstack.create(fresh)
@@ -291,6 +293,10 @@ class Standby:
     def volume(self, guest: Guest) -> Path:
         """The file in which this side has the guest's disk."""
         return self.service._hypervisor.volumes(guest.info)[DISK]
+
+    def journal(self, guest: Guest) -> Path:
+        """The journal of that file."""
+        return journal_of(self.service._hypervisor.records(self._run_dir.with_name("state")).host_dir, guest.info.uuid)
 
     def replica(self, guest: Guest) -> Verdict:
         """The committed replica, memory and disk, against the oracle of its own step."""

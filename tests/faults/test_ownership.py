@@ -1,0 +1,290 @@
+"""No start and no resync destroys the newest copy of a guest, whatever happened to the hosts' state directories.
+
+The guest is first protected from alpha to beta. Every step is a real process, started as an operator would.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+
+import pytest
+from embedded_hosts import NAME, UUID, Host
+from processes import until
+from vitals import get, url_of
+
+from checkpointd.demo.rig import PATIENCE, Daemon, Rig
+from checkpointd.errors import OwnershipError, SplitBrainError
+from checkpointd.hypervisor.embedded import toolstack
+
+NEWER = "written-on-beta"
+FORCE = (NAME, "--force")
+Hosts = tuple[Host, Host]
+
+
+@pytest.fixture
+def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
+    directory = tmp_path_factory.mktemp("o")
+    keys, address = directory / "keys", f"127.0.0.1:{Rig.udp_port()}"
+    keys.mkdir(mode=0o700)
+    with (
+        Host(directory / "a", "primary", keys, address) as alpha,
+        Host(directory / "b", "secondary", keys, address) as beta,
+    ):
+        yield alpha, beta
+
+
+def protected(alpha: Host, beta: Host, *, silence: str = "1h", disk: str = "2MiB") -> tuple[Daemon, Daemon, Daemon]:
+    """Return guest, primary and secondary."""
+    secondary, guest = beta.stand_by(silence), alpha.boot(disk=disk)
+    primary = alpha.protect(beta)
+    if disk != "0":
+        alpha.write("old")
+    return guest, primary, secondary
+
+
+def fail_over(beta: Host, guest: Daemon, primary: Daemon, secondary: Daemon) -> None:
+    """Kill guest and primary, while their host stays up, and write newer data on beta."""
+    primary.kill()
+    guest.kill()
+    secondary.state("active")
+    beta.write(NEWER)
+
+
+def assert_refused(guest: Daemon, hint: str) -> None:
+    assert guest.process.poll() == OwnershipError.exit_code, f"the guest has started\n{guest.tail()}"
+    assert hint in guest.log.read_text()
+
+
+def assert_split_brain(source: Host, target: Host, kept: str) -> None:
+    primary = source.try_protect(target)
+    assert target.has(kept), "the only copy was overwritten"
+    assert primary.process.poll() == SplitBrainError.exit_code, primary.tail()
+    assert f"checkpointd discard {NAME}" in primary.tail() or f"checkpointd discard {UUID}" in primary.tail()
+
+
+# -------------------------------------------------------------------- ancestry
+
+
+def diverge(alpha: Host, beta: Host) -> Daemon:
+    """Move the guest to beta and write there, then force it to boot from alpha's stale disk. Returns the secondary."""
+    guest, primary, secondary = protected(alpha, beta)
+    alpha.shut_down(guest, primary)
+    assert "every write up to that shutdown" in beta.do("failover", *FORCE)
+    guest = beta.boot()
+    beta.write(NEWER)
+    beta.shut_down(guest)
+    if (stale := alpha.try_boot()).process.poll() is not None:
+        assert_refused(stale, "That host has newer disks")
+        assert "WRITES THAT ARE MISSING HERE" in alpha.do("standalone", *FORCE)
+        alpha.boot()
+    return secondary
+
+
+def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    secondary = diverge(alpha, beta)
+
+    checked = alpha.run("check", *alpha.primary_arguments(beta))
+    assert checked.returncode == SplitBrainError.exit_code, checked.stdout
+    assert_split_brain(alpha, beta, NEWER)
+    for host in hosts:
+        status = host.run("status", "--exit-code")
+        assert status.returncode != 0
+        assert "Split brain" in status.stdout
+    assert any(
+        line.startswith("checkpointd_split_brain{") and line.endswith(" 1.0")
+        for line in get(f"{url_of(beta, secondary)}/metrics").splitlines()
+    )
+
+    assert f"{beta.volume}: the disk as the guest left it on this host" in beta.do("discard", NAME)
+    assert beta.has(NEWER), "discard itself writes nothing"
+    primary = alpha.protect(beta)
+    for host in hosts:
+        until(lambda: host.run("status", "--exit-code").returncode == 0, "a healthy status")  # noqa: B023 - called at once
+    alpha.shut_down(primary)
+    assert beta.volume.read_bytes() == alpha.volume.read_bytes()
+
+
+def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    fail_over(beta, *protected(alpha, beta, silence="1s"))
+    alpha.stand_by()
+    beta.shut_down(beta.protect(alpha))
+    alpha.do("failover", *FORCE)
+    alpha.boot()
+    assert alpha.read() == NEWER
+    alpha.protect(beta)
+
+
+@pytest.mark.parametrize("accident", ["lost", "restored"])
+@pytest.mark.parametrize("where", ["alpha", "beta", "both"])
+def test_newer_disk_survives_accident_of_state_directory(hosts: Hosts, where: str, accident: str) -> None:
+    """The backups are from before the failover: in them alpha is the owner, and beta has an ancestor of its disk."""
+    alpha, beta = hosts
+    guest, primary, secondary = protected(alpha, beta, silence="1s")
+    victims = {"alpha": [alpha], "beta": [beta], "both": [alpha, beta]}[where]
+    backups = [host.back_up_state() if accident == "restored" else None for host in victims]
+    fail_over(beta, guest, primary, secondary)
+    beta.shut_down()
+    assert secondary.stop() == 0
+    for host, backup in zip(victims, backups, strict=True):
+        host.lose_state(backup)
+
+    beta.stand_by()
+    if alpha.try_boot().process.poll() is not None:
+        alpha.do("standalone", *FORCE)
+        alpha.boot()
+    assert_split_brain(alpha, beta, NEWER)
+
+
+def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    alpha.shut_down(alpha.boot())
+    backup = alpha.back_up_state()  # of a guest that was never protected
+    fail_over(beta, *protected(alpha, beta, silence="1s"))
+    beta.shut_down()
+    alpha.lose_state(backup)
+    assert_refused(alpha.try_boot(), "lost, restored or copied")
+
+
+@pytest.mark.parametrize("disk", ["2MiB", "0"], ids=["disk", "diskless"])
+def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """The clone runs on a third host, with a copy of the original's disk. The original's replica stays usable."""
+    alpha, beta = hosts
+    guest, primary, secondary = protected(alpha, beta, silence="1s", disk=disk)
+    keys, address = (alpha.directory / "state/keys").resolve(), f"127.0.0.1:{Rig.udp_port()}"
+    with Host(tmp_path_factory.mktemp("o") / "c", "primary", keys, address) as gamma:
+        if disk != "0":
+            shutil.copyfile(alpha.volume, gamma.volume)
+        gamma.boot(disk=disk)
+        refused = gamma.try_protect(beta)
+        assert refused.process.poll() == SplitBrainError.exit_code, refused.tail()
+    primary.kill()
+    guest.kill()
+    secondary.state("active")
+    assert beta.read() == ("" if disk == "0" else "old")
+
+
+# -------------------------------------------------------------------- the start gate
+
+
+def test_old_host_does_not_boot_after_failover(hosts: Hosts) -> None:
+    """The old host has not rebooted, which proves nothing about a failover."""
+    alpha, beta = hosts
+    guest, primary, secondary = protected(alpha, beta, silence="1s")
+    fail_over(beta, guest, primary, secondary)
+    assert_refused(alpha.try_boot(), "The guest runs there")
+    forced = alpha.run("standalone", *FORCE)
+    assert forced.returncode == OwnershipError.exit_code
+    assert "The guest runs there" in forced.stdout
+
+    assert secondary.stop() == 0
+    assert_refused(alpha.try_boot(), f"checkpointd standalone {NAME} --force")
+    report = alpha.do("standalone", *FORCE)
+    assert "Verified:     nothing" in report
+    assert "NOT verified: whether the standby has failed over: 127.0.0.1 is up, and no secondary listens" in report
+
+
+def test_standby_does_not_boot_its_replica(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    _, primary, _ = protected(alpha, beta)
+    elsewhere = "--listen", f"127.0.0.1:{Rig.udp_port()}"
+    assert_refused(beta.try_boot(*elsewhere), "This host is the standby")
+    assert beta.run("failover", *FORCE).returncode != 0, "heartbeats arrive"
+    assert primary.stop() == 0
+    assert_refused(beta.try_boot(*elsewhere), "the disks here may be stale")
+
+
+def test_replaced_volume_does_not_boot(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    guest, primary, _ = protected(alpha, beta)
+    backup = shutil.copyfile(alpha.volume, alpha.volume.with_name("backup"))
+    alpha.write("current")
+    alpha.shut_down(guest, primary)
+    backup.replace(alpha.volume)
+    assert_refused(alpha.try_boot(), "was replaced or modified")
+    alpha.do("standalone", *FORCE)
+    alpha.boot()
+    assert_split_brain(alpha, beta, "current")
+
+
+def reboot_without_primary(alpha: Host, beta: Host) -> Daemon:
+    """Reboot the guest while the secondary has a replica and no primary can drop it. Returns the guest's process."""
+    alpha.patch("from checkpointd import start_gate; start_gate.REBOOT_PATIENCE = 0")
+    guest, primary, _ = protected(alpha, beta)
+    primary.kill()
+    alpha.order("reboot")
+
+    def booted() -> bool:
+        return guest.log.read_text().count(" runs: ") > 1
+
+    until(lambda: booted() or "The reboot is blocked" in guest.log.read_text(), "the start gate's decision", PATIENCE)
+    assert not booted(), "the guest runs with open output, while the standby may fail over to its earlier state"
+    return guest
+
+
+def test_reboot_without_primary_waits_until_the_replica_is_dropped(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    reboot_without_primary(alpha, beta)
+    assert "the replica of its memory" in beta.do("discard", NAME)
+    assert alpha.read() == "old"
+    assert not toolstack.look(alpha.hypervisor.find(uuid=UUID)).shut
+
+
+# -------------------------------------------------------------------- consent
+
+
+def protect_onto_foreign_file(alpha: Host, beta: Host) -> None:
+    beta.volume.parent.mkdir(parents=True, exist_ok=True)
+    beta.volume.write_bytes(b"another guest's data".ljust(2 << 20, b"\0"))
+    beta.stand_by()
+    alpha.boot()
+    alpha.write("old")
+    assert_split_brain(alpha, beta, "another guest's data")
+
+
+def test_foreign_file_is_overwritten_only_after_discard(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    protect_onto_foreign_file(alpha, beta)
+    assert f"{beta.volume}: data of unknown origin" in beta.do("discard", UUID)
+    alpha.protect(beta)
+
+
+# -------------------------------------------------------------------- planted bugs
+
+
+def protect_stale_disk(alpha: Host, beta: Host) -> None:
+    diverge(alpha, beta)
+    assert_split_brain(alpha, beta, NEWER)
+
+
+ARBITER = "from checkpointd.authority import arbiter"
+PLANTED: dict[str, tuple[str, Callable[[Host, Host], object], str]] = {
+    "ancestry-ignored": (
+        f"{ARBITER}; arbiter.ancestry = lambda target, source: arbiter.Ancestry.ANCESTOR",
+        protect_stale_disk,
+        "the only copy was overwritten",
+    ),
+    "consent-skipped": (
+        f"{ARBITER}; arbiter.may_overwrite = lambda *arguments, created: None",
+        protect_onto_foreign_file,
+        "the only copy was overwritten",
+    ),
+    "gate-open-during-reboot": (
+        "import sys; from checkpointd import start_gate\n"
+        "if '\"rebooting\": true' in sys.orig_argv[-1]: start_gate.wait = start_gate.admit = lambda *a, **k: None",
+        reboot_without_primary,
+        "the guest runs with open output",
+    ),
+}
+
+
+@pytest.mark.parametrize("bug", PLANTED)
+def test_planted_bug_is_caught(hosts: Hosts, bug: str) -> None:
+    """The tests above run the same scenarios without the bug."""
+    code, scenario, finding = PLANTED[bug]
+    for host in hosts:
+        host.patch(code)
+    with pytest.raises(AssertionError, match=finding):
+        scenario(*hosts)
