@@ -22,6 +22,7 @@ from checkpointd.domain import identity_of
 from checkpointd.errors import OwnershipError, UsageError, VolumeError
 from checkpointd.node import choose_hypervisor, lock_guest
 from checkpointd.secondary.disks.recovery import recover
+from checkpointd.tracking.change_log import ChangeLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -177,7 +178,7 @@ def standalone(guest: Guest, run_dir: Path) -> Report:
             stack.enter_context(lock_guest(records.state_dir, running[1]))
         report = _ask_peer(guest, identity_of(running[1]) if running else "")
         volumes = start_gate.probe_stopped(records, record) if not running else []
-        changed = [probe.path for probe in volumes if arbiter.is_changed(record, probe)]
+        changed = {probe.disk: probe.path for probe in volumes if arbiter.is_changed(record, probe)}
         inherit = record.owner is not None and not changed
 
         def overridden(current: Ownership) -> Ownership:
@@ -186,6 +187,8 @@ def standalone(guest: Guest, run_dir: Path) -> Report:
             return current.with_volumes(present).standalone(current.term + LATER, inherit=inherit)
 
         records.update(record.uuid, overridden)
+        for disk in changed:  # only now: until the record has changed, the fingerprint must keep the gate closed
+            ChangeLog(records.host_dir, record.uuid, disk).remove()
         if running:
             running[0].open_output(running[1])
     if running:
@@ -196,7 +199,8 @@ def standalone(guest: Guest, run_dir: Path) -> Report:
         report.data = f"the disks as the guest left them on this host{started}. Writes on any other host are missing"
         report.result = f"This host now owns {guest.word}. Start it here, for example with `xl create`"
     if not inherit:
-        cause = f"{', '.join(changed)} was replaced or modified" if changed else "the record does not describe them"
+        paths = ", ".join(changed.values())
+        cause = f"{paths} was replaced or modified" if changed else "the record does not describe them"
         report.unverified.append(f"that the disks here are current or consistent: {cause}")
     return report
 

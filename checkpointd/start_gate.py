@@ -19,6 +19,7 @@ from checkpointd.authority.ownership import Content, Phase, Volume
 from checkpointd.block import volume as volumes
 from checkpointd.domain import identity_of
 from checkpointd.errors import CheckpointdError, OwnershipError, VolumeError
+from checkpointd.tracking.change_log import modified_offline
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -204,11 +205,21 @@ def probe_stopped(records: OwnershipStore, record: Ownership) -> list[Probe]:
 
 
 def _probe_all(records: OwnershipStore, record: Ownership, disks: Mapping[str, Path]) -> list[Probe]:
-    # Only a changed volume is read: a failover waits for this.
-    return [
-        probe(each.disk, disks[each.disk]) if arbiter.is_changed(record, each) else each
-        for each in probe_running(disks)
-    ]
+    found = []
+    for each in probe_running(disks):
+        checked = with_fingerprint(records, record, each)
+        if arbiter.is_changed(record, checked):  # no other volume is scanned: a failover waits for this
+            checked = replace(checked, blank=probe(each.disk, disks[each.disk]).blank)
+        found.append(checked)
+    return found
+
+
+def with_fingerprint(records: OwnershipStore, record: Ownership, found: Probe) -> Probe:
+    """Return `found`, marked as modified if the volume differs from what the guest left at its last clean shutdown."""
+    known = record.volume(found.path)
+    if known is None or known.content is not Content.GUEST:
+        return found
+    return replace(found, modified=modified_offline(records.host_dir, record.uuid, known.disk, Path(found.path)))
 
 
 def _identity(path: Path) -> str:

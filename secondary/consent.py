@@ -91,7 +91,9 @@ class Consent:
         # A file that is not assigned to this guest is not even read.
         readable = [each for each in volumes if self._hypervisor.creates_volumes or record.volume(each.path)]
         return [
-            start_gate.probe(each.disk, paths[each.disk]) if each in readable and paths[each.disk] not in held else each
+            start_gate.with_fingerprint(self._records, record, start_gate.probe(each.disk, paths[each.disk]))
+            if each in readable and paths[each.disk] not in held
+            else each
             for each in volumes
         ]
 

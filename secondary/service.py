@@ -111,6 +111,7 @@ class SecondaryService:
         self._drivers: dict[str, Driver] = {}  # by UUID
         self._dropped: Counter[str] = Counter()  # messages of sessions that are not here, counted by kind
         self._stopping = False  # set by stop()
+        self._releasing = False  # release() waits for the acceptor's thread, which must not end meanwhile
         self._told_ns = 0  # when stop() was called
         # By UUID: HELLOs that wait until the hypervisor can tell whether the guest runs here. Each tick tries again.
         self._unanswered: dict[str, tuple[Peer, messages.Hello]] = {}
@@ -233,10 +234,14 @@ class SecondaryService:
         if driver is None:
             return
         released: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        self._acceptor.post(lambda: driver.release(reason, replica=replica, then=released.put))
-        with suppress(queue.Empty):
-            if released.get(timeout=RELEASE_TIMEOUT):
-                return
+        self._releasing = True
+        try:
+            self._acceptor.post(lambda: driver.release(reason, replica=replica, then=released.put))
+            with suppress(queue.Empty):
+                if released.get(timeout=RELEASE_TIMEOUT):
+                    return
+        finally:
+            self._releasing = False
         raise OwnershipError(
             f"The secondary still uses its copy of {driver.story.called} (state {driver.machine.state}), so ownership "
             "is unchanged. Stop the guest's primary, check `checkpointd status`, and retry"
@@ -496,7 +501,7 @@ class SecondaryService:
 
     def _tick(self) -> None:
         # Look at the end first, so that no driver begins a fence any more.
-        if self._stopping and self._all_may_end():
+        if self._stopping and not self._releasing and self._all_may_end():
             self._acceptor.stop()
             return
         for peer, hello in list(self._unanswered.values()):

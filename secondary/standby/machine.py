@@ -268,8 +268,9 @@ class Standby:
         if self.takeover.step is not Step.FENCING:
             self.takeover.enter(Step.NONE)
         self.order(ev.ForgetActivation())
+        in_session = self.session.number is not None and self.state is not State.RETIRED
         self.drop_replica(reason)
-        if self.session.number is not None:
+        if in_session:
             self.session.epochs, self.session.why_anew = Epochs.WORTHLESS, reason
 
     def _tick(self, event: ev.Tick) -> None:

@@ -5,8 +5,10 @@ The guest is first protected from alpha to beta. Every step is a real process, s
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 from embedded_hosts import NAME, UUID, Host
@@ -34,11 +36,13 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         yield alpha, beta
 
 
-def protected(alpha: Host, beta: Host, *, silence: str = "1h", disk: str = "2MiB") -> tuple[Daemon, Daemon, Daemon]:
-    """Return guest, primary and secondary."""
-    secondary, guest = beta.stand_by(silence), alpha.boot(disk=disk)
+def protected(
+    alpha: Host, beta: Host, *options: str, silence: str = "1h", disk: str = "2MiB"
+) -> tuple[Daemon, Daemon, Daemon]:
+    """Return guest, primary and secondary. `options`: the secondary's."""
+    secondary, guest = beta.stand_by(*options, silence=silence), alpha.boot(disk=disk)
     primary = alpha.protect(beta)
-    if disk != "0":
+    if disk != "0B":
         alpha.write("old")
     return guest, primary, secondary
 
@@ -148,14 +152,15 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
     assert_refused(alpha.try_boot(), "lost, restored or copied")
 
 
-@pytest.mark.parametrize("disk", ["2MiB", "0"], ids=["disk", "diskless"])
+@pytest.mark.parametrize("disk", ["2MiB", "0B"], ids=["disk", "diskless"])
 def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     """The clone runs on a third host, with a copy of the original's disk. The original's replica stays usable."""
     alpha, beta = hosts
     guest, primary, secondary = protected(alpha, beta, silence="1s", disk=disk)
     keys, address = (alpha.directory / "state/keys").resolve(), f"127.0.0.1:{Rig.udp_port()}"
     with Host(tmp_path_factory.mktemp("o") / "c", "primary", keys, address) as gamma:
-        if disk != "0":
+        if disk != "0B":
+            gamma.volume.parent.mkdir(parents=True)
             shutil.copyfile(alpha.volume, gamma.volume)
         gamma.boot(disk=disk)
         refused = gamma.try_protect(beta)
@@ -163,7 +168,7 @@ def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, tmp_path_f
     primary.kill()
     guest.kill()
     secondary.state("active")
-    assert beta.read() == ("" if disk == "0" else "old")
+    assert beta.read() == ("" if disk == "0B" else "old")
 
 
 # -------------------------------------------------------------------- the start gate
@@ -196,13 +201,14 @@ def test_standby_does_not_boot_its_replica(hosts: Hosts) -> None:
     assert_refused(beta.try_boot(*elsewhere), "the disks here may be stale")
 
 
-def test_replaced_volume_does_not_boot(hosts: Hosts) -> None:
+@pytest.mark.parametrize("restore", [os.replace, shutil.copyfile], ids=["replaced", "in-place"])
+def test_restored_volume_does_not_boot(hosts: Hosts, restore: Callable[[Path, Path], object]) -> None:
     alpha, beta = hosts
     guest, primary, _ = protected(alpha, beta)
     backup = shutil.copyfile(alpha.volume, alpha.volume.with_name("backup"))
     alpha.write("current")
     alpha.shut_down(guest, primary)
-    backup.replace(alpha.volume)
+    restore(backup, alpha.volume)
     assert_refused(alpha.try_boot(), "was replaced or modified")
     alpha.do("standalone", *FORCE)
     alpha.boot()
@@ -210,9 +216,9 @@ def test_replaced_volume_does_not_boot(hosts: Hosts) -> None:
 
 
 def reboot_without_primary(alpha: Host, beta: Host) -> Daemon:
-    """Reboot the guest while the secondary has a replica and no primary can drop it. Returns the guest's process."""
+    """Reboot the guest while the secondary has a replica and no primary can drop it. Returns the secondary."""
     alpha.patch("from checkpointd import start_gate; start_gate.REBOOT_PATIENCE = 0")
-    guest, primary, _ = protected(alpha, beta)
+    guest, primary, secondary = protected(alpha, beta)
     primary.kill()
     alpha.order("reboot")
 
@@ -221,13 +227,13 @@ def reboot_without_primary(alpha: Host, beta: Host) -> Daemon:
 
     until(lambda: booted() or "The reboot is blocked" in guest.log.read_text(), "the start gate's decision", PATIENCE)
     assert not booted(), "the guest runs with open output, while the standby may fail over to its earlier state"
-    return guest
+    return secondary
 
 
 def test_reboot_without_primary_waits_until_the_replica_is_dropped(hosts: Hosts) -> None:
     alpha, beta = hosts
-    reboot_without_primary(alpha, beta)
-    assert "the replica of its memory" in beta.do("discard", NAME)
+    reboot_without_primary(alpha, beta).kill()
+    beta.stand_by()  # a new process has no replica of the guest's memory
     assert alpha.read() == "old"
     assert not toolstack.look(alpha.hypervisor.find(uuid=UUID)).shut
 
@@ -249,6 +255,17 @@ def test_foreign_file_is_overwritten_only_after_discard(hosts: Hosts) -> None:
     protect_onto_foreign_file(alpha, beta)
     assert f"{beta.volume}: data of unknown origin" in beta.do("discard", UUID)
     alpha.protect(beta)
+
+
+def test_discard_lets_a_stopping_secondary_exit(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    _, primary, secondary = protected(alpha, beta, "--fence-command", "false", silence="1s")
+    primary.kill()
+    secondary.state("failed")
+    secondary.process.terminate()
+    until(lambda: beta.status("secondary")["stopping"], "the secondary's wait for its replica")
+    beta.do("discard", NAME)
+    assert secondary.wait() == 0
 
 
 # -------------------------------------------------------------------- planted bugs

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import itertools
-import json
 import shutil
 import subprocess
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from installation import boots
 from processes import until
 
 from checkpointd.demo.rig import PATIENCE, Rig
@@ -67,24 +67,20 @@ class Host(Rig):
         assert done.returncode == 0, done.stdout
         return done.stdout
 
-    def document(self) -> dict[str, Any]:
-        """Return the output of `checkpointd status --json`."""
-        document: dict[str, Any] = json.loads(self.do("status", "--json"))
-        return document
-
     def try_boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
         """Boot the guest, and return its process once it runs or has exited."""
         words = ("--namespace", self.namespace, "--name", NAME, "--uuid", UUID, "--memory", "2MiB", "--disk", disk)
         guest = self.guest(4, *words, "--listen", self.address, *arguments)
-        until(lambda: b" runs: " in guest.log.read_bytes() or guest.process.poll() is not None, "the boot", PATIENCE)
+        boots(guest)
         return guest
 
     def boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
         return self.guest_is_up(self.try_boot(*arguments, disk=disk))
 
-    def stand_by(self, silence: str = "1h") -> Daemon:
+    def stand_by(self, *options: str, silence: str = "1h") -> Daemon:
         """Start the secondary. By default it never fails over because of a heartbeat timeout."""
-        return self.secondary("--namespace", self.namespace, "--silence", silence, "--engine-restart", "0s").ready()
+        timeouts = "--silence", silence, "--engine-restart", "0s"
+        return self.secondary("--namespace", self.namespace, *timeouts, *options).ready()
 
     def primary_arguments(self, standby: Host) -> tuple[str, ...]:
         domid = self.hypervisor.find(uuid=UUID).domid

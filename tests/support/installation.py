@@ -13,6 +13,7 @@ from witnesses import Clients, read_lives, surviving, unexplained
 from checkpointd.authority.volumes import DiskState, Undo, journal_of, read_mark
 from checkpointd.demo.proof import Verdict, input_logs, prove_guest, prove_image
 from checkpointd.demo.rig import Daemon, Rig
+from checkpointd.errors import OwnershipError
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import UdpTransport
@@ -23,6 +24,7 @@ from checkpointd.secondary.disks import DirectFile, DiskStore, UndoFile
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from checkpointd.authority.records import OwnershipStore
     from checkpointd.hypervisor.port import DomainInfo
 
 DOMID = 4
@@ -67,17 +69,21 @@ class Installation:
         return self.guest
 
     def boot(self, namespace: str) -> None:
-        """Switch the guest off in order, if it runs, and have it boot on this side from the disk that is here."""
+        """Switch the guest off in order, if it runs, and have it boot on this side from the disk that is here. Where
+        the start gate refuses that, an operator forces it.
+        """
         assert self.info is not None
         for _, info in self.hosts():
             toolstack.unpause(info)
             with closing(UdpTransport(self._address)) as transport:
                 transport.send(b"operator 1 poweroff")
             until(lambda: not self.hosts(), "the guest's end")
-        again = self.rig.guest(
-            DOMID, *GUEST, "--listen", self._address, "--namespace", namespace, "--uuid", self.info.uuid
-        )
-        self.rig.guest_is_up(again)
+        words = *GUEST, "--listen", self._address, "--namespace", namespace, "--uuid", self.info.uuid
+        if not boots(self.rig.guest(DOMID, *words)):
+            command = "failover" if self.records(namespace).load(self.info.uuid).replicas else "standalone"
+            forced = self.rig.start(command, command, self.info.uuid, "--force", "--namespace", namespace)
+            assert forced.wait() == 0, forced.tail()
+            self.rig.guest_is_up(self.rig.guest(DOMID, *words))
 
     def start_secondary(self, *arguments: str, faults: str = "") -> Daemon:
         self.secondary = self.rig.secondary(
@@ -114,6 +120,9 @@ class Installation:
 
     def hypervisor(self, namespace: str) -> EmbeddedHypervisor:
         return EmbeddedHypervisor(namespace, self.rig.run_dir)
+
+    def records(self, namespace: str) -> OwnershipStore:
+        return self.hypervisor(namespace).records(self.rig.directory / "state")
 
     def hosts(self) -> list[tuple[str, DomainInfo]]:
         """All living hosts of both sides."""
@@ -156,7 +165,7 @@ class Installation:
         The secondary was killed, or has lost power.
         """
         assert self.info is not None
-        journal, volume = journal_of(self.rig.directory / "state", self.info.uuid), self.volume("secondary")
+        journal, volume = journal_of(self.records("secondary").host_dir, self.info.uuid), self.volume("secondary")
         mark = read_mark(journal)
         if mark is None or not (mark.state is DiskState.WHOLE or mark.undo is Undo.ACTIVE):
             return []
@@ -197,6 +206,13 @@ class Installation:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def boots(guest: Daemon) -> bool:
+    """Wait until a guest runs, or the start gate has refused it."""
+    until(lambda: b" runs: " in guest.log.read_bytes() or guest.process.poll() is not None, "the guest's boot")
+    assert guest.process.poll() in (None, OwnershipError.exit_code), guest.tail()
+    return guest.process.poll() is None
 
 
 def said(daemon: Daemon, *states: str, since: int = 0) -> bool:

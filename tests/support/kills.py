@@ -15,7 +15,7 @@ import threading
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from installation import ACTING, DOMID, NEVER, SILENCE, Installation, outcome, resume, said, wait_ended
+from installation import ACTING, DOMID, NEVER, SILENCE, Installation, boots, outcome, resume, said, wait_ended
 from kill_plans import (
     BEFORE_FENCE,
     BOTH_COPIES,
@@ -375,13 +375,15 @@ def _active(on: Installation) -> bool:
 
 
 def stale_engine_refused(on: Installation, *, domid: int = DOMID + 1) -> list[str]:
-    """Start a stale copy of the guest on the primary side and an engine with the old state for it. It must be refused
-    with RefusedError's code, and its guest left paused. The stale guest is ended at the end.
+    """Check that the start gate refuses a stale copy of the guest on the primary's side. Then start one past the gate,
+    and an engine with the old state for it. That must be refused with RefusedError's code, and its guest left paused.
+    The stale guest is ended at the end.
     """
     assert on.info is not None
-    address = f"127.0.0.1:{on.rig.udp_port()}"
-    stale = on.rig.guest(domid, "--uuid", on.info.uuid, "--memory", "4MiB", "--listen", address)
-    on.rig.guest_is_up(stale)
+    words = "--uuid", on.info.uuid, "--memory", "4MiB"
+    if boots(on.rig.guest(domid, *words)):
+        return ["the start gate has admitted a stale guest"]
+    stale = on.rig.guest_is_up(on.rig.guest(domid, *words, "--state-dir", str(on.rig.directory / "no-state")))
     wrong = wait_ended(on.start_primary(domid=domid), RefusedError.exit_code)
     view = next(info for info in on.hypervisor("primary").domains() if info.domid == domid)
     if not toolstack.look(view).paused:

@@ -1,4 +1,4 @@
-"""The secondary writes only to assigned volumes that are blank and unused. Real LVM volumes, mounts and loop devices."""
+"""The secondary writes only to assigned volumes that are blank and unused. Real LVM volumes and mounts."""
 
 from __future__ import annotations
 
