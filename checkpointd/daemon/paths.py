@@ -77,7 +77,7 @@ def _directory(variable: str, key: str, file: Path | None) -> Path | None:
 
 
 def state_dir(file: Path | None = None) -> Path:
-    """Return the directory of keys and terms: $CHECKPOINTD_STATE_DIR, or state-dir of the configuration `file` (by
+    """Return the directory of keys and records: $CHECKPOINTD_STATE_DIR, or state-dir of the configuration `file` (by
     default config_file()), or default_state_dir(). Raises UsageError if the file is invalid.
     """
     return _directory(STATE_VARIABLE, "state-dir", file) or default_state_dir()
