@@ -312,7 +312,7 @@ def _protect(
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
         stack.callback(domain.close)
         before = records.load(info.uuid)
-        left = before.standby is Side.PEER  # an engine before this one did not see to its end
+        left = before.standby is Side.PEER  # an earlier engine did not shut down cleanly
         if left and before.domain != identity_of(info):
             # This domain has bypassed the start gate, and a standby may still start an earlier one.
             # So nothing leaves until the standby reports that it has no replica.

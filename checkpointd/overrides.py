@@ -240,7 +240,7 @@ def _require_same(current: Ownership, before: Ownership) -> None:
 
 
 def losses(guest: Guest) -> list[str]:
-    """Describe the data on the guest's volumes that discard() would give up."""
+    """Describe the data on the guest's volumes that is lost by discard()."""
     record = guest.record
     since = f"including all writes since {utc(record.since)}" if record.since else "including all of its writes"
     what = {

@@ -208,7 +208,7 @@ class PrimaryService:
         run() returns, so that another engine protects the guest in a later term.
 
         `guest` is the guest's UUID. Returns the ns since the secondary's last message; 0: there was none. Raises
-        FenceError while the secondary is heard, or if `guest` is another guest.
+        FenceError while the secondary is reachable, or if `guest` is another guest.
         """
         if guest != self._domain.info.uuid:
             raise FenceError(f"this primary protects {self._domain.info.name} and no other guest")

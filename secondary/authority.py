@@ -81,7 +81,7 @@ class Authority:
         """Return why a failover could not begin: there is no fence, or the disk has no space for the ownership
         record. "": nothing is known.
 
-        Called while the primary is heard. To try the disk, the record is written again, unchanged.
+        Called while the primary is reachable. To test the disk, the record is written again, unchanged.
         """
         if self._fence is None:
             return self._why_none

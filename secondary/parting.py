@@ -49,7 +49,7 @@ def at_end(machine: Standby) -> str:
             f"its old guest is stopped, and epoch {epoch} is here alone; mend this, and it is started within a second: "
             f"{machine.reason}"
         )
-    return f"not ending yet: {why}. To give up this copy, run `checkpointd discard GUEST`"
+    return f"not ending yet: {why}. To drop this copy, run `checkpointd discard GUEST`"
 
 
 class Parting:

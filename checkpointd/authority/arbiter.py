@@ -219,6 +219,6 @@ def split_brain(name: str, relation: Ancestry, what: str) -> Refusal:
     }.get(relation, "has no known history in common with the primary's (a clone, a restore, or a forced start)")
     return Refusal(
         Reason.SPLIT_BRAIN,
-        f"Split brain: the secondary's copy of {name} ({what}) {how}. Nothing is overwritten. Choose the copy to give "
-        f"up, and run `checkpointd discard {shlex.quote(name)}` on its host",
+        f"Split brain: the secondary's copy of {name} ({what}) {how}. Nothing is overwritten. Choose the copy to "
+        f"discard, and run `checkpointd discard {shlex.quote(name)}` on its host",
     )

@@ -228,7 +228,7 @@ class Ownership:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A copy of the guest on another host, as far as its ancestry goes."""
+    """A copy of the guest on another host, described by its ancestry."""
 
     generations: tuple[str, ...]
     domain: str = ""  # identity_of() its domain; "": it does not run

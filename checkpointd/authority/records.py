@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 EPOCH_BLOCK: Final = 1_000_000
 ASK_AGAIN: Final = 1000  # epochs from a reservation that failed to the next try, and to the next error in the log
 MAX_U64: Final = (1 << 64) - 1  # terms and epochs are u64 on the wire
-RECORD_LIMIT: Final = 1 << 20  # bytes; a record has some KiB, so a longer file is none
+RECORD_LIMIT: Final = 1 << 20  # bytes; a record has some KiB, so a longer file is damaged
 
 _SUFFIX: Final = ".json"
 _EMBEDDED: Final = "embedded"  # folder of the state directory, with one host's state for each namespace
@@ -55,7 +55,7 @@ class OwnershipStore:
         files: FileSystem = REAL,
         identify: Callable[[int], str] = file_id,
     ) -> None:
-        """`namespace`: that of embedded guests, each of which is a host of its own; None: the host is this machine.
+        """`namespace`: that of embedded guests, each of which is a separate host; None: the host is this machine.
         Tests replace `files` and `identify` by a disk that crashes.
         """
         self.state_dir = state_dir
@@ -72,7 +72,7 @@ class OwnershipStore:
         return [cls(state_dir), *(cls(state_dir, path.name) for path in sorted((state_dir / _EMBEDDED).glob("*")))]
 
     def path(self, uuid: str) -> Path:
-        """Return the file of a guest's record. Raises StateError if `uuid` is none."""
+        """Return the file of a guest's record. Raises StateError if `uuid` is not a UUID."""
         return self._directory / f"{_canonical(uuid)}{_SUFFIX}"
 
     def load(self, uuid: str) -> Ownership:

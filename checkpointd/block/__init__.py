@@ -1,1 +1,1 @@
-"""Volumes as the kernel has them: block devices and raw files. This package knows nothing of guests."""
+"""Inspects volumes: block devices and raw files. This package does not depend on guests."""

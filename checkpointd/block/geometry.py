@@ -45,7 +45,7 @@ def allows_direct_io(path: Path) -> bool:
     """Return whether every sector of a volume can be accessed with O_DIRECT. False for a raw file on a disk with larger
     sectors, and if the alignment is unknown. Raises OSError.
 
-    A trial read cannot tell: file systems accept a misaligned read of a hole.
+    A trial read proves nothing: file systems accept a misaligned read of a hole.
     """
     fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
     try:

@@ -138,7 +138,7 @@ class Recorder:
 
     @sessions.setter
     def sessions(self, sessions: Sequence[int]) -> None:
-        """Store as many of these as there is room for."""
+        """Store as many of these as fit."""
         self._state.sessions = [*sessions, *[0] * lib.CK_SESSIONS][: lib.CK_SESSIONS]
 
     @property

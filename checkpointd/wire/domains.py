@@ -34,7 +34,7 @@ class SyncedDisks:
     """Describes the secondary's volumes of the guest's disks, as they are on stable storage."""
 
     session: str  # 32 random hexadecimal digits, which identify the epochs of the session that WELCOME accepts
-    epoch: int  # the last one, of any session, that has changed a disk; 0: the volumes are no complete epoch
+    epoch: int  # the last one, of any session, that has changed a disk; 0: the volumes are inconsistent
     # By the disk's place in DomainInfo.disks. A volume without a baseline can differ anywhere.
     baselines: Mapping[int, Baseline] = field(default_factory=dict)
     resume: ResumePoint | None = None  # how far an interrupted copy has come; only with epoch 0

@@ -95,6 +95,6 @@ def _reply(socket: Socket, session: int, kind: type[Reply], endpoint: Endpoint, 
 
 
 def _countdown(timeout: float) -> Callable[[], float]:
-    """Return a function that tells how many seconds are left of `timeout`, which begins now."""
+    """Return a function that returns the remaining seconds of `timeout`, which begins now."""
     deadline = time.monotonic() + timeout
     return lambda: max(0.0, deadline - time.monotonic())

@@ -135,7 +135,7 @@ def _digest(disks: Disks, disk: int, region: int, key: DigestKey) -> bytes:
 
 class Reader:
     """The thread that reads the guest's disks for a Comparison, and writes their change logs. It may hang with a disk,
-    so nobody waits for it.
+    so it is never joined.
     """
 
     def __init__(self, post: Callable[[Read | BaseException], None]) -> None:

@@ -55,7 +55,7 @@ class ChangeTracking:
     def begin(self, session: str, theirs: Mapping[int, Baseline]) -> None:
         """Start a session with this identifier. `theirs`: the baselines of the secondary's volumes, by disk number."""
         self._session = session
-        self._theirs = theirs  # cleared by the first epoch, after which the recorder knows better
+        self._theirs = theirs  # cleared by the first epoch, after which the recorder is more precise
         self._horizon = 0  # the last epoch of this session in the change logs
         self._due = 0.0  # the earliest start of the next round, in s
         self._written = True  # set by a write or a new session, cleared when a round starts

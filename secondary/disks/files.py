@@ -62,7 +62,7 @@ class DirectFile:
     def __init__(self, path: Path, calls: PendingCalls | None = None) -> None:
         """Open it. `calls` times all I/O.
 
-        Raises OSError; EBUSY means that somebody else has it: a block device is mounted, part of another
+        Raises OSError; EBUSY means that it is in use: a block device is mounted, part of another
         device or a guest's, or a file is another secondary's.
         """
         self.name = str(path)

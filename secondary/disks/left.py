@@ -29,7 +29,7 @@ class Left(NamedTuple):
 
 def look(path: Path, paths: Mapping[str, str]) -> Left | None:
     """Return what is left of one guest's disks, by their journal at `path`. `paths`: the volumes that hold a
-    replica, by disk. None: there is no journal, or somebody has it.
+    replica, by disk. None: there is no journal, or it is in use.
     """
     try:
         with ExitStack() as files:

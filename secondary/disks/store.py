@@ -8,7 +8,7 @@ Each call of sync() takes what was committed since the last one, a *batch*, thro
     4  fdatasync the volumes               before the next batch but one takes the place of this one in the journal
 
 A copy goes to the volumes without the journal, because it may be larger than any. It begins with a mark on stable
-storage, `copying`, which goes once the copy is one whole epoch. Each call of sync() takes what has arrived of the copy
+storage, `copying`, which is replaced once the copy is complete. Each call of sync() takes what has arrived of the copy
 through these steps:
 
     1  append the sectors that will change to the undo log, and fdatasync it
@@ -80,8 +80,8 @@ class DiskStore:
     meanwhile, which takes as long as the disks do. Memory: at most three times the data that an area of the journal
     takes.
 
-    An error of sync() loses nothing: call it again once the disk is mended. After an I/O error in a copy or a rollback,
-    close the store and open another. The journal or the mark always says truly what the volumes are.
+    An error of sync() loses nothing: call it again once the disk is fixed. After an I/O error in a copy or a rollback,
+    close the store and open another. The journal or the mark always describes the volumes correctly.
     """
 
     def __init__(
@@ -300,7 +300,7 @@ class DiskStore:
     def verify(self, inspect: Callable[[], str]) -> str:
         """Check between two batches that no other program has shrunk or overwritten a volume, and return what was
         found; "": nothing. A finding invalidates the replica. `inspect` is called first, while no I/O is in progress.
-        It updates the sizes of the volumes, and returns a finding of its own. Raises DiskFailedError.
+        It updates the sizes of the volumes, and returns its own finding. Raises DiskFailedError.
         """
         with self._files:
             if self._closed or self._invalidated:

@@ -200,7 +200,7 @@ class Session:
         if standby.state in (State.SYNCING, State.STANDBY):
             standby.drop_replica(event.text)
             self.epochs, self.why_anew = Epochs.WORTHLESS, event.text
-            if not event.temporary:  # the code `storage` itself tells the engine that there is no replica
+            if not event.temporary:  # the code `storage` already implies that there is no replica
                 standby.order(ev.SendWelcome(event.session, 0, None))
             standby.order(ev.SendRefused(event.session, "storage" if event.temporary else event.code, event.text))
 

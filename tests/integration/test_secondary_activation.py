@@ -223,7 +223,7 @@ def test_a_fenced_guest_that_cannot_be_started_holds_up_the_end(
     (told,) = [text for text in caplog.messages if "not ending yet: its old guest is stopped" in text]
     assert "epoch 1 is here alone; mend this" in told
     assert str(trouble) in told
-    assert "To give up this copy, run `checkpointd discard GUEST`" in told
+    assert "To drop this copy, run `checkpointd discard GUEST`" in told
     assert lab.secondary.records.load(INFO.uuid).activation is not None
     assert lab.secondary.service.status()["stopping"]
     hypervisor.trouble = None

@@ -69,7 +69,7 @@ class Installation:
         return self.guest
 
     def boot(self, namespace: str) -> None:
-        """Switch the guest off in order, if it runs, and have it boot on this side from the disk that is here. Where
+        """Shut the guest down cleanly, if it runs, and have it boot on this side from the disk that is here. Where
         the start gate refuses that, an operator forces it.
         """
         assert self.info is not None

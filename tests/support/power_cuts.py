@@ -322,7 +322,7 @@ class DiskStory:
             if (disk, at) not in missing and self.volumes[disk].read(at, SECTOR) != self.disks[disk][at : at + SECTOR]:
                 raise WrongDisksError(f"the resume point omits byte {at} of {disk}, which differs")
         if store.undo is Undo.NONE and promise.bootable and not self.exchanges:
-            raise WrongDisksError("the consistent state was given up without an undo log")
+            raise WrongDisksError("the consistent state was overwritten without an undo log")
         if store.undo is Undo.ACTIVE:
             clone = in_memory({name: bytearray(content) for name, content in self._contents(files).items()})
             volumes = {disk: clone[disk] for disk in DISKS}

@@ -48,7 +48,7 @@ class EmbeddedDisks:
         self, order: Callable[[Message], Message], tracker: Tracker, memory: int, wanted: int, file: int, size: int
     ) -> None:
         """Take over the descriptors: the recorder's memory, the eventfd that says that it is half full, and the disk's
-        file, which may be larger than the disk's `size` in bytes. `order` gives an order to the guest's host. Raises
+        file, which may be larger than the disk's `size` in bytes. `order` sends a command to the guest's host. Raises
         NativeError.
         """
         self.trackers = {0: tracker}

@@ -179,8 +179,8 @@ def _exists(device: str) -> bool:
 
 
 def _make(device: str, target: str, root: Path, change_log: ChangeLog | None = None, size: int | None = None) -> None:
-    """Make the device-mapper device over a volume that nobody else uses. `change_log`: tracks the writes; None: there
-    are none. `size`: its bytes; None: the volume's.
+    """Make the device-mapper device over an unused volume. `change_log` tracks the writes; None: there are no writes.
+    `size`: of the device, in bytes; None: that of the volume.
     """
     try:
         if _exists(device):

@@ -56,7 +56,7 @@ def device(log: bytes) -> Iterator[tuple[int, int]]:
 
 
 def attach(file: int) -> int:
-    """Put a file behind a free loop device, and return a descriptor of that. The device goes with its last user."""
+    """Put a file behind a free loop device, and return a descriptor of that. The last close detaches the device."""
     control = os.open("/dev/loop-control", os.O_RDWR | os.O_CLOEXEC)
     try:
         while True:

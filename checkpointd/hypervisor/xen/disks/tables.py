@@ -75,7 +75,7 @@ def guest_of(name: str) -> str:
 
 def create_linear(name: str, volume: str, size: int | None = None) -> Device:
     """Make a device that is a block device as it is, and return its major and minor number. Raises OSError: EBUSY if
-    the name is taken, or if somebody has the volume for himself. `size`: bytes to use of it; None: all.
+    the name is taken, or if the volume is open exclusively. `size`: bytes of it to use; None: all.
     """
     return create(name, linear(size or size_of(volume), number_of(volume)))
 
@@ -172,7 +172,7 @@ def message(name: str, text: str) -> None:
 
 
 def status(name: str) -> list[str]:
-    """Return the words in which the target of a device reports its state. Raises OSError."""
+    """Return the fields of the status line of a device's target. Raises OSError."""
     row = _row(name, 0)
     if row is None or row.words == "Error":
         raise OSError(errno.ENXIO, os.strerror(errno.ENXIO), name)
