@@ -63,8 +63,8 @@ class Guest:
     record: Ownership
 
     @property
-    def word(self) -> str:
-        """The guest as an argument of a command."""
+    def quoted(self) -> str:
+        """The guest's name, quoted for a shell command."""
         return shlex.quote(self.record.called)
 
     @property
@@ -122,12 +122,12 @@ def promote_disks(guest: Guest) -> Report:
     for probe in start_gate.probe_running(paths):
         if arbiter.is_changed(record, probe):
             raise VolumeError(
-                f"{probe.path} is not the volume that holds the replica of {guest.word}, so nothing is changed. Put "
+                f"{probe.path} is not the volume that holds the replica of {guest.quoted}, so nothing is changed. Put "
                 "the right volume back"
             )
     final = all(volume.content is Content.FINAL for volume in record.volumes if volume.content in TRACKED)
     report = Report(
-        f"This host now owns {guest.word}. Start it here, for example with `xl create`",
+        f"This host now owns {guest.quoted}. Start it here, for example with `xl create`",
         "the guest has no disks, and its memory is lost",
         ["this host has no replica of the guest's memory, so the guest has to boot"],
         [peer_is_off(record.peer.host if record.peer else None)],
@@ -169,8 +169,8 @@ def standalone(guest: Guest, run_dir: Path) -> Report:
     records, record = guest.records, guest.record
     if record.replicas:
         raise OwnershipError(
-            f"This host has the replica of {guest.word}, not its own disks, so nothing is changed. To start the guest "
-            f"from the replica, run `checkpointd failover {guest.word} --force`"
+            f"This host has the replica of {guest.quoted}, not its own disks, so nothing is changed. To start the "
+            f"guest from the replica, run `checkpointd failover {guest.quoted} --force`"
         )
     running = guest.running(run_dir)
     with ExitStack() as stack:
@@ -193,11 +193,11 @@ def standalone(guest: Guest, run_dir: Path) -> Report:
             running[0].open_output(running[1])
     if running:
         report.data = "that of the running guest"
-        report.result = f"{guest.word} continues here, unprotected. Start `checkpointd primary` for it again"
+        report.result = f"{guest.quoted} continues here, unprotected. Start `checkpointd primary` for it again"
     else:
         started = f", where it was last started at {utc(record.since)}" if record.since else ""
         report.data = f"the disks as the guest left them on this host{started}. Writes on any other host are missing"
-        report.result = f"This host now owns {guest.word}. Start it here, for example with `xl create`"
+        report.result = f"This host now owns {guest.quoted}. Start it here, for example with `xl create`"
     if not inherit:
         paths = ", ".join(changed.values())
         cause = f"{paths} was replaced or modified" if changed else "the record does not describe them"
@@ -308,7 +308,7 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
 def unassign(guest: Guest, path: Path) -> None:
     """Remove a volume from a guest's record, and leave its content as it is. Raises VolumeError and StateError."""
     if guest.record.volume(str(path)) is None:
-        raise VolumeError(f"{path} is not assigned to {guest.word}: see `checkpointd disk list`")
+        raise VolumeError(f"{path} is not assigned to {guest.quoted}: see `checkpointd disk list`")
     if path.exists():
         start_gate.require_unused(path)
 

@@ -33,8 +33,8 @@ def run(args: argparse.Namespace) -> int:
     record = guest.record
     if running := guest.running(args.run_dir):
         raise OwnershipError(
-            f"{guest.word} is domain {running[1].domid} on this host, so nothing is discarded. Shut it down or destroy "
-            "it first"
+            f"{guest.quoted} is domain {running[1].domid} on this host, so nothing is discarded. Shut it down or "
+            "destroy it first"
         )
     # The secondary of this machine may stand by in another namespace than that of this record.
     standby = daemons.serving(args.run_dir, "secondary", record.uuid)
@@ -43,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
     losses = overrides.losses(guest)
     if standby and record.standby is Side.LOCAL and standby[1]["committed_epoch"] is not None:
         losses.append(f"the replica of its memory, epoch {standby[1]['committed_epoch']}")
-    print(f"Discarding {guest.word} on this host loses:", *(losses or ["no data"]), sep="\n  ", flush=True)
+    print(f"Discarding {guest.quoted} on this host loses:", *(losses or ["no data"]), sep="\n  ", flush=True)
     if record.owner is Side.LOCAL and not record.conflict:
         print("This host owns the guest, and no split brain is known: THIS MAY BE ITS ONLY CURRENT COPY.", flush=True)
     if sys.stdin.isatty() and not args.yes and _answer(f"Type {record.called} to confirm: ") != record.called:
@@ -51,7 +51,7 @@ def run(args: argparse.Namespace) -> int:
     if standby:
         daemons.order(standby[0], "release", guest=record.uuid, reason="an operator has discarded it", replica=True)
     overrides.discard(guest)
-    print(f"{guest.word} is discarded here. Protect it from its other host: `checkpointd primary`")
+    print(f"{guest.quoted} is discarded here. Protect it from its other host: `checkpointd primary`")
     return 0
 
 

@@ -99,4 +99,4 @@ def _assign(args: argparse.Namespace) -> None:
             print(overrides.assign(guest.records, guest.record.uuid, path))
         else:
             overrides.unassign(guest, path)
-            print(f"{path} is no longer assigned to {guest.word}.")
+            print(f"{path} is no longer assigned to {guest.quoted}.")

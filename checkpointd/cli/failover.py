@@ -39,8 +39,8 @@ def run(args: argparse.Namespace) -> int:
     guest = overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: guest.is_standby)
     if not guest.is_standby:
         raise OwnershipError(
-            f"This host has no replica of {guest.word}, so nothing is changed. To start the guest from its own disks "
-            f"here, run `checkpointd standalone {guest.word} --force`"
+            f"This host has no replica of {guest.quoted}, so nothing is changed. To start the guest from its own disks "
+            f"here, run `checkpointd standalone {guest.quoted} --force`"
         )
     if standby:
         reason = "an operator starts the guest from its disks"

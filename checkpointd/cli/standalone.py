@@ -38,8 +38,8 @@ def run(args: argparse.Namespace) -> int:
     standby = daemons.serving(args.run_dir, "secondary", guest.record.uuid)
     if guest.is_standby and standby and standby[1]["state"] not in daemons.OVER:
         raise OwnershipError(
-            f"This host is the standby of {guest.word}, so nothing is changed. To start the guest from the replica, "
-            f"run `checkpointd failover {guest.word} --force`"
+            f"This host is the standby of {guest.quoted}, so nothing is changed. To start the guest from the replica, "
+            f"run `checkpointd failover {guest.quoted} --force`"
         )
     print(overrides.standalone(guest, args.run_dir))
     return 0

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _RARP: Final = 0x8035  # ethertype, RFC 903
 _VLAN_TAG: Final = 0x8100  # ethertype, IEEE 802.1Q
-MOST_VLANS: Final = 64  # tagged VLANs per interface; a trunk of all 4094 would flood the network in every repetition
+VLANS_MAX: Final = 64  # tagged VLANs per interface; a trunk of all 4094 would flood the network in every repetition
 _BROADCAST: Final = b"\xff" * 6
 _SHORTEST: Final = 60  # bytes of the shortest frame on Ethernet, without its checksum
 
@@ -67,7 +67,7 @@ def _announce(name: str, mac: str) -> bool:
     # The VLANs of the announcements, each with the tag that the guest would use.
     tags: dict[int, int | None] = {0: None}
     if own is not None and aware:
-        tags = {vlan: vlan for vlan in sorted(own.vlans)[:MOST_VLANS] if own.vlans[vlan]}
+        tags = {vlan: vlan for vlan in sorted(own.vlans)[:VLANS_MAX] if own.vlans[vlan]}
         tags |= {own.pvid: None} if own.pvid else {}
     # To the switches, directly on the other ports. This works before the guest has connected, but the bridge learns
     # nothing from it. A frame sent on the bridge's own interface would go into that interface's VLAN.

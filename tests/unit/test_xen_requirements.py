@@ -158,7 +158,7 @@ def test_fixed_vnc_port_in_use_is_missing(host: Path) -> None:
 
 
 def test_full_state_directory_is_missing(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requirements, "STATE_ROOM", 1 << 60)
+    monkeypatch.setattr(requirements, "STATE_SPACE", 1 << 60)
     (found,) = missing(host, "pvh")
     assert "/var/lib/xen" in found
 

@@ -178,15 +178,15 @@ def test_both_hosts_lose_power(rig: Rig) -> None:
     start_is_refused(rig, rig.b, failover)
     assert failover in " ".join(rig.b.ssh("checkpointd status").out.split())
 
-    said = rig.a.ssh(standalone).out
-    assert "NOT verified: whether the standby has failed over" in said, said
+    report = rig.a.ssh(standalone).out
+    assert "NOT verified: whether the standby has failed over" in report, report
     starts_from_disk(rig, rig.a, whole=False)
     rig.a.ssh(f"xl destroy {STORED.name}")
 
     # As if host a had never come back.
-    said = rig.b.ssh(failover).out
-    epoch = re.search(r"the disks of epoch (\d+)", said)
-    assert epoch, said
+    report = rig.b.ssh(failover).out
+    epoch = re.search(r"the disks of epoch (\d+)", report)
+    assert epoch, report
     assert int(epoch[1]) >= acked, "an epoch that had long been acked is not on the disk"
     starts_from_disk(rig, rig.b)
 
@@ -210,6 +210,6 @@ def test_a_guest_with_a_disk_goes_home(rig: Rig) -> None:
         shut_down(rig, rig.b)
         assert primary.wait(ENDED) == 0, primary.said()
         assert sum_of_the_rest(rig.a) == rest
-        said = rig.a.ssh(f"checkpointd failover {STORED.name} --force").out
-        assert "every write up to that shutdown" in said, said
+        report = rig.a.ssh(f"checkpointd failover {STORED.name} --force").out
+        assert "every write up to that shutdown" in report, report
         starts_from_disk(rig, rig.a)

@@ -115,8 +115,8 @@ class Site(Estate):
         self.size = DISK
         self.counts: Counter[str] = Counter()  # of outcomes, for the report
         # Why checkpointd cannot know which copy is current; "": it can. Cleared once the guest is protected.
-        self.doubt = ""
-        self._current: set[int] = set()  # the keys that a boot must find, unless there is doubt
+        self.ambiguity = ""
+        self._current: set[int] = set()  # the keys that a boot must find, unless `ambiguity` is set
         self._client = Client()
         self._unplugged = ""  # Machine.life of the host whose link is cut
 
@@ -128,7 +128,7 @@ class Site(Estate):
             shutil.rmtree(host.volumes / NAMESPACE, ignore_errors=True)
         self._client.close()
         self._client, self.ledger, self.size = Client(), Ledger(), DISK
-        self.guest, self.doubt, self._current = Guest(0, str(uuid.uuid4())), "", set()
+        self.guest, self.ambiguity, self._current = Guest(0, str(uuid.uuid4())), "", set()
         self.repair()
 
     def close(self) -> None:
@@ -237,7 +237,7 @@ class Site(Estate):
             return program
         self.counts["cold starts admitted"] += 1
         self.ledger.reinstated(host.name)
-        if not self.doubt:
+        if not self.ambiguity:
             self.counts["cold starts admitted and checked for stale data"] += 1
             if stale := self._current - self.keys(host):
                 raise ViolationError(f"stale start: {host.name} has booted without {len(stale)} acknowledged keys")
@@ -290,7 +290,7 @@ class Site(Estate):
         code, text = self.call(host, command, self.guest.uuid, "--force", "--namespace", NAMESPACE)
         if code > 0 and host.on:
             return text
-        self.doubt = f"{command} --force"  # also if a fence has interrupted it
+        self.ambiguity = f"{command} --force"  # also if a fence has interrupted it
         if code == 0 and not ("erified: " in text and "Data: " in text):
             raise ViolationError(f"no warning: {command} --force has printed {text!r}")
         if code or "are missing" in text:
@@ -306,7 +306,7 @@ class Site(Estate):
         code, text = self.call(host, "discard", self.guest.uuid, "--namespace", NAMESPACE)
         if code > 0 and host.on:
             return
-        self.doubt = "discard"
+        self.ambiguity = "discard"
         if self.volume(host).name in text:
             self.ledger.discarded(host.name, before | self.keys(host))
         self.counts["`discard` accepted"] += code == 0
@@ -340,7 +340,7 @@ class Site(Estate):
         primary = self.primary(host) or self.start_primary(host)
         self.settle(primary)
         if primary.code == SplitBrainError.exit_code and not self.running(peer):
-            if not self.doubt:
+            if not self.ambiguity:
                 raise ViolationError("needless split brain: no override, clone, volume or state directory explains it")
             self.discard(peer)
         elif primary.code is not None and life.ask("info").get("paused"):
@@ -352,10 +352,10 @@ class Site(Estate):
         keys = self.keys(host) & self.ledger.acknowledged
         if not wait(lambda: keys <= self.keys(peer)):
             return f"the guest is protected, and the volume on {peer.name} is missing acknowledged keys"
-        if not self.doubt and (stale := self._current - keys):
+        if not self.ambiguity and (stale := self._current - keys):
             raise ViolationError(f"stale guest: {host.name} runs it without {len(stale)} acknowledged keys")
         self.audit()
-        self.doubt, self._current = "", set(keys)
+        self.ambiguity, self._current = "", set(keys)
         for each in self.machines:
             self.ledger.reinstated(each.name)
         return ""

@@ -49,7 +49,7 @@ class StorageCampaign:
         """`plant`: run a checkpointd that ignores ancestry, and stop at the first lost write."""
         self._began = time.monotonic()
         self._seed, self._plant = seed, plant
-        self._story = log
+        self._output = log
         self._random = random.Random(f"storage {seed}")
         self._backups = directory / "backups"
         self._counts: Counter[str] = Counter()
@@ -74,7 +74,7 @@ class StorageCampaign:
             "grow a volume": (2, self._grow_volume),
             "kill one host or both during a resync": (8, self._interrupt_resync),
         }
-        # After one of these, checkpointd may be unable to tell which copy is current (Site.doubt).
+        # After one of these, checkpointd may be unable to tell which copy is current (Site.ambiguity).
         self._risky: Operations = {
             "`failover --force`": (6, lambda host: self._force(host, "failover")),
             "`standalone --force`": (5, lambda host: self._force(host, "standalone")),
@@ -87,7 +87,7 @@ class StorageCampaign:
         }
 
     def _log(self, text: str) -> None:
-        self._story(f"{time.monotonic() - self._began:8.2f} {text}")
+        self._output(f"{time.monotonic() - self._began:8.2f} {text}")
 
     def run(self, operations: int) -> dict[str, Any]:
         """Perform so many operations, and return the result. A violation ends its round, and a new guest follows."""
@@ -272,7 +272,7 @@ class StorageCampaign:
         """Remove the state with the host off, or under its running daemons."""
         if self._coin():
             host.cut_power()
-        self.site.doubt = "a lost state directory"
+        self.site.ambiguity = "a lost state directory"
         shutil.rmtree(self.site.state(host), ignore_errors=True)
         return True
 
@@ -281,7 +281,7 @@ class StorageCampaign:
         if (backup := self._backup_of(host)) is None:
             return False
         host.cut_power()
-        self.site.doubt = "a restored state directory"
+        self.site.ambiguity = "a restored state directory"
         if self._coin():
             shutil.rmtree(self.site.state(host), ignore_errors=True)
         shutil.copytree(backup / "state", self.site.state(host), dirs_exist_ok=True)
@@ -304,7 +304,7 @@ class StorageCampaign:
             shutil.copy(backup / "volume", new)
         with new.open("ab") as file:
             file.truncate(self.site.size)
-        self.site.doubt = "a replaced volume"
+        self.site.ambiguity = "a replaced volume"
         self.site.destroy_volume(host, new.replace)
         return True
 
@@ -318,7 +318,7 @@ class StorageCampaign:
                 file.write((backup / "volume").read_bytes())
 
         host.cut_power()
-        self.site.doubt = "an overwritten volume"
+        self.site.ambiguity = "an overwritten volume"
         self.site.destroy_volume(host, overwrite)
         return True
 
@@ -351,7 +351,7 @@ class StorageCampaign:
             primary = site.start_primary(host, "copy-primary", COPY)
             site.settle(primary)
             if primary.code is None:
-                site.doubt = "a clone that was not refused"
+                site.ambiguity = "a clone that was not refused"
             site.counts["clones refused"] += primary.code is not None
             site.stop(primary)
             site.stop(clone)

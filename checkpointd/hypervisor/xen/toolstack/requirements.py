@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 RUN_TIMEOUT: Final = 20.0  # s; QEMU prints its version at once, but is slow to load on a busy host
 OVS_TIMEOUT: Final = 5  # s; ovs-vsctl waits for a database that is not running, and a running one answers at once
-STATE_ROOM: Final = 4 << 20  # bytes in /var/lib/xen; the configuration and a device model's state take 1 MiB at most
+STATE_SPACE: Final = 4 << 20  # bytes in /var/lib/xen; the configuration and a device model's state take 1 MiB at most
 VNC_PORT: Final = 5900  # of display 0
 _IFF_UP: Final = 0x1  # <linux/if.h>
 _SCRIPTS: Final = "/etc/xen/scripts"
@@ -235,7 +235,7 @@ def _rest(fields: Fields) -> Iterator[Requirement]:
     for kind, devices in fields.items():
         if isinstance(devices, list) and devices and kind not in _KNOWN_DEVICES:
             yield Requirement(f"libxl attaches the devices in {kind}")
-    yield Requirement(f"{STATE_ROOM >> 20} MiB of writable space in /var/lib/xen", _has_state_room)
+    yield Requirement(f"{STATE_SPACE >> 20} MiB of writable space in /var/lib/xen", _has_state_space)
 
 
 def _script(script: str, root: Path | None) -> Iterator[Requirement]:
@@ -408,9 +408,9 @@ def _has_ovs_bridge(name: str, _: Path) -> bool:
         return False
 
 
-def _has_state_room(root: Path) -> bool:
+def _has_state_space(root: Path) -> bool:
     directory = root / "var/lib/xen"
     if not directory.exists():  # libxl needs it before the stream, so the warm domain reports this
         return True
     found = os.statvfs(directory)
-    return not found.f_flag & os.ST_RDONLY and found.f_bfree * found.f_frsize >= STATE_ROOM  # root may use the reserve
+    return not found.f_flag & os.ST_RDONLY and found.f_bfree * found.f_frsize >= STATE_SPACE  # root may use the reserve
