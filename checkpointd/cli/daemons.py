@@ -48,9 +48,14 @@ def serving(run_dir: Path, role: str, guest: str) -> tuple[Daemon, Guest] | None
     return found[0] if found else None
 
 
+def entry_of(daemon: Daemon) -> roster.Entry:
+    """Return the entry in the run directory from which gather() has described a daemon."""
+    return roster.Entry(**{name: daemon[name] for name in roster.Entry.__slots__})
+
+
 def order(daemon: Daemon, command: str, **arguments: Any) -> Any:
     """Send a command to a daemon that gather() has found, and return its reply. Raises what orders.ask() raises."""
-    return ask(roster.Entry(**{name: daemon[name] for name in roster.Entry.__slots__}), command, **arguments)
+    return ask(entry_of(daemon), command, **arguments)
 
 
 def refuse_if_elsewhere(run_dir: Path) -> None:

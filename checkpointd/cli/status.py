@@ -90,7 +90,7 @@ def run(args: argparse.Namespace) -> int:
 def _look(args: argparse.Namespace) -> tuple[list[Daemon], list[Guest]]:
     daemons = fleet.gather(args.run_dir)
     held = fleet.held_alone(args.run_dir, daemons)
-    if not daemons and not held:
+    if not (daemons or held or _blocked(args, daemons)):
         fleet.refuse_if_elsewhere(args.run_dir)
     if not args.guest:
         return daemons, held

@@ -8,8 +8,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.cli.daemons import gather, is_called
-from checkpointd.daemon import roster
+from checkpointd.cli.daemons import entry_of, serving
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.orders import ask
 from checkpointd.errors import CheckpointdError, DaemonError, NoSuchDomainError, StateError, UsageError, VolumeSizeError
@@ -19,6 +18,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.cli.daemons import Guest
+    from checkpointd.daemon import roster
 
 RENEW: Final = 1.0  # s between two renewals of a freeze, whose lease is 5 s
 CAPACITY_TIMEOUT: Final = 6.0  # s; the secondary measures its volumes every 2 s, and reports with the next heartbeat
@@ -130,20 +130,9 @@ def _wait(condition: Callable[[], bool], timeout: float) -> bool:
 
 
 def _daemon_of(run_dir: Path, role: str, guest: str) -> tuple[roster.Entry, Guest] | None:
-    """Return the daemon of this role that has the guest (name or UUID), and the guest's status; None: there is none.
-    Raises UsageError if the name is ambiguous, and DaemonError if a daemon that may have the guest does not respond.
-    """
-    daemons = [daemon for daemon in gather(run_dir) if daemon["role"] == role]
-    found = [(daemon, domain) for daemon in daemons for domain in daemon["domains"] if is_called(domain, [guest])]
-    if len(found) > 1:
-        raise UsageError(f"{len(found)} guests are called {guest}. Use its UUID")
-    if found:
-        daemon, domain = found[0]
-        return roster.Entry(**{name: daemon[name] for name in roster.Entry.__slots__}), domain
-    for daemon in daemons:
-        if daemon["trouble"]:
-            raise DaemonError(daemon["trouble"])
-    return None
+    """Return what serving() does, with the daemon as its entry in the run directory."""
+    found = serving(run_dir, role, guest)
+    return None if found is None else (entry_of(found[0]), found[1])
 
 
 def _xen_uuid(run_dir: Path, guest: str) -> str:

@@ -30,7 +30,7 @@ from checkpointd.errors import (
     HostLostError,
     OwnershipError,
     ProtectionLostError,
-    RefusedError,
+    SplitBrainError,
     UsageError,
 )
 from checkpointd.hypervisor.embedded import toolstack
@@ -399,12 +399,8 @@ def test_a_guest_that_was_brought_back_is_protected_again(site: Site) -> None:
     address = f"127.0.0.1:{site.rig.udp_port()}"
     # A live migration does not query the peer. Here, another state directory gets the guest past the start gate.
     words = "--listen", address, "--uuid", site.info.uuid, "--state-dir", str(site.rig.directory / "no-state")
-    again = site.rig.guest(DOMID + 1, *words)
-    site.rig.guest_is_up(again)
-    assert site.rig.primary(DOMID + 1).wait() == RefusedError.exit_code  # the standby's side runs it
-    assert toolstack.look(EmbeddedHypervisor("primary", site.rig.run_dir).find(domid=DOMID + 1)).paused
-    again.kill()
     site.rig.guest_is_up(site.rig.guest(DOMID + 1, *words))
+    assert site.rig.primary(DOMID + 1).wait() == SplitBrainError.exit_code  # the standby's side runs it
     toolstack.destroy(there)
     primary = site.rig.primary(DOMID + 1)
     primary.state("protected")

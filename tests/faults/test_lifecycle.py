@@ -451,6 +451,19 @@ def test_a_standby_that_cannot_fence_activates_once_an_operator_has_confirmed(pa
     until(lambda: "active" in standby.states, "its activation, after which the standby ends")
 
 
+def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair) -> None:
+    """`checkpointd discard` sends this order."""
+    guest, standby = pair.guest(disk=MIB), pair.standby()
+    engine = pair.engine(guest, standby, info=replace(guest.info, host=replace(guest.info.host, boot_id="another")))
+    engine.wait("protected")
+    engine.committed()
+    guest.kill()
+    standby.wait(guest, "failed")  # there is no fence
+    standby.service.stop()
+    standby.service.release(guest.info.uuid, "discarded", replica=True)
+    standby.thread.join()
+
+
 def test_a_daemon_that_dies_by_a_bug_leaves_a_report(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     guest, standby, engine = pair.protected()
 

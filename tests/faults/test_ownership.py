@@ -36,11 +36,9 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         yield alpha, beta
 
 
-def protected(
-    alpha: Host, beta: Host, *options: str, silence: str = "1h", disk: str = "2MiB"
-) -> tuple[Daemon, Daemon, Daemon]:
-    """Return guest, primary and secondary. `options`: the secondary's."""
-    secondary, guest = beta.stand_by(*options, silence=silence), alpha.boot(disk=disk)
+def protected(alpha: Host, beta: Host, *, silence: str = "1h", disk: str = "2MiB") -> tuple[Daemon, Daemon, Daemon]:
+    """Return guest, primary and secondary."""
+    secondary, guest = beta.stand_by(silence), alpha.boot(disk=disk)
     primary = alpha.protect(beta)
     if disk != "0B":
         alpha.write("old")
@@ -255,17 +253,6 @@ def test_foreign_file_is_overwritten_only_after_discard(hosts: Hosts) -> None:
     protect_onto_foreign_file(alpha, beta)
     assert f"{beta.volume}: data of unknown origin" in beta.do("discard", UUID)
     alpha.protect(beta)
-
-
-def test_discard_lets_a_stopping_secondary_exit(hosts: Hosts) -> None:
-    alpha, beta = hosts
-    _, primary, secondary = protected(alpha, beta, "--fence-command", "false", silence="1s")
-    primary.kill()
-    secondary.state("failed")
-    secondary.process.terminate()
-    until(lambda: beta.status("secondary")["stopping"], "the secondary's wait for its replica")
-    beta.do("discard", NAME)
-    assert secondary.wait() == 0
 
 
 # -------------------------------------------------------------------- planted bugs

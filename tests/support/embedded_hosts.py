@@ -77,10 +77,10 @@ class Host(Rig):
     def boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
         return self.guest_is_up(self.try_boot(*arguments, disk=disk))
 
-    def stand_by(self, *options: str, silence: str = "1h") -> Daemon:
+    def stand_by(self, silence: str = "1h") -> Daemon:
         """Start the secondary. By default it never fails over because of a heartbeat timeout."""
         timeouts = "--silence", silence, "--engine-restart", "0s"
-        return self.secondary("--namespace", self.namespace, *timeouts, *options).ready()
+        return self.secondary("--namespace", self.namespace, *timeouts).ready()
 
     def primary_arguments(self, standby: Host) -> tuple[str, ...]:
         domid = self.hypervisor.find(uuid=UUID).domid
