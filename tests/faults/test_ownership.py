@@ -108,6 +108,17 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
+def test_volume_larger_than_the_disk_allows_failover_and_reboot(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    running = protected(alpha, beta, silence="2s")
+    os.truncate(beta.volume, 2 * beta.volume.stat().st_size)
+    fail_over(beta, *running)
+    domid = beta.hypervisor.find(uuid=UUID).domid
+    beta.order("reboot")
+    until(lambda: [info for info in beta.hypervisor.domains() if info.domid != domid], "the reboot")
+    assert beta.read() == NEWER
+
+
 def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
     alpha, beta = hosts
     fail_over(beta, *protected(alpha, beta, silence="1s"))

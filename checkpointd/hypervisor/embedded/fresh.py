@@ -124,13 +124,14 @@ def _pass_gate(guest: FreshGuest, info: DomainInfo) -> None:
     if guest.rebooting:
         start_gate.wait(records, info.uuid, lambda text: sys.stderr.write(f"checkpointd guest: {text}\n"))
     disks = {volume.NAME: volume.path_of(namespace, info.uuid)} if guest.disk else {}
+    prepare = guest.disk and not guest.rebooting  # a reboot keeps the disk's size, even if its file has grown
     start_gate.admit(
         records,
         info.uuid,
         info.name,
         identity_of(info),
         disks,
-        prepare=lambda: volume.prepare_boot(namespace, info.uuid, guest.disk) if guest.disk else None,
+        prepare=lambda: volume.prepare_boot(namespace, info.uuid, guest.disk) if prepare else None,
     )
 
 

@@ -128,7 +128,7 @@ class Host:
             if pointer == ffi.NULL:
                 raise HypervisorError(f"no memory for a guest of {nr_pfns} pages: {os.strerror(ffi.errno)}")
             if self._volume is not None:
-                check(lib.host_add_disk(pointer, *self._volume.hand_over()), "the guest's disk cannot be served")
+                check(lib.host_add_disk(pointer, disk, *self._volume.hand_over()), "the guest's disk cannot be served")
             if build.base_step:
                 taken = lib.guest_take_devices(pointer.machine, build.devices, len(build.devices))
                 check(taken, "the replica is torn, because its device does not fit its memory; it must not be run")

@@ -221,21 +221,19 @@ static void *run_disk(void *argument)
 
 /* ---- for the guest's host ---- */
 
-int disk_init(struct disk *disk, int fd, int memory, int era_map, int kick, struct fault_rules *faults)
+int disk_init(struct disk *disk, uint64_t bytes, int fd, int memory, int era_map, int kick, struct fault_rules *faults)
 {
-    off_t bytes = lseek(fd, 0, SEEK_END);
-
     if (bytes < DISK_BLOCK)
         return -EINVAL;
-    disk->wants = calloc((uint64_t)bytes / CK_REGION_BYTES + 1, sizeof *disk->wants);
-    disk->eras = calloc((uint64_t)bytes / CK_REGION_BYTES + 1, sizeof *disk->eras);
+    disk->wants = calloc(bytes / CK_REGION_BYTES + 1, sizeof *disk->wants);
+    disk->eras = calloc(bytes / CK_REGION_BYTES + 1, sizeof *disk->eras);
     disk->wanted = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     int rc = disk->wants && disk->eras && disk->wanted >= 0 ? ck_recorder_map(memory, disk->wanted, &disk->recorder) : -ENOMEM;
     if (rc != 0) {      /* the end of this process, which frees the rest (host.py) */
         disk->wanted = -1;
         return rc;
     }
-    disk->blocks = (uint64_t)bytes / DISK_BLOCK;
+    disk->blocks = bytes / DISK_BLOCK;
     disk->copied = size_of(disk);
     disk->fd = fd;
     disk->memory = memory;

@@ -50,9 +50,9 @@ struct disk {
 /* Make the new file `fd` the memory of a recorder for a disk of so many bytes. 0 or a negative errno. */
 int disk_memory(int fd, uint64_t bytes);
 
-/* Serve the disk in the file `fd`, with an empty era map. Takes over the three descriptors, except on failure. 0 or a
- * negative errno. */
-int disk_init(struct disk *disk, int fd, int memory, int era_map, int kick, struct fault_rules *faults);
+/* Serve a disk of `bytes` from the file `fd`, which may be larger, with an empty era map. Takes over the three
+ * descriptors, except on failure. 0 or a negative errno. */
+int disk_init(struct disk *disk, uint64_t bytes, int fd, int memory, int era_map, int kick, struct fault_rules *faults);
 int disk_start(struct disk *disk);
 /* Wait until all that was submitted is on the disk. 0, or the negative errno that keeps it from that. */
 int disk_settle(struct disk *disk);

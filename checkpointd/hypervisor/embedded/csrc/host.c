@@ -77,9 +77,9 @@ struct host *host_new(int memory_fd, uint64_t nr_pfns, const uint64_t *populated
     return h;
 }
 
-int host_add_disk(struct host *h, int fd, int memory, int era_map)
+int host_add_disk(struct host *h, uint64_t bytes, int fd, int memory, int era_map)
 {
-    return disk_init(&h->disk, fd, memory, era_map, h->kick, &h->faults);
+    return disk_init(&h->disk, bytes, fd, memory, era_map, h->kick, &h->faults);
 }
 
 int host_boot(struct host *h, const char *program, const uint8_t uuid[16])

@@ -52,7 +52,7 @@ struct host *host_new(int memory_fd, uint64_t nr_pfns, const uint64_t *populated
 void host_free(struct host *h);
 
 /* Give the guest a disk, before it boots or starts; see disk_init. */
-int host_add_disk(struct host *h, int fd, int memory, int era_map);
+int host_add_disk(struct host *h, uint64_t bytes, int fd, int memory, int era_map);
 /* Lay out fresh RAM; see guest_boot. */
 int host_boot(struct host *h, const char *program, const uint8_t uuid[16]);
 uint64_t host_step(const struct host *h);
