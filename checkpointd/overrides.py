@@ -22,6 +22,7 @@ from checkpointd.domain import identity_of
 from checkpointd.errors import OwnershipError, UsageError, VolumeError
 from checkpointd.node import choose_hypervisor, lock_guest
 from checkpointd.secondary.disks.recovery import recover
+from checkpointd.secondary.disks.store import DiskError, DiskFailedError
 from checkpointd.tracking.change_log import ChangeLog
 
 if TYPE_CHECKING:
@@ -119,11 +120,15 @@ def promote_disks(guest: Guest) -> Report:
     """
     records, record = guest.records, guest.records.load(guest.record.uuid)
     paths = {disk: Path(path) for disk, path in record.replicas.items()}
+    otherwise = (
+        f"To start the guest from whatever the volumes contain, run `checkpointd discard {guest.quoted}`, then "
+        f"`checkpointd standalone {guest.quoted} --force`"
+    )
     for probe in start_gate.probe_running(paths):
         if arbiter.is_changed(record, probe):
             raise VolumeError(
                 f"{probe.path} is not the volume that holds the replica of {guest.quoted}, so nothing is changed. Put "
-                "the right volume back"
+                f"the right volume back. {otherwise}"
             )
     final = all(volume.content is Content.FINAL for volume in record.volumes if volume.content in TRACKED)
     report = Report(
@@ -134,7 +139,12 @@ def promote_disks(guest: Guest) -> Report:
     )
     with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes back
         if paths:
-            found = files.enter_context(recover(records.host_dir, record.uuid, paths))
+            try:
+                found = files.enter_context(recover(records.host_dir, record.uuid, paths))
+            except DiskFailedError:
+                raise  # the replica may be intact
+            except DiskError as error:
+                raise DiskError(f"{error}. {otherwise}") from error
             report.data = f"the disks of epoch {found.epoch.number}, {age(found.time)}. "
             if not found.epoch.number:  # a resync to this former owner was rolled back
                 report.data = "the disks as the guest left them when it last ran on this host. "
@@ -179,7 +189,7 @@ def standalone(guest: Guest, run_dir: Path) -> Report:
         report = _ask_peer(guest, identity_of(running[1]) if running else "")
         volumes = start_gate.probe_stopped(records, record) if not running else []
         changed = {probe.disk: probe.path for probe in volumes if arbiter.is_changed(record, probe)}
-        inherit = record.owner is not None and not changed
+        inherit = bool(record.generations) and not changed  # a restored or discarded record has none
 
         def overridden(current: Ownership) -> Ownership:
             _require_same(current, record)

@@ -202,6 +202,23 @@ def test_promote_disks_other_volume_is_refused_until_the_right_one_is_back(host:
     assert "epoch 1" in overrides.promote_disks(host.guest).data
 
 
+@pytest.mark.parametrize("in_place", [False, True])
+def test_promote_disks_other_volume_names_commands_that_boot_from_it(
+    host: OwnedHost, hypervisor: Mock, *, in_place: bool
+) -> None:
+    host.stand_by()
+    with host.replica(WRITE):
+        pass
+    if not in_place:
+        host.image.rename(host.state_dir / "right.img")
+    host.image.write_bytes(b"backup".ljust(SIZE, b"."))
+    with pytest.raises((StateError, VolumeError), match="discard web`, then `checkpointd standalone web --force`"):
+        overrides.promote_disks(host.guest)
+    overrides.discard(host.guest)
+    assert "that the disks here are current or consistent" in standalone(host).unverified[-1]
+    host.boot()
+
+
 def test_promote_disks_holds_the_volumes_until_the_record_has_changed(
     host: OwnedHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
