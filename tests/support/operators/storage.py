@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from processes import state_of
 
 from operators.estate import COPY, NAMESPACE
+from operators.machines import is_gone
 from operators.site import DISK_MAX, DISK_STEP, FAILING_OVER, SETTLE, START_TIMEOUT, Site, ViolationError, wait
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ class StorageCampaign:
             "lose a state directory": (2, self._lose_state),
             "restore a state directory from a backup": (3, self._restore_state),
             "replace a volume by a blank one or a backup": (3, self._replace_volume),
-            "overwrite a volume in place with a backup": (2, self._overwrite_volume),
+            "overwrite a volume in place with a backup": (4, self._overwrite_volume),
             "start a clone, and protect it": (2, self._clone),
         }
 
@@ -165,8 +166,10 @@ class StorageCampaign:
         wait(lambda: site.running(host) != lives, SETTLE / 2)
         if verb == "reboot":
             wait(lambda: site.running(host), SETTLE / 2)
-        elif primary:
-            wait(lambda: primary.code is not None, SETTLE / 4)
+            return True
+        wait(lambda: not primary or primary.code is not None, SETTLE / 4)
+        if wait(lambda: is_gone(lives[0].pid), SETTLE / 4) and host.on:
+            site.unclean.discard(host.name)
         return True
 
     def _reboot(self, host: Machine) -> bool:
@@ -309,8 +312,10 @@ class StorageCampaign:
         return True
 
     def _overwrite_volume(self, host: Machine) -> bool:
-        """Write a backup to the volume with the host off, as `dd` from a rescue system does."""
-        if self.site.running(host) or not self.site.volume(host).exists() or not (backup := self._backup_of(host)):
+        """Write a backup to the volume with the host off, as `dd` from a rescue system does. Not after a crash of
+        the guest there: checkpointd has no fingerprint then (docs/ownership.md, "Limits").
+        """
+        if not self._is_idle(host) or host.name in self.site.unclean or not (backup := self._backup_of(host)):
             return False
 
         def overwrite(volume: Path) -> None:
