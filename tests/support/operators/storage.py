@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     Operations = dict[str, tuple[int, Callable[[Machine], bool]]]  # by name: the weight, and the method
 
-ROUND = 80  # operations on one guest, whose store has room for 4,096 keys
+ROUND = 80  # operations on one guest, whose store holds 4,096 keys
 REPAIR_AFTER = (3, 14)  # least and most operations between two repairs
 ROUTINE_SHARE = 0.3  # of the periods between two repairs, without risky operations: every cold start is checked then
 BACKUP_SHARE = 0.2  # of the operations, before which a host's state directory and volume are backed up
