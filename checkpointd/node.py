@@ -157,15 +157,20 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         alone = ""
         while True:
             ending = _protect(options, hypervisor, info, records, context, writer, wish, on_progress, alone=alone)
-            _log_ending(ending)
+            resizing = ending.resize and not wish.told
+            if resizing:
+                log.info("protection is paused to resize the guest's disks")
+            else:
+                _log_ending(ending)
             _store_ending(records, info, ending)
             if ending.taken_over:  # no toolstack action either: nothing may be started here
                 return ending.exit_code
             if ending.guest is EndReason.REBOOT:
                 start_gate.wait(records, info.uuid, log.error, lambda: wish.told)
-            hypervisor.settle(info, ending.guest)
+            if not resizing:
+                hypervisor.settle(info, ending.guest)
             alone = ending.text if ending.later_term is not None and not ending.replicated else ""
-            if ending.resize and not wish.told:
+            if resizing:
                 info = _resized(hypervisor, options.run_dir, info)
             elif ending.later_term is not None:
                 log.info("protecting it in term %d", ending.later_term)
