@@ -215,7 +215,7 @@ def _probe_all(records: OwnershipStore, record: Ownership, disks: Mapping[str, P
 
 
 def with_fingerprint(records: OwnershipStore, record: Ownership, found: Probe) -> Probe:
-    """Return `found`, marked as modified if the volume differs from what the guest left at its last clean shutdown."""
+    """Return `found`, marked as modified if the volume differs from what the guest last left on it."""
     known = record.volume(found.path)
     if known is None or known.content is not Content.GUEST:
         return found

@@ -37,6 +37,11 @@ def run(args: argparse.Namespace) -> int:
         print(_resume(*standby))
         return 0
     guest = overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: guest.is_standby)
+    if standby and not guest.is_standby and guest.record.promoted and standby[1]["state"] not in daemons.OVER:
+        raise OwnershipError(
+            f"This host has already taken {guest.quoted} over (state {standby[1]['state']}), so nothing is changed. If "
+            "the guest does not run, `checkpointd status` shows why"
+        )
     if not guest.is_standby:
         raise OwnershipError(
             f"This host has no replica of {guest.quoted}, so nothing is changed. To start the guest from its own disks "

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd import baseline as bitmaps
 from checkpointd.authority import durable
+from checkpointd.authority.processes import machine_boot
 from checkpointd.authority.volumes import journal_of
 from checkpointd.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.block.statx import file_id
@@ -62,15 +63,24 @@ class Record:
 
 
 def modified_offline(host_dir: Path, uuid: str, disk: str, volume: Path) -> bool:
-    """Return whether a volume no longer has the content with which its guest last stopped cleanly on this host, for
-    example because it was restored from a backup. Call this before ChangeLog.start(). Changes nothing.
+    """Return whether a volume no longer has the content with which its guest last stopped on this host, for example
+    because it was restored from a backup. Call this before ChangeLog.start(). Changes nothing.
 
-    `host_dir`: see ChangeLog. Reads up to FINGERPRINT_REGIONS MiB. Growing or moving a volume is no modification. The
-    result is False if there is no fingerprint, as after a crash or a failover, and if the volume cannot be read.
+    `host_dir`: see ChangeLog. Reads up to FINGERPRINT_REGIONS MiB. Growing or moving a volume is no modification. After
+    a crash there is no fingerprint, so the evidence is weaker: the samples of clean regions, and a block device's
+    writes since this host booted. The result is False if there is no evidence, or the volume cannot be read.
     """
+    change_log = ChangeLog(host_dir, uuid, disk)
     try:
-        record = ChangeLog(host_dir, uuid, disk).load()
-        return record is not None and record.closed and not evidence.matches(volume, record.fingerprint)
+        record = change_log.load()
+        if record is None:
+            return False
+        if record.closed:
+            return not evidence.matches(volume, record.fingerprint)
+        if record.map_format is not Format.FLAT and record.stamp.boot == machine_boot():
+            return False  # the guest reboots, and dm-era still has the map open
+        written = volume.is_block_device() and evidence.written_since(volume, record.stamp, closed=False)
+        return written or not evidence.matches(volume, _clean_samples(record, change_log.dirty_regions(record)))
     except (OSError, ValueError):
         return False
 
@@ -221,16 +231,20 @@ class ChangeLog:
         )
         return Record(**fields)
 
+    def dirty_regions(self, record: Record) -> bytes:
+        """Return the bitmap of a record together with its era map, which is not in use. Raises ValueError."""
+        if not record.map_name:
+            return record.dirty
+        return _merged(record, era_map.read(self._directory / record.map_name, record.map_format))
+
     def _verified(self, volume: Path) -> Record | None:
         """Return the record with its era map merged into it, if it still describes this volume, which is not in use."""
         with self._ignoring_damage():
             record = self.load()
             if record is None:
                 return None
-            dirty = record.dirty
-            if record.map_name:
-                dirty = _merged(record, era_map.read(self._directory / record.map_name, record.map_format))
-            samples = tuple(each for each in record.samples if dirty[each.offset // REGION_BYTES :][:1] == b"\0")
+            dirty = self.dirty_regions(record)
+            samples = _clean_samples(record, dirty)
             if identity(volume) != record.identity:
                 raise ValueError(f"{volume} was replaced")
             if evidence.written_since(volume, record.stamp, closed=record.closed) or not evidence.matches(
@@ -308,6 +322,11 @@ def _merged(record: Record, eras: Sequence[int]) -> bytes:
     """Return the bitmap of a record together with its era map."""
     written = bytes(era >= record.era for era in eras)
     return bitmaps.union(bitmaps.resized(record.dirty, len(written)), written)
+
+
+def _clean_samples(record: Record, dirty: bytes) -> tuple[Sample, ...]:
+    """Return the samples of a record that are still valid, because their regions are clean in this bitmap."""
+    return tuple(each for each in record.samples if dirty[each.offset // REGION_BYTES :][:1] == b"\0")
 
 
 def _sample(volume: Path, offsets: Iterable[int]) -> list[Sample]:

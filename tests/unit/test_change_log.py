@@ -207,7 +207,15 @@ def test_modified_offline_is_true_only_for_changed_content_after_a_clean_stop(ho
     overwrite(host.volume, 5 * REGION_BYTES, bytes(512))
     assert host.modified()
     host.start()
-    assert not host.modified(), "a running or crashed guest has no fingerprint"
+    assert not host.modified(), "the new run has accepted the volume"
+
+
+def test_modified_offline_after_a_crash_is_true_if_a_clean_region_has_changed(host: Host) -> None:
+    assert not host.modified()
+    overwrite(host.volume, 5 * REGION_BYTES, bytes(512))
+    assert not host.modified(), "the guest may have written this dirty region last"
+    shutil.copyfile(host.backup, host.volume)
+    assert host.modified()
 
 
 def test_tracking_clears_regions_only_after_a_later_epoch_is_synced(host: Host) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 from lab import daemons, machine
 from lab.console import CONSOLES
-from lab.guests import STORE, STORE_UUID, STORED_TO
+from lab.guests import STORE, STORE_UUID, STORED_TO, Guest
 from lab.places import SUITES
 from processes import PATIENCE, until
 from xen_disks import STORED, Recorders, found, goes_on
@@ -78,6 +78,16 @@ def shut_down(rig: Rig, host: Machine) -> None:
 def sum_of_the_rest(host: Machine) -> str:
     """A sum of what is on the guest's volume beyond what the guest writes to."""
     return host.ssh(f"tail -c +{(STORED_TO << 20) + 1} {STORE} | sha256sum").out
+
+
+def test_vif_hook_refuses_a_guest_that_another_host_owns(rig: Rig) -> None:
+    """The configuration has no disk, so only the hook of Xen's vif script can call the start gate."""
+    rig.make_replica_volumes()
+    guest = Guest("diskless", network=True)
+    created = rig.b.ssh(f"xl create -q {rig.configure(guest, rig.b)} 'uuid=\"{STORE_UUID}\"'", check=False)
+    assert created.code, "the guest has started"
+    assert "The guest is not started" in created.out + created.err, created
+    assert not rig.state(rig.b, guest.name)
 
 
 def test_what_a_toolstack_does_to_a_protected_guest(rig: Rig) -> None:
