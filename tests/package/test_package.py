@@ -111,7 +111,12 @@ def test_lintian_is_content(package: Path) -> None:
 def test_all_that_belongs_to_it_works(debian: Path) -> None:
     inside(debian, "python3 -c 'from checkpointd import _embedded, _xen, native; native.self_test()'", alone=True)
     assert "checkpointd" in inside(debian, "checkpointd --version && checkpointd status --help", alone=True)
-    assert inside(debian, f"bash -c {shlex.quote(COMPLETE)}").split() == ["--standby-loss", "status", "trust"]
+    assert inside(debian, f"bash -c {shlex.quote(COMPLETE)}").split() == [
+        "--standby-loss",
+        "standalone",
+        "status",
+        "trust",
+    ]
     # As needrestart reads its configuration, and then asks for each service whether it may be restarted.
     ask = (
         'my %nrconf; eval do { local (@ARGV, $/) = "/etc/needrestart/conf.d/checkpointd.conf"; <> }; die $@ if $@;'
