@@ -267,16 +267,13 @@ class ChangeLog:
         """Replace the record atomically, and delete the era maps of earlier runs. The record names its own file, so
         that a copy from a backup is recognized.
         """
-        temporary = self._path.with_suffix(".new")
-        temporary.unlink(missing_ok=True)
-        with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            dirty = base64.b64encode(bitmaps.compress(record.dirty)).decode()
-            body = json.dumps({**asdict(record), "dirty": dirty, "file": file_id(file.fileno())}).encode()
-            file.write(b"%s\n%08x" % (body, zlib.crc32(body)))
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(self._path)
-        durable.fsync_directory(self._directory)
+        fields = {**asdict(record), "dirty": base64.b64encode(bitmaps.compress(record.dirty)).decode()}
+
+        def content(fd: int) -> bytes:
+            body = json.dumps({**fields, "file": file_id(fd)}).encode()
+            return b"%s\n%08x" % (body, zlib.crc32(body))
+
+        durable.put(self._directory, self._path.name, content)
         self._remove_maps(record.map_name)
 
     def _remove(self) -> None:
