@@ -34,7 +34,7 @@ class Epoch(NamedTuple):
 class DiskState(StrEnum):
     """The state of the volumes, as the mark has it."""
 
-    UNKNOWN = "unknown"  # there is no mark, because they never were a replica; or they are in doubt, or were replaced
+    UNKNOWN = "unknown"  # there is no mark, because they never were a replica; or they were modified or replaced
     COPYING = "copying"  # a copy is in progress or was interrupted: `Undo` records whether it can be rolled back
     WHOLE = "whole"  # one whole epoch, once all batches that count are written to them
     HANDED_OVER = "handed-over"  # a guest may have written to them since: no batch counts

@@ -83,8 +83,10 @@ def run(args: argparse.Namespace) -> int:
         time.sleep(LOOK_EVERY)
     daemons, held = _look(args)
     _show(args, daemons, held)
+    if not args.exit_code:
+        return 0
     split_brain = any(guest["code"] == Reason.SPLIT_BRAIN for guest in _blocked(args, daemons))
-    return 0 if (fleet.all_well(daemons) and not held and not split_brain) or not args.exit_code else 1
+    return 0 if fleet.all_well(daemons) and not held and not split_brain else 1
 
 
 def _look(args: argparse.Namespace) -> tuple[list[Daemon], list[Guest]]:
