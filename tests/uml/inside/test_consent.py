@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
+from lvm import LVM_CONF, sh
 
 from checkpointd.authority.ownership import Source
 from checkpointd.authority.records import OwnershipStore
@@ -26,11 +26,6 @@ if TYPE_CHECKING:
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 OTHER = "0b0e5f0c-7a55-4a0e-8d3c-2d1f3a9b7c22"
 LV = Path("/dev/vg/web")
-LVM_CONF = "activation { udev_sync=0 udev_rules=0 monitoring=0 } devices { obtain_device_list_from_udev=0 }"
-
-
-def sh(line: str) -> str:
-    return subprocess.run(line, shell=True, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
 class Standby:

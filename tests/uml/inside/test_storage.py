@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import mmap
 import os
-import subprocess
 import threading
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 from fake_disks import FakeComparison
 from fake_xenstore import BACKEND, FakeXenstore
+from lvm import LVM_CONF, sh
 from processes import until
 from shadow import Shadow
 
@@ -36,11 +36,6 @@ UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = tables.device_name(UUID, "xvda")
 BOOT_LOADER = "backend/vbd/0/51712"
 MIB = 1 << 20
-LVM_CONF = "activation { udev_sync=0 udev_rules=0 monitoring=0 } devices { obtain_device_list_from_udev=0 }"
-
-
-def sh(line: str) -> str:
-    return subprocess.run(line, shell=True, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
 @contextmanager
