@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -171,7 +172,13 @@ report status connected
 """
 
 
-def hotplug(host: OwnedHost, command: str = "online", name: str = "web", program: str | None = None) -> tuple[str, str]:
+def hotplug(
+    host: OwnedHost,
+    command: str = "online",
+    name: str = "web",
+    program: str | None = None,
+    vif_script: str = VIF_SCRIPT,
+) -> tuple[str, str]:
     """Run the vif script, and return the status and the error that libxl reads. `program`: replaces checkpointd."""
     store = FakeXenstore(host.state_dir / "xenstore")
     store.write("/local/domain/4/vm", f"/vm/{WEB}")
@@ -180,7 +187,7 @@ def hotplug(host: OwnedHost, command: str = "online", name: str = "web", program
     script(store.programs / "checkpointd", program or f'exec {sys.executable} -P -m checkpointd.cli.main "$@"')
     variables = {"XENBUS_PATH": VIF, "CHECKPOINTD_STATE_DIR": str(host.state_dir), "HOOK": str(HOOK)}
     env = {**os.environ, **variables, "PATH": f"{store.programs}:/usr/bin:/bin"}
-    ended = subprocess.run(["bash", "-c", VIF_SCRIPT, "vif-bridge", command], env=env, check=False)
+    ended = subprocess.run(["bash", "-c", vif_script, "vif-bridge", command], env=env, check=False)
     nodes = [str(store.programs / "xenstore-read"), f"{VIF}/hotplug-status", f"{VIF}/hotplug-error"]
     status, error, *_ = subprocess.check_output(nodes, text=True).split("\n")
     assert ended.returncode == (status != "connected")
@@ -210,3 +217,15 @@ def test_hook_nothing_to_decide_does_not_run_checkpointd(
     if recorded:
         host.stand_by()
     assert hotplug(host, command, name, program="exit 1") == ("connected", "")
+
+
+@pytest.mark.parametrize("owner", [Side.LOCAL, Side.PEER])
+def test_openvswitch_wrapper_runs_the_script_of_xen_only_for_the_owner(host: OwnedHost, owner: Side) -> None:
+    host.change(lambda _: Ownership(WEB, 1, owner, Side.LOCAL if owner is Side.PEER else None))
+    scripts = host.state_dir / "scripts"
+    (scripts / "vif-post.d").mkdir(parents=True)
+    (scripts / "vif-post.d" / HOOK.name).symlink_to(HOOK)
+    (scripts / "xen-hotplug-common.sh").write_text(VIF_SCRIPT.partition("hooks()")[0])
+    script(scripts / "vif-openvswitch", 'xenstore-write "$XENBUS_PATH/hotplug-status" connected')
+    wrapper = shutil.copy(HOOK.with_name("vif-openvswitch-checkpointd"), scripts)
+    assert hotplug(host, vif_script=f'exec bash {wrapper} "$@"')[0] == ("connected" if owner is Side.LOCAL else "error")

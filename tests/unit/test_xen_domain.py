@@ -125,6 +125,8 @@ UNFIT = (
     ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_stubdomain": "True"}}', "device model"),
     ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_version": "qemu_xen_traditional"}}', "device model"),
     ('{"c_info": {"type": "pvh"}, "b_info": {"irqs": [3]}}', "has irqs"),
+    ('{"c_info": {"type": "pvh"}, "nics": [{"script": "/etc/xen/scripts/vif-openvswitch"}]}', "start gate"),
+    ('{"c_info": {"type": "pvh"}, "nics": [{"script": "vif-custom"}], "disks": [{}]}', "start gate"),
 )
 
 
@@ -137,6 +139,18 @@ def test_what_cannot_be_protected_is_not_attached_to(
     monkeypatch.setattr(commands, "configuration", lambda domid: known)
     with pytest.raises(UnfitError, match=why):
         hypervisor.attach(DOMID)
+
+
+@pytest.mark.parametrize(
+    "devices",
+    [
+        '"nics": [{"script": "vif-openvswitch-checkpointd"}]',
+        '"nics": [{"script": "vif-openvswitch"}, {}]',
+        '"nics": [{"script": "vif-openvswitch"}], "disks": [{"script": "block-checkpointd"}]',
+    ],
+)
+def test_guest_with_one_gated_device_is_eligible(devices: str) -> None:
+    assert fitness.reasons(commands.Configuration.of(f'{{"c_info": {{"type": "pvh"}}, {devices}}}')) == []
 
 
 def test_each_reason_to_refuse_a_guest_has_an_example_and_is_documented() -> None:

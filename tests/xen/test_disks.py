@@ -80,11 +80,13 @@ def sum_of_the_rest(host: Machine) -> str:
     return host.ssh(f"tail -c +{(STORED_TO << 20) + 1} {STORE} | sha256sum").out
 
 
-def test_vif_hook_refuses_a_guest_that_another_host_owns(rig: Rig) -> None:
+@pytest.mark.parametrize("script", ["vif-bridge", "vif-openvswitch-checkpointd"])
+def test_vif_hook_refuses_a_guest_that_another_host_owns(rig: Rig, script: str) -> None:
     """The configuration has no disk, so only the hook of Xen's vif script can call the start gate."""
     rig.make_replica_volumes()
     guest = Guest("diskless", network=True)
-    created = rig.b.ssh(f"xl create -q {rig.configure(guest, rig.b)} 'uuid=\"{STORE_UUID}\"'", check=False)
+    settings = f"""'uuid="{STORE_UUID}"' 'vif=["bridge=guests,script={script}"]'"""
+    created = rig.b.ssh(f"xl create -q {rig.configure(guest, rig.b)} {settings}", check=False)
     assert created.code, "the guest has started"
     assert "The guest is not started" in created.out + created.err, created
     assert not rig.state(rig.b, guest.name)

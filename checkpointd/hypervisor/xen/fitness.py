@@ -31,6 +31,7 @@ class Build:
     stubdomain: bool = False  # the device model of an HVM guest runs in a domain of its own
     traditional: bool = False  # the device model of an HVM guest is the old one of Xen's own, before QEMU 1.0
     unsupported: tuple[str, ...] = ()  # devices and settings that are not on the allow-list (settings.py)
+    ungated: bool = False  # the guest has a network, and none of its hotplug scripts calls the start gate
 
 
 class Unfit(NamedTuple):
@@ -110,6 +111,15 @@ def rows(build: Build) -> tuple[tuple[bool, Unfit], ...]:
                 f"its configuration has {', '.join(build.unsupported)}: their I/O or state would bypass the "
                 "checkpoints, or their behaviour in a failover is unknown",
                 "remove these settings from the guest's configuration, and restart the guest",
+            ),
+        ),
+        (
+            build.ungated,
+            Unfit(
+                "start gate",
+                "none of its hotplug scripts calls the start gate, so it could be booted while the standby runs it",
+                "on Open vSwitch, set script=vif-openvswitch-checkpointd for a vif, and restart the guest. For a "
+                "custom script see docs/ownership.md",
             ),
         ),
     )

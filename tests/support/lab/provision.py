@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 STAMP = "/var/lib/lab-provisioned"  # says what is there; written last
 GUEST_DIR = "/root"
 HOTPLUG = ROOT / "deploy/xen/block-checkpointd"
+OVS_SCRIPT = ROOT / "deploy/xen/vif-openvswitch-checkpointd"
 HOOK = ROOT / "deploy/xen/checkpointd.hook"
 
 
@@ -64,7 +65,7 @@ def _install(machine: Machine, package: Path, guest: Path, say: Callable[[str], 
             samples.append(path)
         machine.put(GUEST_DIR, guest / "initrd.gz", guest / "disk.img", *samples)
     machine.put("/usr/local/sbin", *TOOLS.iterdir())
-    machine.put("/etc/xen/scripts", HOTPLUG)
+    machine.put("/etc/xen/scripts", HOTPLUG, OVS_SCRIPT)
     machine.ssh("mkdir -p /etc/xen/scripts/vif-post.d")
     machine.put("/etc/xen/scripts/vif-post.d", HOOK)
     with package.open("rb") as files:

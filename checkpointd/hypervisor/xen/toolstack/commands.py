@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import subprocess
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.errors import HypervisorError, NoSuchDomainError
 from checkpointd.hypervisor.port import PAGE_SIZE
+from checkpointd.hypervisor.xen.disks.specs import is_ours
 from checkpointd.hypervisor.xen.fitness import Build
 from checkpointd.hypervisor.xen.settings import unsupported
 
@@ -26,6 +28,7 @@ TIMEOUT: Final = 20.0
 # only once the domain is complete with disks and networks. That takes a second or so; xl allows each device 40 s.
 CREATION: Final = 60.0
 CREATION_LOOK: Final = 0.5  # s between two looks; each starts a process
+_CALL_HOOKS: Final = ("vif-bridge", "vif-route", "vif-nat")  # the scripts of Xen that source vif-post.d/*.hook
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +54,7 @@ class Configuration(Build):
             stubdomain=_is_on(build.get("device_model_stubdomain")),
             traditional=build.get("device_model_version") == "qemu_xen_traditional",
             unsupported=unsupported(config),
+            ungated=_bypasses_start_gate(config),
             text=text,
             max_pages=int(build.get("max_memkb", 0)) * 1024 // PAGE_SIZE,
         )
@@ -69,6 +73,13 @@ class Configuration(Build):
             raise HypervisorError(
                 f"xl's description of domain {domid} is not understood ({error!r}): see what `xl list -l {domid}` says"
             ) from error
+
+
+def _bypasses_start_gate(config: dict[str, Any]) -> bool:
+    """Return whether a guest has a network, but no device whose hotplug script calls the start gate."""
+    vif_scripts = [os.path.basename(nic.get("script") or "vif-bridge") for nic in config.get("nics", ())]
+    gated = any(script in _CALL_HOOKS or "checkpointd" in script for script in vif_scripts)
+    return bool(vif_scripts) and not gated and not any(is_ours(disk.get("script")) for disk in config.get("disks", ()))
 
 
 def _is_on(value: object) -> bool:

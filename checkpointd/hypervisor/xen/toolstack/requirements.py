@@ -38,7 +38,7 @@ VNC_PORT: Final = 5900  # of display 0
 _IFF_UP: Final = 0x1  # <linux/if.h>
 _SCRIPTS: Final = "/etc/xen/scripts"
 _SCRIPT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  # what scripts add to PATH
-_SOURCED: Final = re.compile(r'^\. "\$\{?dir\}?/([\w.-]+)"', re.MULTILINE)  # how Xen's scripts include their libraries
+_SOURCED: Final = re.compile(r'^\. "\$\{?dir\}?/([\w./-]+)"', re.MULTILINE)  # how Xen's scripts include their libraries
 # The programs that each script or library runs unconditionally.
 _PROGRAMS: Final = {
     "xen-hotplug-common.sh": ("xenstore-read", "xenstore-write"),
@@ -216,7 +216,7 @@ def _nics(fields: Fields, root: Path | None) -> Iterator[Requirement]:
             case "vif-bridge":
                 yield Requirement(f"bridge {bridge}", partial(_has_bridge, bridge))
                 yield Requirement(f"link state up on bridge {bridge}", partial(_is_not_down, bridge))
-            case "vif-openvswitch":
+            case "vif-openvswitch" | "vif-openvswitch-checkpointd":
                 name = re.split(r"[.:]", bridge)[0]  # BRIDGE[.TAG][:TRUNK...]
                 yield Requirement(f"Open vSwitch bridge {name}", partial(_has_ovs_bridge, name))
             case _:
@@ -228,6 +228,8 @@ def _nics(fields: Fields, root: Path | None) -> Iterator[Requirement]:
             for name in (wanted, f"{wanted}-emu")[: 1 + emulated]:
                 yield Requirement(f"an unused interface name {name}", partial(_has_no_interface, name))
         yield from _script(script, root)
+        if _script_of(nic) == "vif-openvswitch-checkpointd":
+            yield from _script("vif-openvswitch", root)
         yield from map(_module, ("xen-netback", "tun")[: 1 + emulated])
 
 
