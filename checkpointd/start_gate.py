@@ -77,7 +77,8 @@ def admit(
         if exclusive and path.exists():
             require_unused(path)
     prepare()
-    start = replace(start, volumes=_probe_all(records, record, disks))
+    # Only the identities are read again: `prepare` may have created a volume, and its changes are no modification.
+    start = replace(start, volumes=[replace(each, identity=_identity(Path(each.path))) for each in start.volumes])
     for probe in start.volumes:
         _take_from_others(records, uuid, probe)
 

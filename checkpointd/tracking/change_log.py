@@ -66,21 +66,22 @@ def modified_offline(host_dir: Path, uuid: str, disk: str, volume: Path) -> bool
     """Return whether a volume no longer has the content with which its guest last stopped on this host, for example
     because it was restored from a backup. Call this before ChangeLog.start(). Changes nothing.
 
-    `host_dir`: see ChangeLog. Reads up to FINGERPRINT_REGIONS MiB. Growing or moving a volume is no modification. After
-    a crash there is no fingerprint, so the evidence is weaker: the samples of clean regions, and a block device's
-    writes since this host booted. The result is False if there is no evidence, or the volume cannot be read.
+    `host_dir`: see ChangeLog. Reads up to FINGERPRINT_REGIONS MiB. After a clean stop the content decides, so growing
+    or moving a volume is no modification. After a crash there is no fingerprint, so any change that the kernel has
+    recorded since then counts. The result is False if there is no evidence, or the volume cannot be read.
     """
     change_log = ChangeLog(host_dir, uuid, disk)
     try:
         record = change_log.load()
         if record is None:
             return False
-        if record.closed:
+        if record.closed and record.fingerprint:
             return not evidence.matches(volume, record.fingerprint)
-        if record.map_format is not Format.FLAT and record.stamp.boot == machine_boot():
+        if not record.closed and record.map_format is not Format.FLAT and record.stamp.boot == machine_boot():
             return False  # the guest reboots, and dm-era still has the map open
-        written = volume.is_block_device() and evidence.written_since(volume, record.stamp, closed=False)
-        return written or not evidence.matches(volume, _clean_samples(record, change_log.dirty_regions(record)))
+        if not record.closed and change_log.written_since(record, volume):
+            return True
+        return not evidence.matches(volume, _clean_samples(record, change_log.dirty_regions(record)))
     except (OSError, ValueError):
         return False
 
@@ -237,6 +238,13 @@ class ChangeLog:
             return record.dirty
         return _merged(record, era_map.read(self._directory / record.map_name, record.map_format))
 
+    def written_since(self, record: Record, volume: Path) -> bool:
+        """Return whether the kernel shows changes to a volume after the last write that a record has tracked."""
+        crashed_in_this_boot = not record.closed and record.stamp.boot == machine_boot()
+        if crashed_in_this_boot and record.map_name and record.map_format is Format.FLAT:
+            return volume.stat().st_ctime_ns > (self._directory / record.map_name).stat().st_mtime_ns
+        return evidence.written_since(volume, record.stamp, closed=record.closed)
+
     def _verified(self, volume: Path) -> Record | None:
         """Return the record with its era map merged into it, if it still describes this volume, which is not in use."""
         with self._ignoring_damage():
@@ -247,9 +255,8 @@ class ChangeLog:
             samples = _clean_samples(record, dirty)
             if identity(volume) != record.identity:
                 raise ValueError(f"{volume} was replaced")
-            if evidence.written_since(volume, record.stamp, closed=record.closed) or not evidence.matches(
-                volume, (*samples, *(record.fingerprint if record.closed else ()))
-            ):
+            expected = (*samples, *(record.fingerprint if record.closed else ()))
+            if self.written_since(record, volume) or not evidence.matches(volume, expected):
                 raise ValueError(f"{volume} was modified outside checkpointd")
             return replace(
                 _new(volume), points=record.points, dirty=dirty, samples=samples, fingerprint=record.fingerprint

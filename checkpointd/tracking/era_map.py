@@ -3,7 +3,8 @@
 An *era* is a period of time, counted from 1; 0 stands for no write. The writer puts a region's era on stable storage
 before the write reaches the volume, so a map is complete after a power failure. There are two formats:
 
-    FLAT    a little-endian u32 for each region. An embedded guest's host writes it (embedded/csrc/disk.c)
+    FLAT    a little-endian u32 for each region. An embedded guest's host writes it (embedded/csrc/disk.c), and keeps
+            its modification time at or after that of the guest's last write
     DM_ERA  the metadata of the kernel's dm-era target. The layout is that of drivers/md/dm-era-target.c and
             drivers/md/persistent-data, and has not changed since Linux 3.15
 """

@@ -92,5 +92,9 @@ def written_since(volume: Path, then: Stamp, *, closed: bool) -> bool:
         return closed and now != then
     if volume.is_block_device():
         return now.counter > 0
-    booted_ns = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-    return now.counter != then.counter if closed else now.counter > booted_ns
+    return now.counter != then.counter if closed else now.counter > booted_ns()
+
+
+def booted_ns() -> int:
+    """Return when this host booted, in ns since the Unix epoch."""
+    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)

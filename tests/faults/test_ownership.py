@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -218,6 +219,28 @@ def test_restored_volume_does_not_boot(hosts: Hosts, restore: Callable[[Path, Pa
     alpha.write("current")
     alpha.shut_down(guest, primary)
     restore(backup, alpha.volume)
+    assert_refused(alpha.try_boot(), "was replaced or modified")
+    alpha.do("standalone", *FORCE)
+    alpha.boot()
+    assert_split_brain(alpha, beta, "current")
+
+
+@pytest.mark.parametrize("restored", [False, True], ids=["untouched", "restored"])
+def test_volume_after_a_crash_boots_unless_it_was_restored_in_place(hosts: Hosts, *, restored: bool) -> None:
+    """The guest has written only to dirty regions since the backup, so no sample differs."""
+    alpha, beta = hosts
+    guest, primary, _ = protected(alpha, beta)
+    backup = shutil.copyfile(alpha.volume, alpha.volume.with_name("backup"))
+    alpha.write("current")
+    assert primary.stop() == 0
+    guest.kill()
+    if not restored:
+        alpha.boot()
+        assert alpha.read() == "current"
+        return
+    crashed_ns = time.time_ns()
+    while alpha.volume.stat().st_ctime_ns <= crashed_ns:  # file times are as coarse as the kernel's tick
+        shutil.copyfile(backup, alpha.volume)
     assert_refused(alpha.try_boot(), "was replaced or modified")
     alpha.do("standalone", *FORCE)
     alpha.boot()

@@ -59,6 +59,12 @@ class Host:
     def write(self, region: int) -> None:
         overwrite(self.era_file, 4 * region, self.era.to_bytes(4, "little"))
         overwrite(self.volume, region * REGION_BYTES, os.urandom(512))
+        os.utime(self.era_file, ns=(0, self.volume.stat().st_ctime_ns))
+
+    def write_offline(self, region: int) -> None:
+        stamp = evidence.stamp(self.volume)
+        while evidence.stamp(self.volume) == stamp:  # file times are as coarse as the kernel's tick
+            overwrite(self.volume, region * REGION_BYTES, b"fsck")
 
     def tracker(self) -> Tracker:
         return Tracker(
@@ -131,6 +137,7 @@ def test_baseline_across_restarts_accumulates_dirty_regions(host: Host, clean: b
 
 def test_baseline_of_a_grown_volume_has_the_new_regions_dirty(host: Host) -> None:
     os.truncate(host.volume, SIZE + REGION_BYTES + 512)
+    host.write(5)  # it was grown while the guest ran
     host.start()
     assert dirty(host.baseline()) == [5, REGIONS, REGIONS + 1]
 
@@ -178,11 +185,11 @@ def test_baseline_after_an_offline_fault_is_none(host: Host, fault: str, as_seco
         assert host.baseline() is None
 
 
-def test_baseline_after_an_offline_write_outside_all_samples_is_none(host: Host) -> None:
-    host.log.stop(host.era_file)
-    stamp = evidence.stamp(host.volume)
-    while evidence.stamp(host.volume) == stamp:  # file times are as coarse as the kernel's tick
-        overwrite(host.volume, 9 * REGION_BYTES, b"fsck")
+@pytest.mark.parametrize("clean", [False, True], ids=["crash", "shutdown"])
+def test_baseline_after_an_offline_write_outside_all_samples_is_none(host: Host, clean: bool) -> None:
+    if clean:
+        host.log.stop(host.era_file)
+    host.write_offline(9)
     assert host.log.reopen(host.volume) is None
 
 
@@ -210,12 +217,30 @@ def test_modified_offline_is_true_only_for_changed_content_after_a_clean_stop(ho
     assert not host.modified(), "the new run has accepted the volume"
 
 
-def test_modified_offline_after_a_crash_is_true_if_a_clean_region_has_changed(host: Host) -> None:
+@pytest.mark.parametrize("rebooted", [False, True], ids=["guest-crash", "host-crash"])
+def test_modified_offline_after_a_crash_is_true_if_only_a_dirty_region_has_changed(
+    host: Host, monkeypatch: pytest.MonkeyPatch, rebooted: bool
+) -> None:
+    if rebooted:
+        reboot_after_last_write(host, monkeypatch)
     assert not host.modified()
-    overwrite(host.volume, 5 * REGION_BYTES, bytes(512))
-    assert not host.modified(), "the guest may have written this dirty region last"
-    shutil.copyfile(host.backup, host.volume)
+    host.write_offline(5)
     assert host.modified()
+
+
+def test_modified_offline_before_the_host_booted_is_true_if_a_clean_region_has_changed(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.copyfile(host.backup, host.volume)
+    reboot_after_last_write(host, monkeypatch)
+    assert host.modified()
+
+
+def reboot_after_last_write(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    booted_ns = host.volume.stat().st_ctime_ns
+    monkeypatch.setattr(evidence, "booted_ns", lambda: booted_ns)
+    for module in ("change_log", "evidence"):
+        monkeypatch.setattr(f"checkpointd.tracking.{module}.machine_boot", lambda: "a later boot")
 
 
 def test_tracking_clears_regions_only_after_a_later_epoch_is_synced(host: Host) -> None:

@@ -168,8 +168,7 @@ class StorageCampaign:
             wait(lambda: site.running(host), SETTLE / 2)
             return True
         wait(lambda: not primary or primary.code is not None, SETTLE / 4)
-        if wait(lambda: is_gone(lives[0].pid), SETTLE / 4) and host.on:
-            site.unclean.discard(host.name)
+        wait(lambda: is_gone(lives[0].pid), SETTLE / 4)
         return True
 
     def _reboot(self, host: Machine) -> bool:
@@ -312,10 +311,8 @@ class StorageCampaign:
         return True
 
     def _overwrite_volume(self, host: Machine) -> bool:
-        """Write a backup to the volume with the host off, as `dd` from a rescue system does. Not after a crash of
-        the guest there: checkpointd has no fingerprint then (docs/ownership.md, "Limits").
-        """
-        if not self._is_idle(host) or host.name in self.site.unclean or not (backup := self._backup_of(host)):
+        """Write a backup to the volume with `dd`, after a power cut has stopped all processes of the host."""
+        if not self._is_idle(host) or not (backup := self._backup_of(host)):
             return False
 
         def overwrite(volume: Path) -> None:

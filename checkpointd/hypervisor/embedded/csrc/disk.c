@@ -6,6 +6,8 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/eventfd.h>
+#include <sys/stat.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "control.h"
@@ -15,6 +17,7 @@
 /* How long a write waits for room in the ring before records are lost. The epoch that makes room is acked within some
  * 10 ms. If the standby is gone, the guest should hardly feel it. */
 #define PATIENCE_NS 500000000ll     /* 0.5 s */
+#define WRITE_START_S 1             /* s; the longest delay expected between two system calls of the disk thread */
 #define PIECE (64u << 10)           /* bytes of a copy that are recorded at a time */
 #define PIECES 4u                   /* recorded in a row: the guest's next write waits for them, less than 1 ms */
 #define COPY_NAP_NS 1000000ll       /* 1 ms between two looks whether a copy may go on; a write ends the nap */
@@ -62,6 +65,30 @@ static int write_intent(struct disk *disk, const struct disk_order *orders, uint
     return changed && fdatasync(disk->era_map) != 0 ? -errno : 0;
 }
 
+/* Set the era map's modification time to `ahead` seconds from now. */
+static int touch_era_map(const struct disk *disk, time_t ahead)
+{
+    struct timespec times[2] = { { .tv_nsec = UTIME_OMIT } };
+
+    clock_gettime(CLOCK_REALTIME, &times[1]);
+    times[1].tv_sec += ahead;
+    return futimens(disk->era_map, times) != 0 ? -errno : 0;
+}
+
+/* Write one block. Wherever this process is killed, the volume's change time is not after the era map's modification
+ * time, so a later change time proves a write by another process (tracking/change_log.py). */
+static int write_block(const struct disk *disk, const void *data, uint64_t offset)
+{
+    int rc = touch_era_map(disk, WRITE_START_S);
+
+    if (rc != 0)
+        return rc;
+    ssize_t n = pwrite(disk->fd, data, DISK_BLOCK, (off_t)offset);
+    if (n != DISK_BLOCK)
+        return n < 0 ? -errno : -ENOSPC;
+    return touch_era_map(disk, 0);
+}
+
 /* Bring one batch to the disk. Recorded first: what the guest knows to be written is in the record. */
 static int write_batch(struct disk *disk, const struct disk_order *orders, uint32_t nr)
 {
@@ -71,9 +98,9 @@ static int write_batch(struct disk *disk, const struct disk_order *orders, uint3
         fault_pass(disk->faults, FAULT_DISK_STAMP);
         ck_recorder_put(disk->recorder, 0, offset, DISK_BLOCK, orders[i].data, PATIENCE_NS);
         fault_pass(disk->faults, FAULT_DISK_RECORDED);
-        ssize_t n = pwrite(disk->fd, orders[i].data, DISK_BLOCK, (off_t)offset);
-        if (n != DISK_BLOCK)
-            return n < 0 ? -errno : -ENOSPC;
+        int rc = write_block(disk, orders[i].data, offset);
+        if (rc != 0)
+            return rc;
         fault_pass(disk->faults, FAULT_DISK_WRITTEN);
     }
     if (fdatasync(disk->fd) != 0)
