@@ -240,10 +240,11 @@ class ChangeLog:
 
     def written_since(self, record: Record, volume: Path) -> bool:
         """Return whether the kernel shows changes to a volume after the last write that a record has tracked."""
-        crashed_in_this_boot = not record.closed and record.stamp.boot == machine_boot()
-        if crashed_in_this_boot and record.map_name and record.map_format is Format.FLAT:
-            return volume.stat().st_ctime_ns > (self._directory / record.map_name).stat().st_mtime_ns
-        return evidence.written_since(volume, record.stamp, closed=record.closed)
+        if record.closed or not record.map_name or record.map_format is not Format.FLAT:
+            return evidence.written_since(volume, record.stamp, closed=record.closed)
+        # A power failure may have lost the map's latest modification time, but the crash came before this boot.
+        last_write_ns = max((self._directory / record.map_name).stat().st_mtime_ns, evidence.booted_ns())
+        return volume.stat().st_ctime_ns > last_write_ns
 
     def _verified(self, volume: Path) -> Record | None:
         """Return the record with its era map merged into it, if it still describes this volume, which is not in use."""

@@ -116,6 +116,8 @@ class Site(Estate):
         self.counts: Counter[str] = Counter()  # of outcomes, for the report
         # Why checkpointd cannot know which copy is current; "": it can. Cleared once the guest is protected.
         self.ambiguity = ""
+        # Hosts whose volume the guest has had since its last clean shutdown there, or since they were the standby.
+        self.unclean: set[str] = set()
         self._current: set[int] = set()  # the keys that a boot must find, unless `ambiguity` is set
         self._client = Client()
         self._unplugged = ""  # Machine.life of the host whose link is cut
@@ -149,7 +151,9 @@ class Site(Estate):
 
     def running(self, host: Machine | None = None) -> list[Life]:
         """Return the processes that run the guest, paused or not, on one host or on both."""
-        return [life for life in self.lives(self.guest) if host in (None, life.host)]
+        lives = self.lives(self.guest)
+        self.unclean.update(life.host.name for life in lives)
+        return [life for life in lives if host in (None, life.host)]
 
     def write(self, timeout: float = ACK_WAIT) -> None:
         """Send a batch to each running copy, and wait up to `timeout` s for the acknowledgements."""
@@ -290,6 +294,7 @@ class Site(Estate):
         code, text = self.call(host, command, self.guest.uuid, "--force", "--namespace", NAMESPACE)
         if code > 0 and host.on:
             return text
+        self.unclean.add(host.name)
         self.ambiguity = f"{command} --force"  # also if a fence has interrupted it
         if code == 0 and not ("erified: " in text and "Data: " in text):
             raise ViolationError(f"no warning: {command} --force has printed {text!r}")
@@ -355,7 +360,7 @@ class Site(Estate):
         if not self.ambiguity and (stale := self._current - keys):
             raise ViolationError(f"stale guest: {host.name} runs it without {len(stale)} acknowledged keys")
         self.audit()
-        self.ambiguity, self._current = "", set(keys)
+        self.ambiguity, self._current, self.unclean = "", set(keys), {host.name}
         for each in self.machines:
             self.ledger.reinstated(each.name)
         return ""

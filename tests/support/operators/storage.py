@@ -168,7 +168,8 @@ class StorageCampaign:
             wait(lambda: site.running(host), SETTLE / 2)
             return True
         wait(lambda: not primary or primary.code is not None, SETTLE / 4)
-        wait(lambda: is_gone(lives[0].pid), SETTLE / 4)
+        if wait(lambda: is_gone(lives[0].pid), SETTLE / 4) and host.on:
+            site.unclean.discard(host.name)
         return True
 
     def _reboot(self, host: Machine) -> bool:
@@ -329,6 +330,8 @@ class StorageCampaign:
         site = self.site
         if site.size >= DISK_MAX or not site.volume(host).exists():
             return False
+        if host.name in site.unclean:  # after a crash, growth cannot be distinguished from a restore
+            site.ambiguity = "a volume that was grown without a clean shutdown"
         site.size += DISK_STEP
         os.truncate(site.volume(host), site.size)
         return True
