@@ -1,4 +1,4 @@
-"""Protects one domain: runs the threads and sockets around the state machine (primary/protection), and carries out its
+"""Protects one domain: runs the threads and sockets around the state machine (primary/machine), and carries out its
 instructions.
 
 The epoch loop runs in the thread that calls run(). The control link and the shipper have a thread each. All news
@@ -13,41 +13,40 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from checkpointd import faults
-from checkpointd.authority.ownership import LATER
 from checkpointd.daemon import runbook
-from checkpointd.daemon.failure import Report, Trail
+from checkpointd.daemon.crash_report import Report, Trail
 from checkpointd.daemon.history import Change
-from checkpointd.errors import CheckpointdError, FenceError, NativeError
+from checkpointd.ha.ownership import LATER
+from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
 from checkpointd.hypervisor.capacity import most_mapped
-from checkpointd.hypervisor.port import PAGE_SIZE, EndReason
+from checkpointd.primary.checkpointer import Stager
+from checkpointd.primary.disk.capture import DiskTaker
+from checkpointd.primary.disk.checksums import Comparison, Read, Reader
+from checkpointd.primary.fencer import StandbyFence
+from checkpointd.primary.machine import Protection, State, readiness
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.policy import policy_of
+from checkpointd.primary.machine.scheduler import Early
+from checkpointd.primary.memory.capture import EpochTaker, part_bytes
+from checkpointd.primary.peer import SecondaryPeer, Word
+from checkpointd.primary.send import Known, Shipper, reducer_of
+from checkpointd.primary.stats import Figures, about
+from checkpointd.primary.triggers import OutputWatch
+from checkpointd.primary.watchdog import Watchdog
+from checkpointd.util import failpoints
+from checkpointd.util.errors import CheckpointdError, FenceError, NativeError
 from checkpointd.wire import messages
-
-from .capture.comparison import Comparison, Read, Reader
-from .capture.disks import DiskTaker
-from .capture.epoch import EpochTaker, part_bytes
-from .figures import Figures, about
-from .output_watch import OutputWatch
-from .protection import Protection, State, readiness
-from .protection import events as e
-from .protection.pacing import Early
-from .protection.policy import policy_of
-from .secondary_peer import SecondaryPeer, Word
-from .shipping import Known, Shipper, reducer_of
-from .staging import Stager
-from .standby_fence import StandbyFence
-from .watchdog import Watchdog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.authority.fence import Fence
     from checkpointd.block.stall import Stall
     from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.hypervisor.port import Domain, HostIdentity
-    from checkpointd.wire.bulk import BulkLink
-    from checkpointd.wire.initiator import ControlLink
+    from checkpointd.ha.fencing.base import Fence
+    from checkpointd.hypervisor.base import Domain, HostIdentity
+    from checkpointd.wire.bulk_client import BulkLink
+    from checkpointd.wire.control_client import ControlLink
 
 
 log = logging.getLogger(__name__)
@@ -419,10 +418,10 @@ class PrimaryService:
                 self._stager.settle(arena)
                 self._figures.acked(epoch)
             case e.Release(closed):
-                faults.point("primary.before-release")
+                failpoints.point("primary.before-release")
                 self._let_out(lambda: self._domain.output.release(closed))
                 self._figures.released(closed)
-                faults.point("primary.after-release")
+                failpoints.point("primary.after-release")
             case e.Abandon():
                 if not self._shipper.abandon(ABANDON_TIMEOUT):
                     raise CheckpointdError("the shipping thread is stuck; ending, so that no arena is overwritten")

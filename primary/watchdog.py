@@ -8,7 +8,7 @@ import threading
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.errors import StuckError
+from checkpointd.util.errors import StuckError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, NoReturn
 
-from checkpointd.authority.processes import is_this_boot
-from checkpointd.errors import CheckpointdError, HypervisorError, StateError
-from checkpointd.hypervisor.port import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
+from checkpointd.util.proc import is_this_boot
 
 if TYPE_CHECKING:
-    from checkpointd.hypervisor.port import DomainInfo, Hypervisor
+    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
 # Bytes of memory that this machine must have for each pfn of a guest. Many pfns have no page (the p2m of a small PVH
 # guest covers 4 GiB), and take only a bit in each bitmap: six bitmaps then take a sixteenth of the memory at most.

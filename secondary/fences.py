@@ -5,16 +5,16 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.command import CommandFence, whom
-from checkpointd.authority.fence import NoFence
-from checkpointd.authority.processes import boot_id, is_this_boot
-from checkpointd.domain import HostIdentity
-from checkpointd.errors import FenceError
+from checkpointd.ha.fencing.base import NoFence
+from checkpointd.ha.fencing.command import CommandFence, whom
+from checkpointd.util.domain import HostIdentity
+from checkpointd.util.errors import FenceError
+from checkpointd.util.proc import boot_id, is_this_boot
 
 if TYPE_CHECKING:
-    from checkpointd.authority.fence import Fence
     from checkpointd.daemon.config import SecondaryOptions
-    from checkpointd.hypervisor.port import DomainInfo, Hypervisor
+    from checkpointd.ha.fencing.base import Fence
+    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
 
 class Way(Enum):

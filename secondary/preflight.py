@@ -8,32 +8,30 @@ import time
 from typing import TYPE_CHECKING
 
 import checkpointd
-from checkpointd.authority import arbiter
-from checkpointd.authority.command import FenceCheck, unusable, whom
-from checkpointd.authority.ownership import Source
-from checkpointd.authority.volumes import journal_of
+from checkpointd.block.superblock import journal_of
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.domain import DomainInfo, HostIdentity
-from checkpointd.errors import CheckpointdError, HypervisorError, SplitBrainError
+from checkpointd.ha import arbiter
+from checkpointd.ha.fencing.command import FenceCheck, unusable, whom
+from checkpointd.ha.ownership import Source
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
-from checkpointd.output import shared_link
-from checkpointd.wire.checks import UNSAFE, UNTESTED, UNUSABLE, Checked, hex_words
-
-from .consent import Consent
-from .fences import Way, way_to_fence
-from .replica import DISK_LEFT
+from checkpointd.net import shared_link
+from checkpointd.secondary.fences import Way, way_to_fence
+from checkpointd.secondary.guest.consent import Consent
+from checkpointd.secondary.replica import DISK_LEFT
+from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.errors import CheckpointdError, HypervisorError, SplitBrainError
+from checkpointd.wire.preflight import UNSAFE, UNTESTED, UNUSABLE, Checked, hex_words
 
 if TYPE_CHECKING:
     from collections.abc import Collection
     from pathlib import Path
 
     from checkpointd.daemon.config import SecondaryOptions
-    from checkpointd.hypervisor.port import Hypervisor
-    from checkpointd.wire.checks import Check
+    from checkpointd.hypervisor.base import Hypervisor
+    from checkpointd.secondary.guest.context import Link
     from checkpointd.wire.frames import Header
     from checkpointd.wire.peers import Peer
-
-    from .shared import Link
+    from checkpointd.wire.preflight import Check
 
 log = logging.getLogger(__name__)
 

@@ -6,13 +6,13 @@ import logging
 import threading
 from typing import TYPE_CHECKING
 
-from checkpointd.domain import identity_of
-from checkpointd.errors import CheckpointdError
+from checkpointd.util.domain import identity_of
+from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from checkpointd.hypervisor.port import DomainInfo, Hypervisor
+    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
 log = logging.getLogger(__name__)
 

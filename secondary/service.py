@@ -18,52 +18,50 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from checkpointd import faults
-from checkpointd.authority import arbiter
-from checkpointd.authority.activations import Activations
-from checkpointd.authority.ownership import Source
-from checkpointd.authority.processes import identify
 from checkpointd.daemon import history
-from checkpointd.daemon.failure import Report
-from checkpointd.directories import make_private, refuse_copy_on_write
-from checkpointd.domain import identity_of
-from checkpointd.errors import CheckpointdError, FenceError, OwnershipError, StateError
-from checkpointd.turns import uptime_ns
+from checkpointd.daemon.crash_report import Report
+from checkpointd.ha import arbiter
+from checkpointd.ha.failover_log import Activations
+from checkpointd.ha.fencing.windows import uptime_ns
+from checkpointd.ha.ownership import Source
+from checkpointd.secondary.admission import Admission, refusal_code
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.fences import ended_by_fence, fence_of
+from checkpointd.secondary.guest.consent import Consent
+from checkpointd.secondary.guest.context import Limits, SharedServices
+from checkpointd.secondary.guest.driver import Driver
+from checkpointd.secondary.machine import ACTIVATED, State
+from checkpointd.secondary.preflight import Preflights
+from checkpointd.secondary.presence import Presence
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.replica.export import ImageKeeper
+from checkpointd.secondary.replica.worker import ReplicaWorker
+from checkpointd.util import failpoints
+from checkpointd.util.domain import identity_of
+from checkpointd.util.errors import CheckpointdError, FenceError, OwnershipError, StateError
+from checkpointd.util.fs import make_private, refuse_copy_on_write
+from checkpointd.util.proc import identify
 from checkpointd.wire import messages
-from checkpointd.wire.acceptor import Acceptor
-
-from .admission import Admission, refusal_code
-from .arrival.budget import Budget
-from .consent import Consent
-from .disks.guest import GuestDisks
-from .driver import Driver
-from .fences import ended_by_fence, fence_of
-from .preflight import Preflights
-from .presence import Presence
-from .replica.keep import ImageKeeper
-from .replica.worker import ReplicaWorker
-from .shared import Limits, SharedServices
-from .standby import ACTIVATED, State
+from checkpointd.wire.server import Acceptor
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from fractions import Fraction
 
-    from checkpointd.authority.fence import Fence
-    from checkpointd.authority.ownership import Activation, Ownership
     from checkpointd.daemon.config import SecondaryOptions
-    from checkpointd.daemon.failure import Trail
+    from checkpointd.daemon.crash_report import Trail
     from checkpointd.daemon.history import Change
     from checkpointd.daemon.metrics import SecondaryMetrics
-    from checkpointd.hypervisor.port import DomainInfo, HostIdentity, Hypervisor
-    from checkpointd.turns import Contact, Turns
+    from checkpointd.ha.fencing.base import Fence
+    from checkpointd.ha.fencing.windows import Contact, Turns
+    from checkpointd.ha.ownership import Activation, Ownership
+    from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
+    from checkpointd.secondary.disk.freeze import Freezer
     from checkpointd.wire.frames import FrameError, Header
     from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.messages import Message
     from checkpointd.wire.peers import Peer
     from checkpointd.wire.sockets import Context
-
-    from .disks.freeze import Freezer
 
 
 log = logging.getLogger(__name__)
@@ -205,7 +203,7 @@ class SecondaryService:
 
     def status(self) -> dict[str, Any]:
         """Return a snapshot of the daemon and all its guests, for people and programs. From any thread."""
-        armed = (f"faults armed: {rule.point}" for rule in faults.armed())
+        armed = (f"faults armed: {rule.point}" for rule in failpoints.armed())
         return {
             "role": "secondary",
             "domains": [driver.status() for driver in list(self._drivers.values())],

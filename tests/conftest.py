@@ -10,13 +10,14 @@ import pytest
 
 from checkpointd.daemon import paths
 from checkpointd.demo.ports import free_port
+from tests.support import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from network_rig import Network
-    from pair import Pair
+    from tests.support.rigs.network import Network
+    from tests.support.rigs.pair import Pair
 
 
 def pytest_configure() -> None:
@@ -25,6 +26,7 @@ def pytest_configure() -> None:
     # The machine's /etc/checkpointd.toml must reach neither subprocesses nor tests that pass their own environment.
     os.environ[paths.CONFIG_VARIABLE] = os.devnull
     paths.CONFIG_FILE = paths.CONFIG_FILE.with_name("checkpointd-tests") / "missing.toml"
+    os.environ["PYTHONPATH"] = str(ROOT)  # helpers that run as processes import tests.support
     free_port()  # reserves this process's block, which takes a descriptor
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):
         for name in ("CHECKPOINTD_STATE_DIR", "CHECKPOINTD_RUN_DIR"):
@@ -35,7 +37,7 @@ def pytest_configure() -> None:
 @pytest.fixture
 def net() -> Iterator[Network]:
     """A guest, its host and a client in networks of their own, with this thread in the host's."""
-    from network_rig import network  # only here: the tests inside a Xen host do without
+    from tests.support.rigs.network import network  # only here: the tests inside a Xen host do without
 
     with network() as made, made.dom0.entered():
         yield made
@@ -44,7 +46,7 @@ def net() -> Iterator[Network]:
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
     """An embedded guest, a standby and engines in this process."""
-    from pair import LIMIT, pair_in  # only here, as above
+    from tests.support.rigs.pair import LIMIT, pair_in  # only here, as above
 
     # A busy machine takes long to start an interpreter, and the standby would say that it is not ready.
     with patch("checkpointd.hypervisor.embedded.incoming.REHEARSAL_TIMEOUT", LIMIT), pair_in(tmp_path) as made:

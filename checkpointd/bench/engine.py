@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from checkpointd import native
-from checkpointd.closing import Closing
-from checkpointd.errors import CheckpointdError
 from checkpointd.native import Arena, Bitmap, DigestKey, Mappings, Outcome
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import CheckpointdError
 
 PAGE = 4096  # bytes
 AUDIT_PAGES = 16  # pages audited in each pause; the default of `checkpointd primary`

@@ -9,12 +9,12 @@ import urllib.request
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.closing import Closing
 from checkpointd.daemon.units import parse_duration
 from checkpointd.demo.rig import Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.closing import Closing
 
 if TYPE_CHECKING:
     from checkpointd.demo.rig import Daemon

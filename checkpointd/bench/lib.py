@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from checkpointd.errors import INSTALL_AGAIN, NativeError
 from checkpointd.native import refuse_stale
+from checkpointd.util.errors import INSTALL_AGAIN, NativeError
 
 try:
     from checkpointd._bench import ffi, lib

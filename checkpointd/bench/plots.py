@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import UsageError
+from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
 
-    from checkpointd.bench.turns import Figure, Spread
+    from checkpointd.bench.interleave import Figure, Spread
 
 SIZE = (7, 4.5)  # inches
 DPI = 110

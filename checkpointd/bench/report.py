@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.errors import UsageError
+from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
+    from checkpointd.bench.interleave import Figure, Spread
     from checkpointd.bench.machine import Machine
-    from checkpointd.bench.turns import Figure, Spread
 
 SCHEMA = 1
 

@@ -8,19 +8,19 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd import node
 from checkpointd.bench.engine import PAGE, SUSPEND_TIMEOUT_NS, BenchError, Engine
 from checkpointd.bench.lib import ffi
 from checkpointd.daemon.signals import ending_orderly
+from checkpointd.hypervisor.base import EXTENT_PAGES
 from checkpointd.hypervisor.capacity import most_mapped
-from checkpointd.hypervisor.port import EXTENT_PAGES
+from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.xen.devices import Allowances
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from checkpointd.hypervisor.port import Domain, EndReason
+    from checkpointd.hypervisor.base import Domain, EndReason
 
 LOOKED_AT = 1 << 16  # only pfns below this are measured: 256 MiB are as good as all of a larger guest
 TYPES_AT_ONCE = 1024  # pfns that one call may ask for
@@ -41,7 +41,7 @@ class Guest:
         """Find the guest. Raises NoSuchDomainError, HypervisorError."""
         # Nothing is protected here, so that disks and networks are as they always are.
         allow = Allowances(disk=True, output=True, untested=False)
-        self.hypervisor = node.choose_hypervisor("auto", which.run_dir, "primary", allow)
+        self.hypervisor = choose_hypervisor("auto", which.run_dir, "primary", allow)
         self.info = self.hypervisor.find(domid=which.domid)
         self.run_dir = which.run_dir
         self.ended: EndReason | None = None

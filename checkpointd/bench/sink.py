@@ -26,11 +26,11 @@ from typing import IO, TYPE_CHECKING, Any
 
 import zmq
 
-from checkpointd.daemon import heap
-from checkpointd.interpreter import run_module
-from checkpointd.wire.acceptor import Acceptor
+from checkpointd.daemon import malloc
+from checkpointd.util.spawn import run_module
 from checkpointd.wire.frames import HEADER_BYTES
 from checkpointd.wire.keys import KeyStore
+from checkpointd.wire.server import Acceptor
 from checkpointd.wire.sockets import BULK, new_context
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class Flow:
 
 
 def main(kind: str, octets: int, *keys: str) -> None:
-    heap.keep()  # as both daemons do
+    malloc.keep()  # as both daemons do
     if kind == "ours":
         _ours(octets, KeyStore(Path(*keys)))
     elif kind == "tcp":

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.bench.engine import BenchError
-from checkpointd.hypervisor.port import EndReason
-from checkpointd.hypervisor.xen.guard.release import XenDomainOps, release
-from checkpointd.hypervisor.xen.toolstack import savers
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, release
+from checkpointd.hypervisor.xen.toolstack import migration_detect
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -79,7 +79,7 @@ def _end(xl: subprocess.Popen[bytes], pid: Path, domid: int) -> None:
     if xl.poll() is None:
         os.killpg(xl.pid, signal.SIGKILL)
         xl.wait()
-    while savers.helper_of(domid) is not None:  # as long as that process lives, the guest is in its hands
+    while migration_detect.helper_of(domid) is not None:  # as long as that process lives, the guest is in its hands
         time.sleep(LOOK)
 
 

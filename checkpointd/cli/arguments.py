@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.cli.streams import complain
+from checkpointd.cli.stdio import complain
 from checkpointd.daemon import paths
-from checkpointd.errors import UsageError
+from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 from checkpointd.bench.scenarios import NAMES, OF_A_GUEST, Size, scenario
 from checkpointd.cli import arguments
-from checkpointd.errors import UsageError
+from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
 
-    from checkpointd.bench.turns import Figure
+    from checkpointd.bench.interleave import Figure
 
 DESCRIPTION = """\
 Measure what protection costs on this machine. Most scenarios measure checkpointd in turns with a limit of the machine,

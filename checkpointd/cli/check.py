@@ -10,15 +10,15 @@ import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from checkpointd.cli.streams import complain
-from checkpointd.daemon import settings
+from checkpointd.cli.stdio import complain
+from checkpointd.daemon import options as settings
 from checkpointd.daemon.config import PrimaryOptions
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
 
-    from checkpointd.preflight.items import Item
+    from checkpointd.preflight.result import Item
 
 SCHEMA = 1
 
@@ -46,7 +46,7 @@ def run(args: argparse.Namespace) -> int:
     for text in options.warnings:
         complain(text)
     from checkpointd.preflight.gather import gather  # only now: wrong options are reported at once
-    from checkpointd.preflight.judge import exit_code, judge
+    from checkpointd.preflight.local_checks import exit_code, judge
 
     items = judge(gather(options))
     code = exit_code(items)

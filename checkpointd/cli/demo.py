@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon import units
 from checkpointd.daemon.signals import ending_orderly
-from checkpointd.errors import UsageError
+from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
@@ -52,7 +52,7 @@ def _size(text: str) -> str:
 
 
 def run(args: argparse.Namespace) -> int:
-    from checkpointd.demo import show  # slow to import: not for --help
+    from checkpointd.demo import scenario  # slow to import: not for --help
 
     seed = secrets.randbits(31) if args.seed is None else args.seed
     below = _short(args.work_dir)
@@ -64,7 +64,7 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError(f"{error.filename}: no directory for the demo can be made there: {error.strerror}") from error
     try:
         with ending_orderly():
-            figures = show.run(directory, interval=args.interval, memory=args.memory, seed=seed, say=_say)
+            figures = scenario.run(directory, interval=args.interval, memory=args.memory, seed=seed, say=_say)
     finally:
         if args.keep:
             _say(f"logs, keys and input logs are in {directory}")

@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd import __version__
-from checkpointd.authority.processes import is_trusted
 from checkpointd.cli import arguments
-from checkpointd.cli import daemons as fleet
-from checkpointd.daemon import history, paths, roster
+from checkpointd.daemon import client as fleet
+from checkpointd.daemon import history, paths, registry
 from checkpointd.daemon.units import format_size
+from checkpointd.util.proc import is_trusted
 
 if TYPE_CHECKING:
     import argparse
@@ -146,7 +146,7 @@ def learn(host: Host) -> None:
             host.secrets.add(*re.findall(r"^secret (\S+)", path.read_text(errors="replace"), re.MULTILINE))
     with suppress(OSError, ValueError):
         configuration(host)
-    for process in roster.elsewhere():
+    for process in registry.elsewhere():
         with suppress(OSError):
             options(host, process.pid)
 
@@ -224,7 +224,7 @@ def options(host: Host, pid: int) -> str:
 
 def processes(host: Host) -> str:
     lines = []
-    for found in roster.elsewhere():
+    for found in registry.elsewhere():
         with suppress(OSError):  # it has just ended
             lines.append(f"{found.role}, pid {found.pid}, user {found.user}: {options(host, found.pid)}")
     threads = said("ps", "-Lo", "pid,tid,stat,wchan:30,etimes,cputimes,rss,comm", "-p", ",".join(_ours()))

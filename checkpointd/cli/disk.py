@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from checkpointd.authority import arbiter
-from checkpointd.authority.records import OwnershipStore
 from checkpointd.cli import arguments
+from checkpointd.ha import arbiter
+from checkpointd.ha.store import OwnershipStore
 
 if TYPE_CHECKING:
     import argparse
@@ -66,12 +66,12 @@ def run(args: argparse.Namespace) -> int:
     elif args.action in ("assign", "unassign"):
         _assign(args)
     else:
-        from checkpointd.hypervisor.xen.disks import script  # only now: the other actions work without Xen
+        from checkpointd.hypervisor.xen.disks import hotplug  # only now: the other actions work without Xen
 
         if args.action == "vif":
-            script.admit_vif(args.backend, args.state_dir)
+            hotplug.admit_vif(args.backend, args.state_dir)
         else:
-            (script.add if args.action == "add" else script.remove)(args.backend, args.state_dir, args.run_dir)
+            (hotplug.add if args.action == "add" else hotplug.remove)(args.backend, args.state_dir, args.run_dir)
     return 0
 
 
@@ -87,7 +87,7 @@ def _list(state_dir: Path) -> None:
 
 
 def _assign(args: argparse.Namespace) -> None:
-    from checkpointd import overrides  # only now: the hotplug scripts must start quickly
+    from checkpointd.admin import overrides  # only now: the hotplug scripts must start quickly
 
     records = OwnershipStore(args.state_dir)
     try:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.cli.daemons import held_alone
-from checkpointd.daemon import settings
+from checkpointd.daemon import options as settings
+from checkpointd.daemon.client import held_alone
 from checkpointd.daemon.config import ExporterOptions
 
 if TYPE_CHECKING:

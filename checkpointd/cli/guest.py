@@ -11,15 +11,15 @@ from uuid import UUID
 from checkpointd.cli import arguments
 from checkpointd.daemon import units
 from checkpointd.daemon.config import NAMESPACE
-from checkpointd.daemon.settings import integer
-from checkpointd.errors import CheckpointdError, DomainBusyError, NoSuchDomainError, UsageError
-from checkpointd.hypervisor.port import PAGE_SIZE, EndReason
+from checkpointd.daemon.options import integer
+from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
+from checkpointd.util.errors import CheckpointdError, DomainBusyError, NoSuchDomainError, UsageError
 
 if TYPE_CHECKING:
     import argparse
 
+    from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.replay import Difference, Memory
-    from checkpointd.hypervisor.port import DomainInfo
 
 DIFFERS = 1  # exit code of --compare
 
@@ -135,11 +135,11 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _order(args: argparse.Namespace) -> int:
-    from checkpointd.hypervisor.embedded import place, toolstack
+    from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
     found = [
         (namespace, info)
-        for namespace, info in place.read_all(args.run_dir)
+        for namespace, info in domain_dir.read_all(args.run_dir)
         if args.namespace in (None, namespace) and args.domid in (None, info.domid)
     ]
     if args.order == "list":
@@ -168,9 +168,9 @@ def _order(args: argparse.Namespace) -> int:
 
 def _require_alone(info: DomainInfo, run_dir: Path | None) -> None:
     """Raise DomainBusyError if another copy of the guest runs on this machine."""
-    from checkpointd.hypervisor.embedded import place, toolstack
+    from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
-    for namespace, other in place.read_all(run_dir):
+    for namespace, other in domain_dir.read_all(run_dir):
         if other.uuid == info.uuid and other.host != info.host and not toolstack.look(other).paused:
             raise DomainBusyError(
                 f"domain {other.domid} in {namespace} is the same guest, and runs: destroy domain {info.domid} if "
@@ -180,7 +180,7 @@ def _require_alone(info: DomainInfo, run_dir: Path | None) -> None:
 
 def _described(namespace: str, info: DomainInfo) -> str:
     """Describe a guest for people: its state, and what can be done with it."""
-    from checkpointd.hypervisor.embedded import place, toolstack
+    from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
     began = f"by an activation, in term {info.activated_in}" if info.activated_in else "by hand"
     head = f"domain {info.domid} ({info.name}) in {namespace}, started {began}, UUID {info.uuid}"
@@ -193,7 +193,7 @@ def _described(namespace: str, info: DomainInfo) -> str:
         return f"{head}\n  {state}, an engine is attached: see `checkpointd status`"
     if view.shut:
         state += ", its output shut until an engine protects it again"
-    this = place.options_for(namespace, info)
+    this = domain_dir.options_for(namespace, info)
     if view.paused:
         advice = f"""if the other side has taken it over: checkpointd guest destroy {this}
   else: checkpointd guest resume {this}"""
@@ -203,11 +203,11 @@ def _described(namespace: str, info: DomainInfo) -> str:
 
 
 def _run(args: argparse.Namespace) -> int:
-    from checkpointd.hypervisor.embedded import fresh, place
+    from checkpointd.hypervisor.embedded import boot, domain_dir
 
-    reason = fresh.run(
-        fresh.FreshGuest(
-            namespace=str(place.namespace_directory(args.namespace or "primary", args.run_dir)),
+    reason = boot.run(
+        boot.FreshGuest(
+            namespace=str(domain_dir.namespace_directory(args.namespace or "primary", args.run_dir)),
             program=args.program,
             memory=args.memory,
             disk=args.disk,

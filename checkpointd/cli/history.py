@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from checkpointd.cli import arguments
 from checkpointd.cli.status import printable
 from checkpointd.daemon import history
-from checkpointd.errors import StateError
+from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
     import argparse

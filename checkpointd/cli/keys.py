@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.cli import arguments
-from checkpointd.errors import KeyFileError
+from checkpointd.util.errors import KeyFileError
 from checkpointd.wire.keys import KeyStore, parse_public, read_public
 
 if TYPE_CHECKING:

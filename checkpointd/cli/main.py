@@ -14,9 +14,10 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Any
 
-from checkpointd import __version__, errors
-from checkpointd.cli import streams
+from checkpointd import __version__
+from checkpointd.cli import stdio
 from checkpointd.cli.arguments import apply_configuration
+from checkpointd.util import errors
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -96,27 +97,27 @@ def build_parser(command: str | None) -> Parser:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command, and return its exit code (`checkpointd --help` lists them)."""
-    streams.prepare()
+    stdio.prepare()
     try:
         try:
             return _run(list(sys.argv[1:] if argv is None else argv))
         finally:
             sys.stdout.flush()  # here, where a failure can still be told
     except errors.CheckpointdError as error:
-        streams.complain(str(error))
+        stdio.complain(str(error))
         return error.exit_code
     except KeyboardInterrupt:
         return INTERRUPTED
     except BrokenPipeError:  # whoever read our output has gone
-        streams.silence()
+        stdio.silence()
         return PIPE_CLOSED
     except OSError as error:
         if error.filename is None and error.errno not in DISK_TROUBLE:
             raise
-        streams.silence()
+        stdio.silence()
         what = error.filename or "a file (in the state or run directory, or one that was named)"
         remedy = ": run this as the user to whom it belongs" if isinstance(error, PermissionError) else ""
-        streams.complain(f"{what} cannot be used: {error.strerror}{remedy}")
+        stdio.complain(f"{what} cannot be used: {error.strerror}{remedy}")
         return errors.StateError.exit_code
 
 

@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from checkpointd.cli.progress import Progress
-from checkpointd.daemon import settings
+from checkpointd.daemon import options as settings
 from checkpointd.daemon.config import PrimaryOptions
 
 if TYPE_CHECKING:
@@ -32,9 +32,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     options = settings.load(PrimaryOptions, args)
-    from checkpointd import node  # only now: wrong options are reported without loading the engine
+    from checkpointd.primary import main  # only now: wrong options are reported without loading the engine
 
     if not sys.stderr.isatty() or options.log_format != "text":
-        return node.run_primary(options)
+        return main.run_primary(options)
     with Progress("first copy") as progress:
-        return node.run_primary(options, progress.update)
+        return main.run_primary(options, progress.update)

@@ -37,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from checkpointd.archive.restore import Restore, run_restore
+    from checkpointd.snapshot.restore import Restore, run_restore
 
     wanted = Restore(
         source=args.file,

@@ -7,7 +7,7 @@ import textwrap
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import runbook
-from checkpointd.errors import UsageError
+from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse

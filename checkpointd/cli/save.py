@@ -10,7 +10,7 @@ from checkpointd.cli import arguments
 from checkpointd.cli.progress import shown
 from checkpointd.daemon import units
 from checkpointd.daemon.config import NAMESPACE
-from checkpointd.errors import UsageError
+from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
@@ -74,7 +74,7 @@ ARENA_MIN = 1 << 20  # bytes
 def run(args: argparse.Namespace) -> int:
     if args.arena < ARENA_MIN:
         raise UsageError("--arena: at least 1MiB")
-    from checkpointd.archive.save import After, Save, run_save
+    from checkpointd.snapshot.save import After, Save, run_save
 
     after = After.PAUSE if args.pause else After.DESTROY if args.destroy else After.RUN
     wanted = Save(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon import settings
+from checkpointd.daemon import options as settings
 from checkpointd.daemon.config import SecondaryOptions
 
 if TYPE_CHECKING:
@@ -29,6 +29,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     options = settings.load(SecondaryOptions, args)
-    from checkpointd import node  # only now: wrong options are reported without loading the standby
+    from checkpointd.secondary import main  # only now: wrong options are reported without loading the standby
 
-    return node.run_secondary(options)
+    return main.run_secondary(options)

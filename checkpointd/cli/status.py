@@ -13,18 +13,18 @@ import textwrap
 import time
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.authority.arbiter import Reason
 from checkpointd.cli import arguments
-from checkpointd.cli import daemons as fleet
+from checkpointd.daemon import client as fleet
 from checkpointd.daemon import runbook
 from checkpointd.daemon.units import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND, format_size, parse_duration
-from checkpointd.errors import NoSuchDomainError, ProtectionLostError
+from checkpointd.ha.arbiter import Reason
+from checkpointd.util.errors import NoSuchDomainError, ProtectionLostError
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator
 
-    from checkpointd.cli.daemons import Daemon, Guest
+    from checkpointd.daemon.client import Daemon, Guest
 
 SCHEMA = 2
 WIDTH = 100  # columns

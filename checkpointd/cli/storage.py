@@ -8,17 +8,24 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.cli.daemons import entry_of, serving
+from checkpointd.daemon.client import entry_of, serving
+from checkpointd.daemon.control import ask
 from checkpointd.daemon.history import utc
-from checkpointd.daemon.orders import ask
-from checkpointd.errors import CheckpointdError, DaemonError, NoSuchDomainError, StateError, UsageError, VolumeSizeError
+from checkpointd.util.errors import (
+    CheckpointdError,
+    DaemonError,
+    NoSuchDomainError,
+    StateError,
+    UsageError,
+    VolumeSizeError,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from checkpointd.cli.daemons import Guest
-    from checkpointd.daemon import roster
+    from checkpointd.daemon import registry
+    from checkpointd.daemon.client import Guest
 
 RENEW: Final = 1.0  # s between two renewals of a freeze, whose lease is 5 s
 CAPACITY_TIMEOUT: Final = 6.0  # s; the secondary measures its volumes every 2 s, and reports with the next heartbeat
@@ -74,7 +81,7 @@ def resize(run_dir: Path, guest: str) -> int:
     The guest's primary, if it has one, ends its session, grows the disks, and starts a new session. Raises
     VolumeSizeError, with nothing changed, if a volume of the secondary is too small; HypervisorError; DaemonError.
     """
-    from checkpointd.hypervisor.xen.disks import resize as disks  # only now: `freeze` works without Xen
+    from checkpointd.block import resize as disks  # only now: `freeze` works without Xen
 
     primary = _daemon_of(run_dir, "primary", guest)
     uuid = primary[1]["uuid"] if primary else _xen_uuid(run_dir, guest)
@@ -102,7 +109,7 @@ def resize(run_dir: Path, guest: str) -> int:
     return 0
 
 
-def _require_capacity(primary: roster.Entry, wanted: Mapping[str, int]) -> None:
+def _require_capacity(primary: registry.Entry, wanted: Mapping[str, int]) -> None:
     """Raise VolumeSizeError if a volume of the secondary is smaller than `wanted` (bytes by disk)."""
     short: dict[str, int] = {}
 
@@ -129,7 +136,7 @@ def _wait(condition: Callable[[], bool], timeout: float) -> bool:
     return True
 
 
-def _daemon_of(run_dir: Path, role: str, guest: str) -> tuple[roster.Entry, Guest] | None:
+def _daemon_of(run_dir: Path, role: str, guest: str) -> tuple[registry.Entry, Guest] | None:
     """Return what serving() does, with the daemon as its entry in the run directory."""
     found = serving(run_dir, role, guest)
     return None if found is None else (entry_of(found[0]), found[1])

@@ -11,7 +11,6 @@ import sys
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import StreamError
 from checkpointd.stream import bodies, files
 from checkpointd.stream.convert import Converter
 from checkpointd.stream.libxl import LibxlHeader, LibxlType, XlHeader
@@ -19,6 +18,7 @@ from checkpointd.stream.reader import BrokenStreamError, Content, Reader, Record
 from checkpointd.stream.records import PFN_MASK, DomainHeader, DomainType, ImageHeader, Layer, PageType, RecordType
 from checkpointd.stream.verify import Report, Shape, Verifier, verify
 from checkpointd.stream.writer import encode
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     import argparse

@@ -10,15 +10,15 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.cli import arguments
-from checkpointd.cli import daemons as fleet
 from checkpointd.cli.status import called, printable, short, table
+from checkpointd.daemon import client as fleet
 from checkpointd.daemon.units import SECOND
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Iterator
 
-    from checkpointd.cli.daemons import Daemon, Guest
+    from checkpointd.daemon.client import Daemon, Guest
 
 WIDTH: Final = 80  # columns
 SHOW_EVERY: Final = 1.0  # s

@@ -3,7 +3,7 @@
 
 #include <string.h>
 
-#include "kernel.h"
+#include "simd.h"
 
 #define WORDS_SIZE (CK_SLOT_PAGES * sizeof(uint64_t))
 

@@ -3,7 +3,7 @@
 
 #include <string.h>
 
-#include "kernel.h"
+#include "simd.h"
 
 #define BLOCK_SIZE (CK_BLOCK_WORDS * sizeof(uint64_t))
 

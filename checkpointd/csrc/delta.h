@@ -13,8 +13,8 @@
 #include <stdint.h>
 
 #include "bitmap.h"
-#include "history.h"
-#include "kernel.h"
+#include "page_cache.h"
+#include "simd.h"
 #include "scatter.h"
 
 /* The longest body that a record of `length` bytes can get: each page whole, and a bit for each word. */

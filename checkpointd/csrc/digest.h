@@ -24,7 +24,7 @@
 
 #include <stdint.h>
 
-#include "kernel.h"
+#include "simd.h"
 
 #define CK_DIGEST_SIZE 16u /* bytes */
 

@@ -3,7 +3,7 @@
  *
  * An adapter fills one `struct ck_hypervisor` for each domain it attaches to and hands its address to the
  * native pause, which calls through it without ever touching Python. The Python half of the port is
- * checkpointd/hypervisor/port.py.
+ * checkpointd/hypervisor/base.py.
  *
  * Rules for every function:
  *  - returns 0 (some return a count) on success and a negative errno on failure; never aborts;

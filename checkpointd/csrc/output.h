@@ -1,6 +1,6 @@
 /*
  * The output port, C half: how the pause ends an epoch for what leaves the guest's host, such as packets
- * and writes to disks. The Python half is checkpointd/output/port.py.
+ * and writes to disks. The Python half is checkpointd/net/base.py.
  *
  * The pause closes each output of its list, in order, once all of the epoch's memory is staged and while the
  * guest is still suspended. What the guest sends before belongs to this epoch, what it sends later to the next.

@@ -16,7 +16,7 @@
 
 #include "arena.h"
 #include "digest.h"
-#include "helpers.h"
+#include "copy_threads.h"
 #include "mappings.h"
 #include "output.h"
 

@@ -8,7 +8,7 @@
 
 #include "arena.h"
 #include "hypervisor.h"
-#include "kernel.h"
+#include "simd.h"
 
 #ifndef MADV_POPULATE_WRITE
 #define MADV_POPULATE_WRITE 23 /* asm-generic/mman-common.h */

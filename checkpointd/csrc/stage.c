@@ -3,7 +3,7 @@
 
 #include <string.h>
 
-#include "kernel.h"
+#include "simd.h"
 
 #define GROUP CK_BATCH /* pages that are found before they are copied */
 #define GRAIN 32u  /* pages that one thread copies before it looks for more: some 20 us */

@@ -1,4 +1,4 @@
-"""The options of each daemon: one table for each role, which checkpointd.daemon.settings reads.
+"""The options of each daemon: one table for each role, which checkpointd.daemon.options reads.
 
 Durations are integer nanoseconds, sizes integer bytes. Bounds keep a typing error (``5s`` for ``5ms``) from becoming an
 outage; not every value between them is wise.
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar
 
 from checkpointd.daemon import paths
-from checkpointd.daemon.settings import (
+from checkpointd.daemon.options import (
     Endpoint,
     Listen,
     Removed,

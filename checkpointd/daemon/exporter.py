@@ -12,11 +12,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon import logs, roster, signals, systemd
-from checkpointd.daemon.health import HealthServer
+from checkpointd.daemon import logs, registry, signals, systemd
+from checkpointd.daemon.control import ask
+from checkpointd.daemon.http import HealthServer
 from checkpointd.daemon.metrics import ExporterMetrics
-from checkpointd.daemon.orders import ask
-from checkpointd.errors import CheckpointdError
+from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -56,14 +56,14 @@ def run(options: ExporterOptions, left_shut: Callable[[], list[dict[str, str]]])
 
 def metrics_of_host(run_dir: Path, own: ExporterMetrics) -> str:
     """Return the metrics of all daemons that run, and `own`, which tells which of them did not answer."""
-    entries = roster.running(run_dir)
+    entries = registry.running(run_dir)
     with ThreadPoolExecutor(ASKED_AT_ONCE) as pool:
         texts = list(pool.map(_metrics_of, entries))
     own.answered({(entry.role, entry.id): text is not None for entry, text in zip(entries, texts, strict=True)})
     return joined([own.text(), *(text for text in texts if text is not None)])
 
 
-def _metrics_of(entry: roster.Entry) -> str | None:
+def _metrics_of(entry: registry.Entry) -> str | None:
     try:
         return str(ask(entry, "metrics"))
     except CheckpointdError as error:

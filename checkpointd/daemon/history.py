@@ -18,8 +18,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from checkpointd.closing import Closing
-from checkpointd.directories import make_private
+from checkpointd.util.closing import Closing
+from checkpointd.util.fs import make_private
 
 if TYPE_CHECKING:
     from pathlib import Path

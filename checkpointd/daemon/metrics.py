@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from prometheus_client import Histogram, Summary
 from prometheus_client.core import GaugeMetricFamily
 
-from checkpointd.daemon.series import NS, SECONDS, Follow, GuestMetrics, Metrics, each
+from checkpointd.daemon.collector import NS, SECONDS, Follow, GuestMetrics, Metrics, each
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from prometheus_client import Metric
 
     from checkpointd.native import MappingStats, Outcome
-    from checkpointd.output.port import OutputStats
+    from checkpointd.net.base import OutputStats
 
 # Buckets in seconds for how long output is held: a fraction of the interval, or much longer once the standby is lost.
 HELD = (*SECONDS[6:], 5.0, 10.0, 30.0, 60.0, 300.0)

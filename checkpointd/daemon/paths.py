@@ -13,8 +13,8 @@ import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.directories import make_private
-from checkpointd.errors import StateError, UsageError
+from checkpointd.util.errors import StateError, UsageError
+from checkpointd.util.fs import make_private
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import re
 
-from checkpointd.errors import UsageError
+from checkpointd.util.errors import UsageError
 
 NANOSECOND = 1
 MICROSECOND = 1_000
@@ -48,7 +48,7 @@ class BadValueError(UsageError, argparse.ArgumentTypeError):
     """The text of an option's value is not valid.
 
     As an ArgumentTypeError it may leave an argparse ``type=`` function: argparse names the option and keeps the
-    message. checkpointd.daemon.settings names the option itself.
+    message. checkpointd.daemon.options names the option itself.
     """
 
 

@@ -13,7 +13,7 @@ import socket
 from functools import cache
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import CheckpointdError
+from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

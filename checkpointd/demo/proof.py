@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd import native
+from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
-from checkpointd.hypervisor.port import PAGE_SIZE
 from checkpointd.stream.image import read_image
 
 if TYPE_CHECKING:

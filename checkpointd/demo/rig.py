@@ -17,13 +17,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
-from checkpointd.authority.processes import HostIdentity, kill
-from checkpointd.closing import Closing
-from checkpointd.daemon import roster
-from checkpointd.daemon.orders import ask
+from checkpointd.daemon import registry
+from checkpointd.daemon.control import ask
 from checkpointd.demo.ports import free_port
-from checkpointd.errors import CheckpointdError
-from checkpointd.interpreter import run_module
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.proc import HostIdentity, kill
+from checkpointd.util.spawn import run_module
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -149,7 +149,7 @@ class Rig(Closing):
 
     def start(self, name: str, *arguments: str, faults: str = "") -> Daemon:
         """Start `checkpointd ARGUMENTS` as a process. `name` is unique among those that live. `faults`: rules of
-        checkpointd.faults.
+        checkpointd.util.failpoints.
         """
         number = len(self.daemons)
         log = self.directory / "logs" / f"{number:02}-{name}.log"
@@ -223,9 +223,9 @@ class Rig(Closing):
             with suppress(CheckpointdError):
                 yield ask(entry, "status")
 
-    def entries(self, role: str) -> list[roster.Entry]:
+    def entries(self, role: str) -> list[registry.Entry]:
         """Return the daemons of that role, as the run directory lists them."""
-        return [entry for entry in roster.running(self.run_dir) if entry.role == role]
+        return [entry for entry in registry.running(self.run_dir) if entry.role == role]
 
     def logs(self) -> str:
         return "\n".join(daemon.tail() for daemon in self.daemons)

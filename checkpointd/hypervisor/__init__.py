@@ -1,1 +1,1 @@
-"""The hypervisor port (port.py), which says what checkpointd needs of a hypervisor, and its two adapters."""
+"""The hypervisor port (base.py), which says what checkpointd needs of a hypervisor, and its two adapters."""

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from checkpointd.domain import CpuPolicy
-from checkpointd.errors import HypervisorError
-from checkpointd.hypervisor.port import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.util.domain import CpuPolicy
+from checkpointd.util.errors import HypervisorError
 
 _MEMINFO: Final = Path("/proc/meminfo")
 _MAP_COUNT: Final = Path("/proc/sys/vm/max_map_count")
@@ -39,9 +39,9 @@ def most_mapped(hypervisor: str, guest_octets: int, wanted: int | None) -> int:
     most = max(guest_octets, EXTENT_PAGES * PAGE_SIZE) if wanted is None else wanted
     if hypervisor != "xen":
         return most
-    from checkpointd.hypervisor.xen import survey
+    from checkpointd.hypervisor.xen import inspection
 
-    if wanted is None and not survey.is_pv_dom0():
+    if wanted is None and not inspection.is_pv_dom0():
         most = MAPPED_WITH_MEMORY
     return min(most, mappable())
 
@@ -60,10 +60,10 @@ def measure(hypervisor: str) -> Capacity:
     memory = available_memory()
     if hypervisor != "xen":
         return Capacity(memory, memory)
-    from checkpointd.hypervisor.xen import survey  # only where there is a Xen to ask
+    from checkpointd.hypervisor.xen import inspection  # only on a Xen host
     from checkpointd.hypervisor.xen.toolstack import needs
 
-    host = survey.host()
+    host = inspection.host()
     return Capacity(
         memory, host.guest_memory_free, host.xen, host.cpu, host.ballooned, mappable(), emulator=needs.emulator()
     )

@@ -18,8 +18,9 @@ from __future__ import annotations
 from checkpointd.native.arena import Arena
 from checkpointd.native.bitmap import Bitmap
 from checkpointd.native.checkpoint import TOO_MANY, Late, Outcome, let_go, live_round, pause
+from checkpointd.native.copy_threads import Helpers, spare_processors
+from checkpointd.native.delta import History, Reduction, body_size, expand
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
-from checkpointd.native.helpers import Helpers, spare_processors
 from checkpointd.native.image import (
     check_record,
     check_words,
@@ -34,7 +35,6 @@ from checkpointd.native.image import (
 )
 from checkpointd.native.library import address_of, kernel, refuse_stale
 from checkpointd.native.mappings import Mappings, MappingStats
-from checkpointd.native.reduce import History, Reduction, body_size, expand
 from checkpointd.native.selftest import self_test
 
 __all__ = [

@@ -6,9 +6,9 @@ import errno
 import mmap
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import NativeError
 from checkpointd.native.library import MAX_PFNS, ffi, lib
 from checkpointd.native.memory import reserve
+from checkpointd.util.errors import NativeError
 
 if TYPE_CHECKING:
     from checkpointd._native import CData

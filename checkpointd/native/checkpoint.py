@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import HypervisorError, NativeError
 from checkpointd.native.bitmap import handle_of
 from checkpointd.native.digest import DIGEST_SIZE
 from checkpointd.native.library import ffi, lib
+from checkpointd.util.errors import HypervisorError, NativeError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from checkpointd._native import CData
     from checkpointd.native.arena import Arena
     from checkpointd.native.bitmap import Bitmap
+    from checkpointd.native.copy_threads import Helpers
     from checkpointd.native.digest import DigestKey
-    from checkpointd.native.helpers import Helpers
     from checkpointd.native.mappings import Mappings
 
 TOO_MANY = lib.CK_TOO_MANY  # Outcome.status: the dirty set does not fit the arena

@@ -7,7 +7,7 @@ import runpy
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import INSTALL_AGAIN, NativeError
+from checkpointd.util.errors import INSTALL_AGAIN, NativeError
 
 try:
     from checkpointd._native import ffi, lib

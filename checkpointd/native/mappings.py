@@ -7,8 +7,8 @@ import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import INSTALL_AGAIN, BlindError, HostLostError, HypervisorError
 from checkpointd.native.library import MAX_PFNS, PAGE_SIZE, ffi, lib
+from checkpointd.util.errors import INSTALL_AGAIN, BlindError, HostLostError, HypervisorError
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

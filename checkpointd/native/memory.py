@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import mmap
 
-from checkpointd.errors import CheckpointdError
+from checkpointd.util.errors import CheckpointdError
 
 
 def reserve(octets: int, option: str) -> mmap.mmap:

@@ -7,9 +7,9 @@ from __future__ import annotations
 import hashlib
 import mmap
 
-from checkpointd.errors import NativeError
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
 from checkpointd.native.library import PAGE_SIZE, ffi, kernels, lib
+from checkpointd.util.errors import NativeError
 
 # Lengths of test data, in bytes: nothing, around a vector and a cache line, around a block, several blocks.
 LENGTHS = (0, 1, 31, 32, 33, 63, 64, 65, 4095, 4096, 4097, 8192, 12345)

@@ -1,1 +1,3 @@
-"""Finds out whether protection would begin and a failover would work: gather.py collects facts, judge.py judges."""
+"""Finds out whether protection would begin and a failover would work: gather.py collects facts, local_checks.py
+judges.
+"""

@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from checkpointd.domain import CpuPolicy
+from checkpointd.util.domain import CpuPolicy
 
 if TYPE_CHECKING:
-    from checkpointd.errors import CheckpointdError
+    from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.capacity import Capacity
-    from checkpointd.hypervisor.port import DomainInfo
     from checkpointd.hypervisor.xen.devices import Device
-    from checkpointd.hypervisor.xen.fitness import Build
-    from checkpointd.output.fitness import Obstacles
-    from checkpointd.wire.checks import Checked
+    from checkpointd.hypervisor.xen.eligibility import Build
+    from checkpointd.net.checks import Obstacles
+    from checkpointd.util.errors import CheckpointdError
+    from checkpointd.wire.preflight import Checked
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,25 +15,28 @@ from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
 import checkpointd
-from checkpointd import native, node, start_gate
-from checkpointd.authority.command import unusable
-from checkpointd.authority.processes import boot_id
-from checkpointd.daemon import orders, roster
+from checkpointd import native
+from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import PrimaryOptions
-from checkpointd.domain import identity_of
-from checkpointd.errors import CheckpointdError
+from checkpointd.ha import start_gate
+from checkpointd.ha.fencing.command import unusable
+from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.capacity import measure
-from checkpointd.hypervisor.port import EndReason
-from checkpointd.hypervisor.xen import survey, versions
+from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.hypervisor.xen import inspection, versions
 from checkpointd.hypervisor.xen.devices import Allowances, devices_of
-from checkpointd.output import shared_link
-from checkpointd.preflight.ask import TIMEOUT, ask
+from checkpointd.net import shared_link
+from checkpointd.preflight.client import TIMEOUT, ask
 from checkpointd.preflight.facts import DomainFacts, Engine, Facts, Wanted
-from checkpointd.wire.checks import Check
+from checkpointd.primary import main
+from checkpointd.util.domain import identity_of
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.proc import boot_id
+from checkpointd.wire.preflight import Check
 from checkpointd.wire.sockets import new_context
 
 if TYPE_CHECKING:
-    from checkpointd.hypervisor.port import DomainInfo, Hypervisor
+    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
     from checkpointd.preflight.facts import Peer
 
 NOBODY: Final = str(UUID(int=0))  # the UUID in CHECK if no guest was found
@@ -65,7 +68,7 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
         tested=tuple(f"{major}.{minor}" for major, minor in versions.TESTED),
     )
     if kind == "xen":
-        facts = replace(facts, may_call_xen=os.access(survey.PRIVCMD, os.R_OK | os.W_OK))
+        facts = replace(facts, may_call_xen=os.access(inspection.PRIVCMD, os.R_OK | os.W_OK))
     try:
         native.self_test()
     except CheckpointdError as error:
@@ -73,9 +76,9 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
     generations: tuple[str, ...] = ()
     try:
         facts = replace(facts, here=measure(kind))
-        # Accept any release of Xen here: judge.py says whether tests have run on it.
+        # Accept any release of Xen here: local_checks.py says whether tests have run on it.
         allow = Allowances(disk=True, output=True, untested=True)
-        hypervisor = node.choose_hypervisor(kind, options.run_dir, options.namespace, allow)
+        hypervisor = choose_hypervisor(kind, options.run_dir, options.namespace, allow)
     except CheckpointdError as error:
         facts = replace(facts, hypervisor_trouble=error)
     else:
@@ -113,9 +116,9 @@ def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | Ch
 def _with_status(engine: Engine, info: DomainInfo, run_dir: Path) -> Engine:
     """Add what the guest's primary reports. Returns `engine` unchanged if no primary answers."""
     with suppress(CheckpointdError):
-        for entry in roster.running(run_dir):
+        for entry in registry.running(run_dir):
             if (entry.role, entry.id, entry.domid) == ("primary", info.uuid, info.domid):
-                status = orders.ask(entry, "status")
+                status = control.ask(entry, "status")
                 return replace(engine, pid=entry.pid, secondary=status.get("secondary"), problem=status["not_ready"])
     return engine
 
@@ -136,21 +139,21 @@ def _embedded_domain(info: DomainInfo) -> DomainFacts:
 
 
 def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
+    from checkpointd.block.kernel_modules import missing_modules
     from checkpointd.hypervisor.xen import lib
-    from checkpointd.hypervisor.xen.disks.kernel import missing_modules
-    from checkpointd.hypervisor.xen.guard import state
-    from checkpointd.hypervisor.xen.toolstack import autostart, commands
+    from checkpointd.hypervisor.xen.recovery import engine_state
+    from checkpointd.hypervisor.xen.toolstack import autostart, xl
     from checkpointd.hypervisor.xen.vifs import obstacles_for, policers_for
 
     libs = lib.open_libs(untested=True)
-    left = state.load(run_dir, info.domid)
+    left = engine_state.load(run_dir, info.domid)
     engine = Engine(left.engine.pid, left.engine_lives) if left else None
     attached = engine is not None and engine.alive
     described = lib.ffi.new("struct xen_dominfo *")
     status = lib.lib.xen_domain_state(libs, info.domid, described)
     lib.check(status, f"Xen does not describe domain {info.domid}")
-    look = survey.survey(info.domid, engine_attached=attached)
-    config = commands.configuration(info.domid)
+    look = inspection.survey(info.domid, engine_attached=attached)
+    config = xl.configuration(info.domid)
     store = lib.Store(libs)
     try:
         devices = devices_of(store, info.domid)
@@ -182,8 +185,8 @@ def _state(flags: int, *, attached: bool) -> str:
     """Return the state of a Xen guest, as DomainFacts names it. A guest that an engine has stopped for an epoch counts
     as running.
     """
-    from checkpointd.hypervisor.xen.facts import end_of
     from checkpointd.hypervisor.xen.lib import lib
+    from checkpointd.hypervisor.xen.shutdown_reason import end_of
 
     end = end_of(flags)
     if end is not None:
@@ -198,7 +201,7 @@ def _state(flags: int, *, attached: bool) -> str:
 
 def _other_side(facts: Facts, options: PrimaryOptions, timeout: float, generations: tuple[str, ...]) -> Facts:
     try:
-        keys, endpoint = node.initiator_keys(options)
+        keys, endpoint = main.initiator_keys(options)
     except CheckpointdError as error:
         return replace(facts, keys_trouble=error)
     info = facts.domain.info if isinstance(facts.domain, DomainFacts) else None

@@ -10,7 +10,6 @@ import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Protocol, Self
 
-from checkpointd.errors import StreamError
 from checkpointd.stream.records import (
     PAGE_SIZE,
     PFN_MASK,
@@ -21,6 +20,7 @@ from checkpointd.stream.records import (
     RecordType,
     check_size,
 )
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

@@ -9,8 +9,8 @@ import sys
 import tempfile
 from typing import TYPE_CHECKING, BinaryIO, cast
 
-from checkpointd.directories import sync_names
-from checkpointd.errors import StreamError, UsageError
+from checkpointd.util.errors import StreamError, UsageError
+from checkpointd.util.fs import sync_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import StreamError
 from checkpointd.stream.bodies import PageData
 from checkpointd.stream.files import read_chunks
 from checkpointd.stream.reader import Reader, Record
 from checkpointd.stream.records import Layer, RecordType
 from checkpointd.stream.verify import Shape, Verifier
 from checkpointd.stream.writer import encode
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

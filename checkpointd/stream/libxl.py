@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, ClassVar, Self
 
-from checkpointd.errors import StreamError
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from checkpointd.stream.records import Octets

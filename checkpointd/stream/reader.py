@@ -27,7 +27,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
-from checkpointd.errors import StreamError
 from checkpointd.stream.libxl import (
     LIBXL_IDENT,
     LIBXL_OPTION_BE,
@@ -55,6 +54,7 @@ from checkpointd.stream.records import (
     padding_of,
     type_name,
 )
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator

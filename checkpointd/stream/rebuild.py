@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.errors import StreamError
 from checkpointd.stream.libxl import LibxlType
 from checkpointd.stream.reader import Event, Reader, Record
 from checkpointd.stream.records import Layer, RecordType
 from checkpointd.stream.verify import Verifier
 from checkpointd.stream.writer import encode
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

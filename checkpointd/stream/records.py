@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 from typing import ClassVar, Self
 
-from checkpointd.errors import StreamError
+from checkpointd.util.errors import StreamError
 
 Octets = bytes | bytearray | memoryview
 

@@ -24,11 +24,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import StreamError
 from checkpointd.stream.bodies import page_data_head
 from checkpointd.stream.libxl import LibxlHeader, LibxlType, XlHeader
 from checkpointd.stream.records import BATCH_MAX, PAGE_SIZE, RECORD_HEADER, Octets, RecordType
 from checkpointd.stream.writer import check_static, check_tail, record, record_header
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

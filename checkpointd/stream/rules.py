@@ -10,7 +10,6 @@ import struct
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import StreamError
 from checkpointd.stream.bodies import census
 from checkpointd.stream.libxl import (
     LIBXL_OPTION_LEGACY,
@@ -36,6 +35,7 @@ from checkpointd.stream.records import (
     PageType,
     RecordType,
 )
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

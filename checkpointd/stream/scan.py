@@ -10,10 +10,10 @@ import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, BinaryIO
 
-from checkpointd.errors import StreamError
 from checkpointd.stream.libxl import XL_MAGIC, LibxlHeader, LibxlType
 from checkpointd.stream.reader import Reader
 from checkpointd.stream.records import RECORD_HEADER, RECORD_MAX, DomainHeader, RecordType, padding_of
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from checkpointd.errors import StreamError
 from checkpointd.stream.bodies import page_data_head
 from checkpointd.stream.reader import Record
 from checkpointd.stream.records import (
@@ -29,6 +28,7 @@ from checkpointd.stream.records import (
     padding_of,
     split_records,
 )
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

@@ -9,11 +9,11 @@ import uuid
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.baseline import REGIONS_MAX, Baseline, SyncPoints, compress, decompress
-from checkpointd.domain import DomainInfo, HostIdentity
-from checkpointd.wire import checks, fields
-from checkpointd.wire.checks import DISKS_MAX as DISKS_MAX
-from checkpointd.wire.resume import PACKED_MAX, ResumePoint
+from checkpointd.block.tracking.baseline import REGIONS_MAX, Baseline, SyncPoints, compress, decompress
+from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.wire import fields, preflight
+from checkpointd.wire.preflight import DISKS_MAX as DISKS_MAX
+from checkpointd.wire.resync_state import PACKED_MAX, ResumePoint
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -42,7 +42,7 @@ class SyncedDisks:
 
 def as_sent(info: DomainInfo) -> DomainInfo:
     """Make the guest's name fit to travel, because toolstacks take any text for one."""
-    return replace(info, name=fields.one_line(info.name, checks.NAME_MAX))
+    return replace(info, name=fields.one_line(info.name, preflight.NAME_MAX))
 
 
 def encode_info(info: DomainInfo) -> dict[str, Any]:
@@ -57,7 +57,7 @@ def decode_info(document: Fields) -> DomainInfo:
     info = DomainInfo(
         uuid=guest_uuid,
         domid=document.integer("domid", 0, DOMID_MAX),
-        name=document.text("name", checks.NAME_MAX),
+        name=document.text("name", preflight.NAME_MAX),
         nr_pfns=nr_pfns,
         ram_pages=document.integer("ram_pages", 0, nr_pfns),
         hypervisor=document.text("hypervisor", 32, 1),

@@ -10,7 +10,7 @@ import binascii
 import json
 from typing import TYPE_CHECKING, NoReturn
 
-from checkpointd.domain import GENERATIONS_MAX
+from checkpointd.util.domain import GENERATIONS_MAX
 from checkpointd.wire.frames import I64_MAX, FrameError
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
-from checkpointd.errors import WireError
+from checkpointd.util.errors import WireError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Final
 import zmq
 from zmq.utils import z85
 
-from checkpointd.directories import make_private, sync_names
-from checkpointd.errors import KeyFileError
+from checkpointd.util.errors import KeyFileError
+from checkpointd.util.fs import make_private, sync_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable

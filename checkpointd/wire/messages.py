@@ -13,17 +13,17 @@ from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, TypeAlias, assert_never
 
-from checkpointd.domain import EndReason
-from checkpointd.wire import checks, domains, fields
-from checkpointd.wire.checks import Check as Check
-from checkpointd.wire.checks import Checked as Checked
+from checkpointd.util.domain import EndReason
+from checkpointd.wire import domains, fields, preflight
 from checkpointd.wire.domains import SyncedDisks as SyncedDisks  # noqa: TC001 - for users of this module
 from checkpointd.wire.frames import FLAG, REGIONS_MAX, U32_MAX, Channel, FrameError, Header, Kind, pack, unpack_message
+from checkpointd.wire.preflight import Check as Check
+from checkpointd.wire.preflight import Checked as Checked
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from checkpointd.domain import DomainInfo, HostIdentity
+    from checkpointd.util.domain import DomainInfo, HostIdentity
     from checkpointd.wire.frames import Octets
 
 SEED_BYTES: Final = 32
@@ -57,9 +57,9 @@ class Hello:
     first_epoch: int  # number of the first epoch that this session will ship
     resume: bool  # the secondary has answered this session by Welcome before
     # The primary may have the secondary's host switched off once that is silent (--standby-fence-command), so the two
-    # take turns (checkpointd/turns.py).
+    # take turns (checkpointd/ha/fencing/windows.py).
     fences: bool = False
-    generations: tuple[str, ...] = ()  # the ancestry of the guest's data, oldest first (authority/ownership.py)
+    generations: tuple[str, ...] = ()  # the ancestry of the guest's data, oldest first (ha/ownership.py)
 
     # The seed is secret and the records are long: neither belongs in a log.
     def __repr__(self) -> str:
@@ -342,9 +342,9 @@ def encode(message: Message, *, session: int, term: int) -> list[bytes]:
         case Regions(number, epoch, digests):
             kind, payload = Kind.REGIONS, _packed(_NUMBER, number) + digests
         case Check():
-            kind, payload = Kind.CHECK, checks.encode_check(message)
+            kind, payload = Kind.CHECK, preflight.encode_check(message)
         case Checked():
-            kind, payload = Kind.CHECKED, checks.encode_checked(message)
+            kind, payload = Kind.CHECKED, preflight.encode_checked(message)
         case StartRequest():
             kind, payload = Kind.START_REQUEST, fields.dumps(asdict(message))
         case StartReply(code, text):
@@ -412,9 +412,9 @@ def decode_payload(header: Header, payload: Octets) -> Message:
         case Kind.RETIRED:
             return Retired(header.session)
         case Kind.CHECK:
-            return checks.decode_check(_json(header, payload))
+            return preflight.decode_check(_json(header, payload))
         case Kind.CHECKED:
-            return checks.decode_checked(_json(header, payload))
+            return preflight.decode_checked(_json(header, payload))
         case Kind.START_REQUEST:
             return _decode_start_request(_json(header, payload))
         case Kind.START_REPLY:
@@ -448,9 +448,9 @@ def _as_sent(message: Message) -> Message:
         case StartReply(code, text):
             return StartReply(code, fields.one_line(text, TEXT_MAX))
         case Check(name=name):
-            return replace(message, name=fields.one_line(name, checks.NAME_MAX))
+            return replace(message, name=fields.one_line(name, preflight.NAME_MAX))
         case Checked():
-            return checks.as_sent(message)
+            return preflight.as_sent(message)
     return message
 
 
@@ -498,7 +498,7 @@ def _decode_start_request(document: fields.Fields) -> StartRequest:
     request = StartRequest(
         domains.decode_uuid(document),
         document.generations("generations"),
-        document.text("domain", checks.NAME_MAX),
+        document.text("domain", preflight.NAME_MAX),
         document.boolean("discarded"),
     )
     document.done()

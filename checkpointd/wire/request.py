@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import zmq
 
-from checkpointd.errors import WireError
-from checkpointd.wire import dialling
+from checkpointd.util.errors import WireError
+from checkpointd.wire import connect_errors
 from checkpointd.wire.frames import Channel, FrameError, unpack_message
 from checkpointd.wire.messages import decode_payload, encode
 from checkpointd.wire.sockets import DIALLED_HANDSHAKE_MS, next_event, watched_dealer
@@ -49,7 +49,7 @@ class Connection:
 @contextmanager
 def connect(context: Context, endpoint: Endpoint, keys: KeyPair, timeout: float) -> Iterator[Connection]:
     """Connect to a secondary within `timeout` s. The handshake gets the time that it needs. Raises WireError."""
-    with watched_dealer(context, endpoint, keys, dialling.EVENTS) as (socket, monitor):
+    with watched_dealer(context, endpoint, keys, connect_errors.EVENTS) as (socket, monitor):
         yield Connection(socket, endpoint, _handshake(monitor, endpoint, timeout))
 
 
@@ -57,10 +57,10 @@ def _handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
     """Wait until the secondary has accepted our key, and return how many seconds that took. Raises WireError with the
     reason if it does not accept the key.
     """
-    attempt = dialling.Dialling(endpoint)
+    attempt = connect_errors.Dialling(endpoint)
     began_ns = time.monotonic_ns()
     attempt.begin(began_ns)
-    trouble = dialling.NOBODY.format(endpoint)
+    trouble = connect_errors.NOBODY.format(endpoint)
     left = _countdown(timeout)
     while monitor.poll(round(left() * 1000)):
         event = next_event(monitor)

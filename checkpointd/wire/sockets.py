@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import zmq
 
-from checkpointd.errors import WireError
+from checkpointd.util.errors import WireError
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, CONTROL_PAYLOAD_MAX
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import zmq
 from zmq.utils import z85
 
-from checkpointd.errors import KeyFileError
+from checkpointd.util.errors import KeyFileError
 from checkpointd.wire.sockets import ZAP_DOMAIN
 from checkpointd.wire.wake import Wake
 

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import shtab
-from command_line import commands, options, subcommands, usage, whole
 
 from checkpointd import __version__
 from checkpointd.cli.main import COMMANDS, exit_codes
+from tests.support.docs.command_line import commands, options, subcommands, usage, whole
 
 if TYPE_CHECKING:
     import argparse

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from checkpointd.hypervisor.port import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.wire.frames import AUDIT_ENTRY
 
 if TYPE_CHECKING:

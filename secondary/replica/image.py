@@ -11,21 +11,20 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.errors import StateError
-from checkpointd.hypervisor.port import EXTENT_PAGES, PAGE_SIZE
-from checkpointd.secondary.arrival.content import GONE, PAGES, ZERO
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.secondary.receive.content import GONE, PAGES, ZERO
 from checkpointd.stream.bodies import page_data_head, words_of
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record_header
+from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
-    from checkpointd.secondary.arrival.content import Part
+    from checkpointd.secondary.receive.content import Part
+    from checkpointd.secondary.replica.audit import PageDigester
     from checkpointd.wire.frames import Octets
-
-    from .audit import PageDigester
 
 log = logging.getLogger(__name__)
 

@@ -14,9 +14,9 @@ import zlib
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Self
 
-from checkpointd.authority.processes import HostIdentity, boot_id, is_this_boot
-from checkpointd.authority.volumes import Epoch
-from checkpointd.hypervisor.port import DomainInfo
+from checkpointd.block.superblock import Epoch
+from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.util.proc import HostIdentity, boot_id, is_this_boot
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -6,15 +6,14 @@ import os
 from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.hypervisor.port import PAGE_SIZE
-from checkpointd.secondary.arrival.budget import Reservation
-from checkpointd.secondary.arrival.content import GONE
-
-from .image import Memory, NoRoomError, lay, runs, words_with_memory
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.secondary.receive.budget import Reservation
+from checkpointd.secondary.receive.content import GONE
+from checkpointd.secondary.replica.image import Memory, NoRoomError, lay, runs, words_with_memory
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.arrival.budget import Budget
-    from checkpointd.secondary.arrival.content import Part
+    from checkpointd.secondary.receive.budget import Budget
+    from checkpointd.secondary.receive.content import Part
 
 WORD = 8  # bytes of a pfn word
 

@@ -7,24 +7,23 @@ from contextlib import suppress
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from checkpointd import faults, native
-from checkpointd.errors import StateError
-from checkpointd.secondary.arrival.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, REDUCED, ZERO, ReducedPages
-from checkpointd.secondary.arrival.expander import Expander, NotHeldError
+from checkpointd import native
+from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, REDUCED, ZERO, ReducedPages
+from checkpointd.secondary.receive.decompressor import Expander, NotHeldError
+from checkpointd.secondary.replica.audit import compare
+from checkpointd.secondary.replica.image import Image, NoRoomError, lay, words_with_memory
+from checkpointd.secondary.replica.overlay import Overlay
 from checkpointd.stream.bodies import words_of
-
-from .audit import compare
-from .image import Image, NoRoomError, lay, words_with_memory
-from .overlay import Overlay
+from checkpointd.util import failpoints
+from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from checkpointd.secondary.arrival.budget import Budget
-    from checkpointd.secondary.arrival.content import Part
+    from checkpointd.secondary.receive.budget import Budget
+    from checkpointd.secondary.receive.content import Part
+    from checkpointd.secondary.replica.audit import PageDigester
     from checkpointd.wire.frames import Digester, Octets
-
-    from .audit import PageDigester
 
 
 class State(StrEnum):
@@ -133,7 +132,7 @@ class Replica(Image):
             self.state = State.TORN
             if self._overlay:
                 self._overlay.merge(self.address, self.populated)
-            faults.point("secondary.mid-commit")
+            failpoints.point("secondary.mid-commit")
             lay(part, self.address, self.nr_pfns, self.populated)
             self.context, self.devices = part[CONTEXT], part[DEVICES]
             self.epoch = part.epoch

@@ -1,7 +1,7 @@
 """Work on one guest's replica, done by the only thread that may touch it (`replica-UUID`).
 
 ReplicaWorker owns the replica, the restorer that makes a guest of it, and the digest key of the session. With the
-replica, which is the guest's memory, it leads the guest's disks from epoch to epoch (secondary/disks/). The driver
+replica, which is the guest's memory, it leads the guest's disks from epoch to epoch (secondary/disk/). The driver
 gives the thread one job after another, each of which is a method. Any other thread may call only the methods that stand
 first, under "for any thread".
 """
@@ -14,35 +14,33 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd import faults
-from checkpointd.authority.arbiter import Reason
-from checkpointd.authority.ownership import Phase
-from checkpointd.errors import CheckpointdError, SplitBrainError, StateError, VolumeSizeError
-from checkpointd.hypervisor.port import PAGE_SIZE, NothingWholeError
+from checkpointd.ha.arbiter import Reason
+from checkpointd.ha.ownership import Phase
+from checkpointd.hypervisor.base import PAGE_SIZE, NothingWholeError
 from checkpointd.native import DIGEST_SIZE, DigestKey
-from checkpointd.secondary.arrival.content import ALIKE, PROGRESS, WRITES
-from checkpointd.secondary.standby.events import CommitDone, CommitFailed, DisksUnfit, GuestStarted, StartFailed
-
-from .image import ImageFiles, NoRoomError
-from .manifest import ImageManifest
-from .replica import Replica
+from checkpointd.secondary.machine.events import CommitDone, CommitFailed, DisksUnfit, GuestStarted, StartFailed
+from checkpointd.secondary.receive.content import ALIKE, PROGRESS, WRITES
+from checkpointd.secondary.replica.image import ImageFiles, NoRoomError
+from checkpointd.secondary.replica.manifest import ImageManifest
+from checkpointd.secondary.replica.replica import Replica
+from checkpointd.util import failpoints
+from checkpointd.util.errors import CheckpointdError, SplitBrainError, StateError, VolumeSizeError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from checkpointd.authority.activations import Activations
-    from checkpointd.authority.ownership import Activation
-    from checkpointd.authority.volumes import Epoch
-    from checkpointd.hypervisor.port import DomainInfo, EndReason, Restorer
-    from checkpointd.secondary.arrival.budget import Budget
-    from checkpointd.secondary.arrival.content import Part, ReducedPages
-    from checkpointd.secondary.consent import Consent
-    from checkpointd.secondary.disks.guest import GuestDisks
+    from checkpointd.block.superblock import Epoch
+    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.ownership import Activation
+    from checkpointd.hypervisor.base import DomainInfo, EndReason, Restorer
+    from checkpointd.secondary.disk.replica import GuestDisks
+    from checkpointd.secondary.guest.consent import Consent
+    from checkpointd.secondary.receive.budget import Budget
+    from checkpointd.secondary.receive.content import Part, ReducedPages
+    from checkpointd.secondary.replica.export import ImageKeeper
     from checkpointd.wire.frames import Octets
     from checkpointd.wire.messages import Hello
-
-    from .keep import ImageKeeper
 
 log = logging.getLogger(__name__)
 
@@ -180,13 +178,13 @@ class ReplicaWorker:
         try:
             if replica is None or key is None:
                 return CommitFailed(part.epoch, "its replica is gone")
-            faults.point("secondary.before-commit")
+            failpoints.point("secondary.before-commit")
             audited, mismatches = replica.commit(part, key)
             self.disks.commit(part.epoch)
             if not mismatches:
                 self._describe(self._described)
                 self._restorer.committed(replica)
-            faults.point("secondary.after-commit")
+            failpoints.point("secondary.after-commit")
         except (CheckpointdError, OSError) as error:
             return CommitFailed(part.epoch, str(error))
         self.octets = replica.size
@@ -267,9 +265,9 @@ class ReplicaWorker:
             self._write_manifest(disks)  # before the other copy, which may take minutes
             self._keep()
             self.disks.hand_over()
-            faults.point("secondary.before-start")
+            failpoints.point("secondary.before-start")
             started = self._restorer.start(self._committed.info.in_term(term), self._replica, paused=paused)
-            faults.point("secondary.after-start")
+            failpoints.point("secondary.after-start")
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:

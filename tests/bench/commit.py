@@ -8,12 +8,12 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.bench.floors import Copies, Evictor, scattered
+from checkpointd.bench.baselines import Copies, Evictor, scattered
+from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
+from checkpointd.bench.null_domain import Standin
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.standin import Standin
-from checkpointd.bench.turns import Figure, Goal, Spread, compare, in_turns
-from checkpointd.secondary.arrival.budget import Budget, Reservation
-from checkpointd.secondary.arrival.content import CONTEXT, PAGES, Part
+from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica import Replica
 
 if TYPE_CHECKING:

@@ -7,7 +7,6 @@ between, while the device model saves, the pages of a stand-in are copied.
 from __future__ import annotations
 
 import random
-import sys
 import tempfile
 import time
 from contextlib import ExitStack
@@ -15,15 +14,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from checkpointd.bench.baselines import Evictor, scattered
 from checkpointd.bench.engine import BenchError
-from checkpointd.bench.floors import Evictor, scattered
+from checkpointd.bench.interleave import Figure, compare, in_turns
+from checkpointd.bench.null_domain import Standin
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.standin import Standin
-from checkpointd.bench.turns import Figure, compare, in_turns
-
-sys.path.append(str(Path(__file__).parents[1] / "support"))
-import device_model
-from fake_pause import Guest, compile_fake_pause
+from tests.support.fakes.pause import Guest, compile_fake_pause
+from tests.support.rigs import device_model
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -6,10 +6,10 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.floors import Evictor
+from checkpointd.bench.baselines import Evictor
+from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
+from checkpointd.bench.null_domain import Standin
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.standin import Standin
-from checkpointd.bench.turns import Figure, Goal, Spread, compare, in_turns
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -1,6 +1,6 @@
 """Measures what the users of a guest feel while its network output is held: TCP between a guest and a client.
 
-Guest, host and client are network namespaces (tests/support/network_rig.py). The output is held and released as for a
+Guest, host and client are network namespaces (tests/support/rigs/network.py). The output is held and released as for a
 real guest, once an interval. No guest is paused and no memory is copied, so that only the cost of holding shows.
 """
 
@@ -22,20 +22,18 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.bench.engine import BenchError
+from checkpointd.bench.interleave import Figure, Spread
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.turns import Figure, Spread
 from checkpointd.hypervisor.embedded.lib import ffi
-from checkpointd.output.network import NetworkOutput
-from checkpointd.primary.protection.pacing import Early, Fixed, OnDemand, Pacer
-
-sys.path.append(str(Path(__file__).parents[1] / "support"))
-from network_rig import GUEST, Network
+from checkpointd.net.buffer import NetworkOutput
+from checkpointd.primary.machine.scheduler import Early, Fixed, OnDemand, Pacer
+from tests.support.rigs.network import GUEST, Network
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from checkpointd.bench.machine import Machine
-    from checkpointd.primary.protection.pacing import Pace
+    from checkpointd.primary.machine.scheduler import Pace
 
 TEXT = "what users feel while output is held: requests and throughput over TCP"
 

@@ -11,12 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from processes import until
-from prometheus import DEPLOY, Prometheus
-from report import ROOT, commit, machine, write_section
-from two_hosts import TwoHosts
 
 from checkpointd.hypervisor.embedded.kv import Load, UdpTransport
+from tests.support import ROOT
+from tests.support.docs.report import commit, machine, write_section
+from tests.support.processes import until
+from tests.support.rigs.prometheus import DEPLOY, Prometheus
+from tests.support.rigs.two_hosts import TwoHosts
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
 GUESTS = ("shop", "mail")

@@ -19,9 +19,10 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 import pytest
-from kill_plans import Phase, matrix, moments
-from kills import Report, play_one
-from report import commit, machine, write_section
+
+from tests.support.chaos.kill_plans import Phase, matrix, moments
+from tests.support.chaos.kills import Report, play_one
+from tests.support.docs.report import commit, machine, write_section
 
 pytestmark = pytest.mark.campaign
 

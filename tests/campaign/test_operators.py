@@ -22,10 +22,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from operators.campaign import GUESTS
-from operators.machines import impossible
-from operators.orders import HARMLESS, bursts
-from report import ROOT, commit, machine, merge_rows, read_section, write_section
+
+from tests.support import ROOT
+from tests.support.chaos.operators.campaign import GUESTS
+from tests.support.chaos.operators.machines import impossible
+from tests.support.chaos.operators.operations import HARMLESS, bursts
+from tests.support.docs.report import commit, machine, merge_rows, read_section, write_section
 
 SHORT_SEED = 1
 SHORT_BURSTS = 4
@@ -48,8 +50,8 @@ def play(directory: Path, seed: int, *arguments: str) -> dict[str, Any]:
     """Play one seed in namespaces of its own, and return the result."""
     where = directory / str(seed)
     done = subprocess.run(
-        [sys.executable, "-m", "operators", str(where), "--seed", str(seed), *arguments],
-        env={"PYTHONPATH": str(ROOT / "tests" / "support"), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
+        [sys.executable, "-m", "tests.support.chaos.operators", str(where), "--seed", str(seed), *arguments],
+        env={"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
         capture_output=True,
         text=True,
         check=False,

@@ -9,7 +9,8 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 import pytest
-from power_cuts import DiskStory, on_disk
+
+from tests.support.chaos.power_cuts import DiskStory, on_disk
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -7,11 +7,11 @@ import time
 from pathlib import Path
 
 import pytest
-from report import commit, machine, write_section
-from vitals import Vitals, status_of, vitals
 
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded.kv import Load, UdpTransport
+from tests.support.docs.report import commit, machine, write_section
+from tests.support.oracles.resources import Vitals, status_of, vitals
 
 KV, DIRTY = 4, 5  # domids
 INTERVAL_MS = 20

@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from leaks import nothing_leaks
-from processes import until
 
-from checkpointd.baseline import REGION_BYTES
+from checkpointd.block.tracking.baseline import REGION_BYTES
 from checkpointd.demo.rig import PATIENCE, Daemon, Rig
 from checkpointd.hypervisor.embedded.disks import tracker_of
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from tests.support.oracles.leaks import nothing_leaks
+from tests.support.processes import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.domain import DomainInfo
+    from checkpointd.util.domain import DomainInfo
 
 UUID = "3f1c0a52-7a55-4b0e-9d43-6f1f6a0c35aa"
 METER = Path(__file__).parents[1] / "support" / "disk_meter"

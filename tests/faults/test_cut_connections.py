@@ -6,9 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-import stalled_router
-
 from checkpointd.wire.keys import loopback_pair
+from tests.support.rigs import stalled_router
 
 CUTS, KILLED = 400, 4
 

@@ -14,17 +14,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from leaks import nothing_leaks
-from processes import state_of, until
-from vitals import status_of
 
-from checkpointd.cli.daemons import held_alone
-from checkpointd.daemon import roster
+from checkpointd.daemon import registry
+from checkpointd.daemon.client import held_alone
+from checkpointd.daemon.control import ask
 from checkpointd.daemon.metrics import ExporterMetrics
-from checkpointd.daemon.orders import ask
 from checkpointd.demo.proof import prove_guest, prove_image
 from checkpointd.demo.rig import Daemon, Rig
-from checkpointd.errors import (
+from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.errors import (
     DomainBusyError,
     FenceError,
     HostLostError,
@@ -33,11 +34,10 @@ from checkpointd.errors import (
     SplitBrainError,
     UsageError,
 )
-from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
-from checkpointd.hypervisor.port import DomainInfo
-from checkpointd.interpreter import run_module
+from checkpointd.util.spawn import run_module
+from tests.support.oracles.leaks import nothing_leaks
+from tests.support.oracles.resources import status_of
+from tests.support.processes import state_of, until
 
 DOMID = 4
 PATIENCE = 60.0  # s; for an answer that a failure, and nothing else, keeps away
@@ -200,7 +200,7 @@ def test_a_standby_that_is_lost_for_good_is_given_up_by_an_operators_word(site: 
     """The engine takes it, and only while the standby is silent."""
     primary, secondary = site.protect()
     site.client("user").set("key", "before")
-    (entry,) = (entry for entry in roster.running(site.rig.run_dir) if entry.role == "primary")
+    (entry,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
     with pytest.raises(FenceError, match="is heard"):
         ask(entry, "standalone", guest=site.info.uuid)
     secondary.kill()
@@ -211,7 +211,7 @@ def test_a_standby_that_is_lost_for_good_is_given_up_by_an_operators_word(site: 
     assert status_of(site.rig, primary)["term"] == 3, "the lost standby could have taken term 2"
 
 
-def _takes(entry: roster.Entry, guest: DomainInfo) -> bool:
+def _takes(entry: registry.Entry, guest: DomainInfo) -> bool:
     try:
         return bool(ask(entry, "standalone", guest=guest.uuid))
     except FenceError:
@@ -454,7 +454,7 @@ def test_guests_with_one_domid_in_two_namespaces_are_told_apart(tmp_path: Path) 
         for namespace in ("primary", "secondary"):
             rig.guest_is_up(rig.guest(DOMID, "--namespace", namespace, "--name", f"of-{namespace}"))
             rig.primary(DOMID, "--namespace", namespace).state("protected")
-        engines = [entry for entry in roster.running(rig.run_dir) if entry.role == "primary"]
+        engines = [entry for entry in registry.running(rig.run_dir) if entry.role == "primary"]
         assert {ask(entry, "status")["domain"] for entry in engines} == {"of-primary", "of-secondary"}
 
 

@@ -8,17 +8,17 @@ from __future__ import annotations
 import signal
 
 import pytest
-from pair import Engine, Guest, Pair, Standby
-from processes import end, until
-from vitals import value_of
 
 from checkpointd.demo.proof import prove_guest
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.fresh import FreshGuest
+from checkpointd.hypervisor.embedded.boot import FreshGuest
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.native.recorder import REGION_BYTES
-from checkpointd.primary.capture import scrub
-from checkpointd.secondary.disks.monitor import VolumeMonitor
+from checkpointd.native.write_log import REGION_BYTES
+from checkpointd.primary.disk import scrub
+from checkpointd.secondary.disk.monitor import VolumeMonitor
+from tests.support.oracles.resources import value_of
+from tests.support.processes import end, until
+from tests.support.rigs.pair import Engine, Guest, Pair, Standby
 
 LOAD = "disk:300@1"  # 300 writes a second, all over the disk; a busy machine's standby has to keep up with its copy
 WIDE = "disk:600@1"  # writes to more blocks than there is room for in the record

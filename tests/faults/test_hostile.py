@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 import zmq
-from leaks import nothing_leaks
-from pair import MS, Pair
-from processes import until
-from vitals import get, metrics_of, status_of, url_of, vitals
 
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.keys import loopback_pair
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, dealer, new_context
+from tests.support.oracles.leaks import nothing_leaks
+from tests.support.oracles.resources import get, metrics_of, status_of, url_of, vitals
+from tests.support.processes import until
+from tests.support.rigs.pair import MS, Pair
 
 log = logging.getLogger(__name__)
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from kill_plans import (
+
+from tests.support.chaos.kill_plans import (
     BOTH_COPIES,
     DAEMONS,
     DISK_COPY,
@@ -19,8 +20,8 @@ from kill_plans import (
     activation,
     steady,
 )
-from kills import play
-from witnesses import Seen, surviving, unexplained
+from tests.support.chaos.kills import play
+from tests.support.oracles.kv_history import Seen, surviving, unexplained
 
 SEED = 41
 

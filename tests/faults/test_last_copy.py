@@ -12,10 +12,10 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
-from pair import LIMIT, MS, Engine, Guest, Pair, Standby
-from processes import until
 
 from checkpointd.wire.messages import FromPrimary, Retire
+from tests.support.processes import until
+from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Standby
 
 PIDFD_GETFD = 438  # number of the system call, on every architecture
 

@@ -13,21 +13,21 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from pair import MS, Engine, Guest, Pair, Standby, Table
-from processes import until
-from proxy import Proxy
-from vitals import value_of
 
-from checkpointd import faults
-from checkpointd.errors import HypervisorError, ProtectionLostError, StateError
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
 from checkpointd.hypervisor.embedded.output import EmbeddedOutput
-from checkpointd.output.port import OutputStats
+from checkpointd.net.base import OutputStats
 from checkpointd.primary import service
-from checkpointd.primary.protection.pacing import SAVED
-from checkpointd.secondary.standby.events import MemoryShort
+from checkpointd.primary.machine.scheduler import SAVED
+from checkpointd.secondary.machine.events import MemoryShort
+from checkpointd.util import failpoints
+from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError
 from checkpointd.wire.frames import Kind
+from tests.support.oracles.resources import value_of
+from tests.support.processes import until
+from tests.support.rigs.pair import MS, Engine, Guest, Pair, Standby, Table
+from tests.support.rigs.proxy import Proxy
 
 MIB = 1 << 20
 PAGE = 4096
@@ -125,7 +125,7 @@ def test_a_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
 @pytest.mark.parametrize("point", sorted(set(ENGINE_POINTS) - {"hv.resume"}))
 def test_one_failing_call_loses_no_dirt(pair: Pair, point: str) -> None:
     """A budget of one extent makes each epoch map and unmap."""
-    faults.arm(f"{point}@{SETTLED}=fail")
+    failpoints.arm(f"{point}@{SETTLED}=fail")
     guest, standby, engine = pair.protected("dirty:256@20", memory=6 * MIB, mapping_budget=2 * MIB, audit_pages=0)
     until(lambda: _failed(engine), f"a failure of {point}")
     engine.wait("protected")
@@ -137,7 +137,7 @@ def test_one_failing_call_loses_no_dirt(pair: Pair, point: str) -> None:
 @pytest.mark.parametrize("point", sorted(set(ENGINE_POINTS) - {"hv.resume"}))
 def test_a_call_that_always_fails_loses_no_dirt(pair: Pair, point: str) -> None:
     """The guest runs on, its output shut; the next engine makes the replica right."""
-    faults.arm(f"{point}@{SETTLED}=fail+again")
+    failpoints.arm(f"{point}@{SETTLED}=fail+again")
     guest = pair.guest("dirty:256@20", 6 * MIB)
     standby = pair.standby()
     engine = pair.engine(guest, standby, mapping_budget=2 * MIB, audit_pages=0)
@@ -145,7 +145,7 @@ def test_a_call_that_always_fails_loses_no_dirt(pair: Pair, point: str) -> None:
     steps_go_on(guest)
     engine.stop()
     assert engine.thread.error is None
-    faults.arm("")
+    failpoints.arm("")
     again(pair, guest, standby)
 
 
@@ -168,7 +168,7 @@ def test_a_first_epoch_that_fails_holds_no_output(pair: Pair, monkeypatch: pytes
 
     note("hold")
     note("open")
-    faults.arm("hv.context@1=fail")
+    failpoints.arm("hv.context@1=fail")
     _, _, engine = pair.protected()
     assert _failed(engine) == 1
     assert calls[:3] == ["hold", "open", "hold"]
@@ -177,13 +177,13 @@ def test_a_first_epoch_that_fails_holds_no_output(pair: Pair, monkeypatch: pytes
 
 def test_a_guest_that_cannot_be_resumed_is_left_to_its_host(pair: Pair) -> None:
     """The engine ends, which makes the host resume the guest with its output shut (invariant 5)."""
-    faults.arm(f"hv.resume@{SETTLED}=fail")
+    failpoints.arm(f"hv.resume@{SETTLED}=fail")
     guest = pair.guest("dirty:256@20", 6 * MIB)
     standby = pair.standby(engine_restart=10_000 * MS)
     engine = pair.engine(guest, standby)
     until(lambda: engine.thread.over, "the engine's end")
     assert isinstance(engine.thread.error, HypervisorError)
-    faults.arm("")
+    failpoints.arm("")
     engine.stop()
     steps_go_on(guest)
     assert toolstack.look(guest.info).shut
@@ -373,10 +373,10 @@ def test_three_guests_into_one_standby(pair: Pair) -> None:
 def test_a_returning_engine_sends_only_what_differs(pair: Pair) -> None:
     guest = pair.guest("dirty:1500@20", 8 * MIB)
     standby = pair.standby(engine_restart=10_000 * MS)
-    faults.arm("hv.resume@30=fail")  # the engine dies without a word
+    failpoints.arm("hv.resume@30=fail")  # the engine dies without a word
     engine = pair.engine(guest, standby)
     until(lambda: engine.thread.over, "the engine's end")
-    faults.arm("")
+    failpoints.arm("")
     engine.stop()
     sent = engine.service._shipper.sent_bytes
     assert sent > 1500 * PAGE

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from network_rig import Network, frame, next_text
-from processes import stops
 
-from checkpointd.output import links, note
-from checkpointd.output.network import NetworkOutput, open_left
+from checkpointd.net import state, tc
+from checkpointd.net.buffer import NetworkOutput, open_left
+from tests.support.processes import stops
+from tests.support.rigs.network import Network, frame, next_text
 
 LIMIT = 1 << 20  # bytes
 
@@ -25,7 +25,7 @@ ENGINE = f"""
 import sys
 from pathlib import Path
 from checkpointd import faults
-from checkpointd.output.network import NetworkOutput, open_left
+from checkpointd.net.buffer import NetworkOutput, open_left
 
 path = Path(sys.argv[1])
 for step in sys.argv[2:]:
@@ -116,14 +116,14 @@ def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
     shut: bool,
     may_open: bool,
 ) -> None:
-    path, vif = note.path_of(tmp_path, 1), links.index_of("vif1.0")
+    path, vif = state.path_of(tmp_path, 1), tc.index_of("vif1.0")
     assert vif is not None
     with net.guest.wire() as guest:
         if left != "nothing":
             leave(path, left)
         kill_at(path, steps, point, guest)
-        assert links.is_held(vif) == shut
-        found = note.load(path)
+        assert tc.is_held(vif) == shut
+        found = state.load(path)
         assert found is not None
         assert found.may_open == may_open
 
@@ -136,7 +136,7 @@ def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
             output.open()
             output.close()
         assert not path.exists()
-        assert not links.has_qdisc(vif)
+        assert not tc.has_qdisc(vif)
         guest.send(frame(b"open"))
     passes = [b"open"] if shut else [b"as it is killed", b"afterwards", b"open"]
     assert [next_text(client) for _ in passes] == passes
@@ -146,12 +146,12 @@ def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
 def test_an_interface_that_comes_later_is_shut_at_each_step_after_the_first(
     net: Network, client: socket.socket, tmp_path: Path, point: str
 ) -> None:
-    path = note.path_of(tmp_path, 1)
+    path = state.path_of(tmp_path, 1)
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
     net.guest.silence()
     with net.guest.wire("eth1") as guest:
         kill_at(path, ["engine", "hold", "follow"], f"hold>{point}", guest)
-        found = note.load(path)
+        found = state.load(path)
         assert found is not None
         assert (sorted(found.links), found.may_open) == (["vif1.0", "vif1.1"], False)
         assert sorted(open_left(path)) == ["vif1.0", "vif1.1"]

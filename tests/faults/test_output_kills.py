@@ -15,17 +15,17 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from file_domain import DOMID, UUID
-from network_rig import Network, frame, next_text
-from processes import PATIENCE, until
-from wire_rig import SESSION, Rig, answer, said, wire_rig
-from xen_side import Side, side_in
 
-from checkpointd.hypervisor.xen.guard import opening
-from checkpointd.hypervisor.xen.guard import state as states
-from checkpointd.output import links
-from checkpointd.output import note as notes
+from checkpointd.hypervisor.xen.recovery import engine_state as states
+from checkpointd.hypervisor.xen.recovery import unplug
+from checkpointd.net import state as notes
+from checkpointd.net import tc
 from checkpointd.wire.messages import EngineLost, LeftGuest, Retire, Retired
+from tests.support.fakes.file_domain import DOMID, UUID
+from tests.support.processes import PATIENCE, until
+from tests.support.rigs.network import Network, frame, next_text
+from tests.support.rigs.wire import SESSION, Rig, answer, said, wire_rig
+from tests.support.rigs.xen_primary import Side, side_in
 
 VIF = "vif1.0"
 EVERY = 0.001  # s between two frames
@@ -98,15 +98,15 @@ class Place:
         """The guest's frames arrive again, and nothing of the engine is left."""
         self.traffic.flows()
         self.watcher_ends()
-        index = links.index_of(VIF)
+        index = tc.index_of(VIF)
         assert index is not None
-        assert not links.has_qdisc(index)
+        assert not tc.has_qdisc(index)
         assert notes.read_all(self.side.run_dir) == []
 
     def shut_since(self, last: int) -> None:
         """No frame after `last` has arrived, or arrives until an operator opens the output."""
         before = self.traffic.goes_on()
-        opening.let_out(self.side.run_dir, DOMID, UUID)
+        unplug.let_out(self.side.run_dir, DOMID, UUID)
         self.traffic.flows()
         early = [number for number in self.traffic.seen if last < number <= before]
         assert early == []
@@ -225,5 +225,5 @@ def test_what_a_watcher_dies_of_is_finished_by_release(place: Place) -> None:
     place.watcher_ends()
     assert len(notes.read_all(place.side.run_dir)) == 1
     with states.DomainLock(place.side.run_dir, DOMID):
-        assert opening.settle(place.side.run_dir, DOMID, place.side.domain) == opening.OPENED
+        assert unplug.settle(place.side.run_dir, DOMID, place.side.domain) == unplug.OPENED
     place.opened()

@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from embedded_hosts import NAME, UUID, Host
-from processes import until
-from vitals import get, url_of
 
 from checkpointd.demo.rig import PATIENCE, Daemon, Rig
-from checkpointd.errors import OwnershipError, SplitBrainError
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.util.errors import OwnershipError, SplitBrainError
+from tests.support.oracles.resources import get, url_of
+from tests.support.processes import until
+from tests.support.rigs.embedded_hosts import NAME, UUID, Host
 
 NEWER = "written-on-beta"
 FORCE = (NAME, "--force")
@@ -297,7 +297,7 @@ def protect_stale_disk(alpha: Host, beta: Host) -> None:
     assert_split_brain(alpha, beta, NEWER)
 
 
-ARBITER = "from checkpointd.authority import arbiter"
+ARBITER = "from checkpointd.ha import arbiter"
 PLANTED: dict[str, tuple[str, Callable[[Host, Host], object], str]] = {
     "ancestry-ignored": (
         f"{ARBITER}; arbiter.ancestry = lambda target, source: arbiter.Ancestry.ANCESTOR",

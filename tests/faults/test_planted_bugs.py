@@ -9,27 +9,27 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import parts
 import pytest
-from pair import MS, Guest, Pair, Standby, Table
-from processes import until
-from vitals import value_of
 
-from checkpointd import faults
-from checkpointd.errors import NativeError
+from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import Answer, Checker
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.hypervisor.embedded.replay import replay
-from checkpointd.hypervisor.port import PAGE_SIZE
-from checkpointd.primary.capture.dirty import DirtySet
-from checkpointd.primary.capture.epoch import Frame
-from checkpointd.primary.protection import Protection
-from checkpointd.primary.protection.events import Event, Pause, Settle, ShipFailed, Staged
-from checkpointd.primary.protection.flights import Flights
-from checkpointd.secondary.arrival.content import CONTEXT, DEVICES, PAGES, REDUCED, Part
+from checkpointd.primary.machine import Protection
+from checkpointd.primary.machine.events import Event, Pause, Settle, ShipFailed, Staged
+from checkpointd.primary.machine.inflight import Flights
+from checkpointd.primary.memory.capture import Frame
+from checkpointd.primary.memory.dirty import DirtySet
+from checkpointd.secondary.receive.content import CONTEXT, DEVICES, PAGES, REDUCED, Part
+from checkpointd.util import failpoints
+from checkpointd.util.errors import NativeError
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Kind
+from tests.support.fakes import parts
+from tests.support.oracles.resources import value_of
+from tests.support.processes import until
+from tests.support.rigs.pair import MS, Guest, Pair, Standby, Table
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 
@@ -207,9 +207,9 @@ def test_dirt_dropped_after_a_failed_ship(
         monkeypatch.setattr(Protection, "_understand", landed)
     with engine.at_rest():
         guest.consume("writer 1 set key value")
-        faults.arm("ship.end=fail")
+        failpoints.arm("ship.end=fail")
     engine.acked_beyond(2)
-    assert faults.armed()[0].passed >= 1, "no ship was cut short"
+    assert failpoints.armed()[0].passed >= 1, "no ship was cut short"
     if planted and audit_pages:
         until(lambda: standby.alarm(guest), "an alarm of the standby")
         verdict(standby.alarm(guest), planted)

@@ -12,17 +12,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pair import Guest, Pair, Standby
-from processes import until
 
 from checkpointd.hypervisor.embedded.lib import lib
 from checkpointd.hypervisor.embedded.replay import _newest, moment, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
-from checkpointd.secondary.arrival.assembler import PartBuffer
-from checkpointd.secondary.disks import DirectFile, DiskStore, UndoFile
-from checkpointd.secondary.disks.guest import GuestDisks
-from checkpointd.secondary.disks.writes import WriteSet
+from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.disk.writes import WriteSet
+from checkpointd.secondary.receive.assembler import PartBuffer
 from checkpointd.wire.frames import Header, Kind, Octets
+from tests.support.processes import until
+from tests.support.rigs.pair import Guest, Pair, Standby
 
 LOAD = "disk:300@1"  # 300 writes a second, all over the disk; a busy machine's standby has to keep up with its copy
 WIDE = "disk:600@1"  # writes to more blocks than there is room for in the record

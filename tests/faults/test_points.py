@@ -9,10 +9,10 @@ import sys
 from collections.abc import Callable, Iterator
 
 import pytest
-from processes import stops
 
-from checkpointd import faults
-from checkpointd.errors import UsageError
+from checkpointd.util import failpoints
+from checkpointd.util.errors import UsageError
+from tests.support.processes import stops
 
 PASSAGES = 30
 # A thread passes a point and then prints a line, beside a main thread that would take the process's signals.
@@ -57,8 +57,8 @@ def test_the_thread_that_stops_its_process_does_not_go_on(stopping: subprocess.P
 
 @pytest.fixture
 def arm() -> Iterator[Callable[[str], None]]:
-    yield faults.arm
-    faults.arm("")
+    yield failpoints.arm
+    failpoints.arm("")
 
 
 def acts(*names: str) -> list[int]:
@@ -66,8 +66,8 @@ def acts(*names: str) -> list[int]:
     found = []
     for number, name in enumerate(names):
         try:
-            faults.point(name)
-        except faults.InjectedFault:
+            failpoints.point(name)
+        except failpoints.InjectedFault:
             found.append(number)
     return found
 
@@ -99,4 +99,4 @@ def test_passages_count_from_the_start_or_after_another_point(
 )
 def test_a_rule_that_nobody_understands_is_refused(spec: str) -> None:
     with pytest.raises(UsageError):
-        faults.parse(spec)
+        failpoints.parse(spec)

@@ -9,9 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from pair import Guest, Pair, Standby
-from processes import until
-from scripts import script
+
+from tests.support.fakes.scripts import script
+from tests.support.processes import until
+from tests.support.rigs.pair import Guest, Pair, Standby
 
 PYTHON = sys.executable
 
@@ -22,7 +23,7 @@ def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "python"
     script(path, f'exec {PYTHON} "$@"')
     monkeypatch.setattr(sys, "executable", str(path))
-    monkeypatch.setattr("checkpointd.secondary.lookout.EVERY_NS", 0)
+    monkeypatch.setattr("checkpointd.secondary.guest.monitor.EVERY_NS", 0)
     return path
 
 

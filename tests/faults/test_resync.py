@@ -8,18 +8,18 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from pair import Engine, Gate, Guest, Pair, Standby
-from processes import until
-from vitals import value_of
 
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
-from checkpointd.native.recorder import REGION_BYTES
-from checkpointd.primary.capture import scrub
-from checkpointd.primary.protection import machine
-from checkpointd.secondary.disks import DirectFile
-from checkpointd.secondary.disks.recovery import recover
+from checkpointd.native.write_log import REGION_BYTES
+from checkpointd.primary.disk import scrub
+from checkpointd.primary.machine import machine
+from checkpointd.secondary.disk import DirectFile
+from checkpointd.secondary.disk.recovery import recover
 from checkpointd.wire.frames import Header, Kind
+from tests.support.oracles.resources import value_of
+from tests.support.processes import until
+from tests.support.rigs.pair import Engine, Gate, Guest, Pair, Standby
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -7,16 +7,16 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from processes import until
 
+from checkpointd.block import resize
 from checkpointd.cli import storage
-from checkpointd.cli.daemons import gather
 from checkpointd.cli.main import main
-from checkpointd.daemon import roster
-from checkpointd.daemon.orders import ask
+from checkpointd.daemon import registry
+from checkpointd.daemon.client import gather
+from checkpointd.daemon.control import ask
 from checkpointd.demo.rig import Rig
-from checkpointd.errors import StateError, VolumeSizeError
-from checkpointd.hypervisor.xen.disks import resize
+from checkpointd.util.errors import StateError, VolumeSizeError
+from tests.support.processes import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -79,13 +79,13 @@ def test_freeze_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp_
 def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_session(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The kernel's part is in tests/uml/inside/test_storage.py."""
+    """The kernel's part is in tests/system/uml/inside/test_storage.py."""
     monkeypatch.setattr(resize, "sizes", lambda _: {"disk": resize.Size(2 * MIB, 4 * MIB)})
     monkeypatch.setattr(storage, "CAPACITY_TIMEOUT", 0)
     since = site.status()["since"]
     assert site.disk("resize") == VolumeSizeError.exit_code
     assert site.status()["since"] == since
-    (primary,) = (entry for entry in roster.running(site.rig.run_dir) if entry.role == "primary")
+    (primary,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
     ask(primary, "resize")
     until(lambda: (now := site.status()).get("state") == "protected" and now["since"] > since, "a new session")
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from installation import ACTING, SILENCE, Installation, outcome, said, wait_ended
-from kills import stale_engine_refused
-from processes import PATIENCE, until
 
-from checkpointd.errors import RefusedError
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.util.errors import RefusedError
+from tests.support.chaos.kills import stale_engine_refused
+from tests.support.processes import PATIENCE, until
+from tests.support.rigs.installation import ACTING, SILENCE, Installation, outcome, said, wait_ended
 
 pytestmark = pytest.mark.slow
 

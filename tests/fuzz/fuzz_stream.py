@@ -14,13 +14,13 @@ import random
 import sys
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import StreamError
 from checkpointd.stream import bodies
 from checkpointd.stream.libxl import Emulator, LibxlHeader, LibxlType, XlHeader, pack_xenstore
 from checkpointd.stream.reader import BrokenStreamError, Event, Reader, Record
 from checkpointd.stream.records import Layer, RecordType
 from checkpointd.stream.verify import verify
 from checkpointd.stream.writer import encode, headers, record
+from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

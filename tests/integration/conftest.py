@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import xen_side
-from embedded_sides import Side
-from hosts import PATIENCE
-from port_adapters import Adapter
-from secondary_rig import Lab, lab_in
 
-from checkpointd import faults
 from checkpointd.hypervisor.embedded.kv import UdpTransport
+from checkpointd.util import failpoints
+from tests.support.rigs import xen_primary
+from tests.support.rigs.adapters import Adapter
+from tests.support.rigs.embedded_guests import Side
+from tests.support.rigs.host_processes import PATIENCE
+from tests.support.rigs.secondary import Lab, lab_in
 
 
 def open_fds() -> int:
@@ -43,7 +43,7 @@ def make_adapter(kind: str, directory: Path) -> Any:
     """Any: the tests use what both have, and each its own where they are marked so."""
     if kind == "embedded":
         return Adapter(directory)
-    from xen_adapter import XenAdapter  # only where there is a Xen
+    from tests.support.lab.adapter import XenAdapter  # only where there is a Xen
 
     return XenAdapter(directory)
 
@@ -84,7 +84,7 @@ def sides(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
     finally:
         primary.close()
         secondary.close()
-        faults.arm("")
+        failpoints.arm("")
     assert open_fds() <= before
 
 
@@ -106,9 +106,9 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
 
 
 @pytest.fixture
-def side(tmp_path: Path) -> Iterator[xen_side.Side]:
-    """The primary's machine, with a Xen domain made of files (test_xen_watcher.py, test_xen_release.py)."""
-    with xen_side.side_in(tmp_path) as side:
+def side(tmp_path: Path) -> Iterator[xen_primary.Side]:
+    """The primary's machine, with a Xen domain made of files (test_supervisor.py, test_recover.py)."""
+    with xen_primary.side_in(tmp_path) as side:
         yield side
 
 

@@ -10,9 +10,10 @@ import sys
 import time
 from collections import Counter
 from contextlib import ExitStack, closing
-from pathlib import Path
 
-DIRECTORY = Path(__file__).parents[1] / "unit" / "traces"
+from tests.support import DATA
+
+DIRECTORY = DATA / "traces"
 SLOT_MS = 5
 SECONDS = 10
 CLIENTS = 8

@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_dom0 import Dom0, FakeWatcher
-from fake_hypervisor import Guest, compile_fake
-from fake_xl import FakeDomains, install
 from hypothesis import HealthCheck, settings
-from leaks import nothing_leaks
 
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen import lib
-from checkpointd.hypervisor.xen.guard.release import XenDomainOps
+from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
+from tests.support.fakes.dom0 import Dom0, FakeWatcher
+from tests.support.fakes.hypervisor import Guest, compile_fake
+from tests.support.fakes.xl import FakeDomains, install
+from tests.support.oracles.leaks import nothing_leaks
 
 # The same examples every time, and no machine is too slow for one of them.
 settings.register_profile(

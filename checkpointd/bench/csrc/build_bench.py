@@ -18,8 +18,8 @@ ffi.set_source(
     "checkpointd._bench",
     f"""
     #define CK_SOURCE_HASH "{tools["source_hash"](HERE, PORT / "hypervisor.h", PORT / "bitmap.h")}"
-    #include "floors.h"
-    #include "standin.h"
+    #include "baselines.h"
+    #include "null_domain.h"
     #include "writes.h"
     """,
     sources=[str(path) for path in tools["sources"](HERE) if path.suffix == ".c"],

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from checkpointd.bench.interleave import Figure
     from checkpointd.bench.machine import Machine
     from checkpointd.bench.running import Which
-    from checkpointd.bench.turns import Figure
 
 _OF_DEVELOPERS = Path(__file__).parents[3] / "tests" / "bench"
 __path__.append(str(_OF_DEVELOPERS))

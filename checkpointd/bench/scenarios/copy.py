@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 from checkpointd.bench import sink
 from checkpointd.bench.guests import Guest
+from checkpointd.bench.interleave import Goal, compare
 from checkpointd.bench.lib import ffi, lib
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.turns import Goal, compare
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from checkpointd.bench.interleave import Figure
     from checkpointd.bench.machine import Machine
-    from checkpointd.bench.turns import Figure
 
 TEXT = "the first full copy, against what a connection of this machine takes that only reads and forgets; and beside it"
 

@@ -7,18 +7,18 @@ import statistics
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.floors import Copies, Evictor, scattered
+from checkpointd.bench.baselines import Copies, Evictor, scattered
+from checkpointd.bench.interleave import compare, in_turns
 from checkpointd.bench.running import TYPES_AT_ONCE, Running, measured
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.turns import compare, in_turns
-from checkpointd.hypervisor.port import EXTENT_PAGES
+from checkpointd.hypervisor.base import EXTENT_PAGES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from checkpointd.bench.interleave import Figure
     from checkpointd.bench.machine import Machine
     from checkpointd.bench.running import Which
-    from checkpointd.bench.turns import Figure
 
 TEXT = "with --domid, a guest of this host: its pause against suspend and resume, and a cold memcpy of the same pages"
 

@@ -6,8 +6,8 @@ import time
 from typing import TYPE_CHECKING
 
 from checkpointd.bench.guests import Guest
+from checkpointd.bench.interleave import Figure, Goal, Spread, percentile
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.turns import Figure, Goal, Spread, percentile
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

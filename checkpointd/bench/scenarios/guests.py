@@ -10,12 +10,12 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.processes import processor_time
 from checkpointd.bench.guests import COPIED
+from checkpointd.bench.interleave import Figure, Goal, Spread, compare
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.turns import Figure, Goal, Spread, compare
 from checkpointd.daemon.units import parse_duration
 from checkpointd.demo.rig import Rig
+from checkpointd.util.proc import processor_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -10,8 +10,8 @@ from statistics import fmean
 from typing import TYPE_CHECKING
 
 from checkpointd.bench.guests import Guest
+from checkpointd.bench.interleave import Figure, Goal, Spread, compare
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.turns import Figure, Goal, Spread, compare
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.processes import processor_time
 from checkpointd.bench.guests import Guest
+from checkpointd.bench.interleave import Figure, Goal, Spread, compare
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.turns import Figure, Goal, Spread, compare
+from checkpointd.util.proc import processor_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -6,11 +6,11 @@ import random
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.floors import Copies, Evictor, scattered
+from checkpointd.bench.baselines import Copies, Evictor, scattered
+from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
+from checkpointd.bench.null_domain import Standin
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.standin import Standin
-from checkpointd.bench.turns import Figure, Goal, Spread, compare, in_turns
-from checkpointd.native.gate import Gate
+from checkpointd.native.netbuf import Gate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

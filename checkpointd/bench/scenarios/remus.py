@@ -7,20 +7,20 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
+from checkpointd.bench.background import repeating
 from checkpointd.bench.engine import BenchError
-from checkpointd.bench.meanwhile import repeating
+from checkpointd.bench.interleave import Goal, compare, in_turns
 from checkpointd.bench.running import Calls, measured
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.turns import Goal, compare, in_turns
-from checkpointd.primary.to_file.stream import Capture, Limits
+from checkpointd.snapshot.writer import Capture, Limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from checkpointd.bench.downtime import Stops
+    from checkpointd.bench.interleave import Figure
     from checkpointd.bench.machine import Machine
     from checkpointd.bench.running import Guest, Which
-    from checkpointd.bench.stops import Stops
-    from checkpointd.bench.turns import Figure
 
 TEXT = "with --domid, a Xen guest of this host: how long a checkpoint stops it, ours and that of `xl remus`"
 
@@ -37,7 +37,7 @@ def run(size: Size, machine: Machine, which: Which) -> Iterator[Figure]:
     with measured(which) as guest:
         if guest.info.hypervisor != "xen":
             raise BenchError("`xl remus` protects Xen guests: run this in the dom0 of a Xen host")
-        from checkpointd.bench.stops import Stops  # loads Xen's libraries
+        from checkpointd.bench.downtime import Stops  # loads Xen's libraries
 
         stops = Stops(which.domid)
         with repeating(stops.look, stops.every):

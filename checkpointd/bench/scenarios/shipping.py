@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.bench import sink
+from checkpointd.bench.interleave import Goal, compare, in_turns
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.turns import Goal, compare, in_turns
 from checkpointd.native import DigestKey
-from checkpointd.primary.capture.epoch import Frame
-from checkpointd.primary.protection.events import Ship, Shipped
-from checkpointd.primary.shipping import Session, Shipper
-from checkpointd.primary.shipping.reduce_policy import WARM, ReduceWherePaid
-from checkpointd.primary.shipping.reducer import Reducer
-from checkpointd.wire.bulk import BulkLink
+from checkpointd.primary.machine.events import Ship, Shipped
+from checkpointd.primary.memory.capture import Frame
+from checkpointd.primary.send import Session, Shipper
+from checkpointd.primary.send.compression_policy import WARM, ReduceWherePaid
+from checkpointd.primary.send.compressor import Reducer
+from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.keys import loopback_pair
 from checkpointd.wire.sockets import Endpoint, new_context
@@ -28,8 +28,8 @@ from checkpointd.wire.sockets import Endpoint, new_context
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from checkpointd.bench.interleave import Figure
     from checkpointd.bench.machine import Machine
-    from checkpointd.bench.turns import Figure
 
 TEXT = "parts shipped off the pause, against plain senders of frames of 1 MiB"
 

@@ -8,18 +8,18 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.bench.floors import Copies, Evictor, scattered
+from checkpointd.bench.background import repeating
+from checkpointd.bench.baselines import Copies, Evictor, scattered
 from checkpointd.bench.guests import Guest, fetch
-from checkpointd.bench.meanwhile import repeating
+from checkpointd.bench.interleave import Goal, compare
+from checkpointd.bench.null_domain import Standin
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.standin import Standin
-from checkpointd.bench.turns import Goal, compare
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from checkpointd.bench.interleave import Figure
     from checkpointd.bench.machine import Machine
-    from checkpointd.bench.turns import Figure
 
 TEXT = "whole pauses of a protected guest against a cold memcpy of as many pages; and while metrics are scraped"
 

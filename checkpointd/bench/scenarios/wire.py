@@ -8,18 +8,18 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
+from checkpointd.bench.background import repeating
 from checkpointd.bench.engine import PAGE
 from checkpointd.bench.guests import Guest
-from checkpointd.bench.meanwhile import repeating
+from checkpointd.bench.interleave import Goal, compare, in_turns
+from checkpointd.bench.null_domain import Standin
 from checkpointd.bench.scenarios import Size
-from checkpointd.bench.standin import Standin
-from checkpointd.bench.turns import Goal, compare, in_turns
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from checkpointd.bench.interleave import Figure
     from checkpointd.bench.machine import Machine
-    from checkpointd.bench.turns import Figure
     from checkpointd.hypervisor.embedded.kv import UdpTransport
 
 TEXT = "octets sent against octets staged, of the same epochs; and the rate of epochs with and without reduction"

@@ -1,4 +1,4 @@
-"""The disk of an embedded guest, as the attached engine sees it. Implements Disks of hypervisor/port.py.
+"""The disk of an embedded guest, as the attached engine sees it. Implements Disks of hypervisor/base.py.
 
 The guest's host has the disk (csrc/disk.h). It shares the memory of its recorder with the engine.
 """
@@ -9,20 +9,20 @@ import os
 from typing import TYPE_CHECKING
 
 from checkpointd.block.stall import PendingCalls
+from checkpointd.block.tracking import era_map
+from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.block.tracking.tracker import Tracker
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.volume import NAME
-from checkpointd.native.recorder import REGION_BYTES, Recorder
-from checkpointd.tracking import era_map
-from checkpointd.tracking.change_log import ChangeLog
-from checkpointd.tracking.tracker import Tracker
+from checkpointd.native.write_log import REGION_BYTES, Recorder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from checkpointd.block.stall import Stall
+    from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.protocol import Message
-    from checkpointd.hypervisor.port import DomainInfo
 
 
 IN_ORDER = 4096  # regions in one order, so that it is no longer than a message may be

@@ -1,4 +1,4 @@
-"""Connects an engine to an embedded guest. Implements Domain of hypervisor/port.py."""
+"""Connects an engine to an embedded guest. Implements Domain of hypervisor/base.py."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from checkpointd import faults
-from checkpointd.errors import HypervisorError
+from checkpointd.hypervisor.base import Configuration, DomainInfo, EndReason, NoGuard
 from checkpointd.hypervisor.embedded import protocol, records
 from checkpointd.hypervisor.embedded.disks import EmbeddedDisks, tracker_of
+from checkpointd.hypervisor.embedded.domain_dir import parse_info
 from checkpointd.hypervisor.embedded.host import REASONS
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS, arm, ffi, lib
 from checkpointd.hypervisor.embedded.output import EmbeddedOutput
-from checkpointd.hypervisor.embedded.place import parse_info
-from checkpointd.hypervisor.port import Configuration, DomainInfo, EndReason, NoGuard
+from checkpointd.util import failpoints
+from checkpointd.util.errors import HypervisorError
 
 # s that goes_on() waits for the host. A host answers within milliseconds. If it is stopped or gets no processor for
 # longer, its guest does not run either.
@@ -77,7 +77,7 @@ class EmbeddedDomain:
 
     def _arm_faults(self) -> None:
         host = self._info.host.pid
-        faults.register_target("host", host)
+        failpoints.register_target("host", host)
         arm(
             ENGINE_POINTS,
             {"kill": os.getpid(), "stop": os.getpid(), "kill-host": host, "fail": 0},

@@ -1,4 +1,4 @@
-"""Fences the host of an embedded guest, which is a process on this machine. See Fence in authority/fence.py."""
+"""Fences the host of an embedded guest, which is a process on this machine. See Fence in ha/fencing/base.py."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.authority.fence import Fence, FenceResult, HostView
-from checkpointd.authority.processes import boot_id, open_pidfd, sees_others
-from checkpointd.directories import is_served
-from checkpointd.errors import HypervisorError
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostView
 from checkpointd.hypervisor.embedded import protocol
+from checkpointd.util.errors import HypervisorError
+from checkpointd.util.fs import is_served
+from checkpointd.util.proc import boot_id, open_pidfd, sees_others
 
 if TYPE_CHECKING:
-    from checkpointd.hypervisor.port import HostIdentity
+    from checkpointd.hypervisor.base import HostIdentity
 
 LOOK = 1.0  # s to wait for the host's first answer; it takes a millisecond, and a host that is stopped gives none
 

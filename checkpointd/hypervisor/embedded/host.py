@@ -19,18 +19,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from checkpointd import faults
 from checkpointd.daemon import paths
-from checkpointd.errors import DomainBusyError, HypervisorError
+from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.embedded import inputlog, protocol
 from checkpointd.hypervisor.embedded.lib import HOST_POINTS, arm, check, ffi, lib
 from checkpointd.hypervisor.embedded.volume import BLOCK, NAME, Volume
-from checkpointd.hypervisor.port import DomainInfo, EndReason
+from checkpointd.util import failpoints
+from checkpointd.util.errors import DomainBusyError, HypervisorError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.hypervisor.embedded.place import Place
+    from checkpointd.hypervisor.embedded.domain_dir import Place
     from checkpointd.hypervisor.embedded.protocol import Message
 
 # Bytes of output that a host holds at most until the engine releases it. At a thousand answers a second this lasts for
@@ -113,7 +113,7 @@ class Host:
             if disk:
                 state_dir = Path(build.state_dir) if build.state_dir else paths.state_dir()
                 self._volume = Volume(place.directory.parent, build.info.uuid, disk, state_dir)
-            faults.point("host.before-bind")
+            failpoints.point("host.before-bind")
             udp = bind(str(config["address"]), bind_timeout)
             populated = ffi.NULL if build.populated is None else ffi.from_buffer("uint64_t[]", build.populated)
             pointer = lib.host_new(
@@ -170,7 +170,7 @@ class Host:
         self._watch_fd(self._pointer.done, self._guest_said)
         check(lib.host_start(self._pointer, paused), "the guest cannot be started")
         self.place.publish(self._info())
-        faults.point("host.started")
+        failpoints.point("host.started")
 
     def run(self) -> EndReason:
         """Take orders until the guest ends. SIGTERM and SIGINT destroy it."""

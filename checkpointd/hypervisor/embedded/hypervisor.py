@@ -1,4 +1,4 @@
-"""Finds, attaches to, ends and starts embedded guests. Implements Hypervisor of hypervisor/port.py."""
+"""Finds, attaches to, ends and starts embedded guests. Implements Hypervisor of hypervisor/base.py."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ import time
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.records import OwnershipStore
 from checkpointd.daemon import paths
-from checkpointd.errors import NoSuchDomainError
+from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded import incoming, toolstack, volume
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
+from checkpointd.hypervisor.embedded.domain_dir import namespace_directory, read_all, read_domains
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
-from checkpointd.hypervisor.embedded.place import namespace_directory, read_all, read_domains
 from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
+from checkpointd.util.errors import NoSuchDomainError
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from checkpointd.authority.activations import Activations
-    from checkpointd.hypervisor.port import DomainInfo, EndReason
+    from checkpointd.ha.failover_log import Activations
+    from checkpointd.hypervisor.base import DomainInfo, EndReason
 
 
 class EmbeddedHypervisor:

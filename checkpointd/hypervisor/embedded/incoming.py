@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon import paths
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.errors import CheckpointdError, DomainBusyError, HypervisorError
-from checkpointd.hypervisor.embedded import fresh, protocol, volume
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
+from checkpointd.hypervisor.embedded import boot, protocol, volume
+from checkpointd.hypervisor.embedded.domain_dir import Place, parse_info
 from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, Build, Host
-from checkpointd.hypervisor.embedded.place import Place, parse_info
 from checkpointd.hypervisor.embedded.records import Context
-from checkpointd.hypervisor.port import PAGE_SIZE, DomainInfo
-from checkpointd.interpreter import run_module
+from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
+from checkpointd.util.spawn import run_module
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -236,7 +236,7 @@ def main(argv: Sequence[str]) -> int:
     except CheckpointdError as error:
         protocol.send(channel, protocol.failure(error))
         return error.exit_code
-    guest = fresh.FreshGuest(
+    guest = boot.FreshGuest(
         namespace=str(namespace),
         program=context.program,
         memory=info.nr_pfns * PAGE_SIZE,
@@ -252,9 +252,9 @@ def main(argv: Sequence[str]) -> int:
             protocol.send(channel, {"info": asdict(replace(host.info, ram_pages=host.ram_pages))})
         channel.close()
         os.close(memory_fd)
-        fresh.show(host)
+        boot.show(host)
 
-    fresh.run_host(host, guest, started)
+    boot.run_host(host, guest, started)
     return 0
 
 

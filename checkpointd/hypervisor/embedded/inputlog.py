@@ -43,7 +43,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from checkpointd.errors import StateError
+from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -14,7 +14,7 @@ import time
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Protocol
 
-from checkpointd.errors import CheckpointdError
+from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd import faults
-from checkpointd.errors import INSTALL_AGAIN, HypervisorError, NativeError, UsageError
 from checkpointd.native import refuse_stale
+from checkpointd.util import failpoints
+from checkpointd.util.errors import INSTALL_AGAIN, HypervisorError, NativeError, UsageError
 
 try:
     from checkpointd._embedded import ffi, lib
@@ -29,10 +29,10 @@ refuse_stale(
     _SOURCES,
     # What it shares with the hot path, in the order of build_embedded.py.
     *(_PORT / name for name in ("hypervisor.h", "output.h", "bitmap.h", "event.h", "clock.h")),
-    *(_PORT / name for name in ("hold.h", "hold.c", "recorder.h", "recorder.c")),
+    *(_PORT / name for name in ("packet_ring.h", "packet_ring.c", "write_log.h", "write_log.c")),
 )
 
-# Numbers of the fault points in C, by the names that CHECKPOINTD_FAULTS has for them (faults.py).
+# Numbers of the fault points in C, by the names that CHECKPOINTD_FAULTS has for them (util/failpoints.py).
 ENGINE_POINTS = {
     "hv.suspend": lib.FAULT_SUSPEND,
     "hv.resume": lib.FAULT_RESUME,
@@ -73,29 +73,29 @@ def arm(points: Mapping[str, int], pids: Mapping[str, int], add: Callable[[Any],
 
     `pids`: the actions that are possible at these points, each with the pid that it strikes (0 for "fail").
     """
-    for rule in faults.armed():
+    for rule in failpoints.armed():
         before = rule.after
         while before is not None:
             if before.point in (ENGINE_POINTS | HOST_POINTS):
-                raise UsageError(f"{faults.ENVIRONMENT}: nothing can wait for {before.point!r}")
+                raise UsageError(f"{failpoints.ENVIRONMENT}: nothing can wait for {before.point!r}")
             before = before.after
         if rule.point.startswith("hv.") and rule.point not in (ENGINE_POINTS | HOST_POINTS):
-            raise UsageError(f"{faults.ENVIRONMENT}: there is no point {rule.point!r}")
+            raise UsageError(f"{failpoints.ENVIRONMENT}: there is no point {rule.point!r}")
         if rule.point not in points:
             continue
         if rule.after is not None:
-            raise UsageError(f"{faults.ENVIRONMENT}: {rule.point} counts from the start, after nothing")
+            raise UsageError(f"{failpoints.ENVIRONMENT}: {rule.point} counts from the start, after nothing")
         acts = [action for action in rule.actions if action != "again"]
         if len(acts) > lib.FAULT_ACTIONS:
-            raise UsageError(f"{faults.ENVIRONMENT}: more than {lib.FAULT_ACTIONS} actions at {rule.point}")
+            raise UsageError(f"{failpoints.ENVIRONMENT}: more than {lib.FAULT_ACTIONS} actions at {rule.point}")
         compiled = ffi.new("struct fault_rule *")
         compiled.point, compiled.at = points[rule.point], rule.at
         compiled.again, compiled.nr_actions = "again" in rule.actions, len(acts)
         for index, action in enumerate(acts):
             if action not in pids:
-                raise UsageError(f"{faults.ENVIRONMENT}: {action!r} is not possible at {rule.point}")
+                raise UsageError(f"{failpoints.ENVIRONMENT}: {action!r} is not possible at {rule.point}")
             compiled.action[index] = (
                 lib.FAULT_FAIL if action == "fail" else lib.FAULT_STOP if action == "stop" else lib.FAULT_KILL
             )
             compiled.pid[index] = pids[action]
-        check(add(compiled), f"{faults.ENVIRONMENT}: cannot arm {rule.point}")
+        check(add(compiled), f"{failpoints.ENVIRONMENT}: cannot arm {rule.point}")

@@ -1,7 +1,7 @@
-"""Holds and releases the output of an embedded guest. Implements OutputBuffer of output/port.py.
+"""Holds and releases the output of an embedded guest. Implements OutputBuffer of net/base.py.
 
 The guest's host has the packets (hypervisor/embedded/csrc/nic.c). The engine shares the words that say which of them
-may leave (csrc/hold.h). So a call changes a word there, and wakes the host.
+may leave (csrc/packet_ring.h). So a call changes a word there, and wakes the host.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.embedded.lib import ffi, lib
-from checkpointd.output.port import OutputStats
+from checkpointd.net.base import OutputStats
+from checkpointd.util.errors import HypervisorError
 
 
 class EmbeddedOutput:

@@ -12,9 +12,9 @@ import socket
 import sys
 from typing import TYPE_CHECKING, Any
 
-from checkpointd import errors
-from checkpointd.directories import near
-from checkpointd.errors import HostLostError, HypervisorError
+from checkpointd.util import errors
+from checkpointd.util.errors import HostLostError, HypervisorError
+from checkpointd.util.fs import near
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

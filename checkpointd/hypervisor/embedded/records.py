@@ -6,7 +6,7 @@ import struct
 from dataclasses import dataclass
 from uuid import UUID
 
-from checkpointd.errors import HypervisorError
+from checkpointd.util.errors import HypervisorError
 
 # Image header: marker, "XENF", version 3, options (little endian), reserved; big endian as the format asks.
 _IMAGE_HEADER = struct.pack(">QIIHHI", 0xFFFFFFFFFFFFFFFF, 0x58454E46, 3, 0, 0, 0)

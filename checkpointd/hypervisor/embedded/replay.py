@@ -12,11 +12,11 @@ import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.closing import Closing
-from checkpointd.errors import StateError
+from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.lib import check, ffi, lib
-from checkpointd.hypervisor.port import PAGE_SIZE
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

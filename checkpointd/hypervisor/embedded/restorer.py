@@ -1,21 +1,21 @@
-"""Starts an embedded guest from its replica. Implements Restorer of hypervisor/port.py."""
+"""Starts an embedded guest from its replica. Implements Restorer of hypervisor/base.py."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.activations import lost
-from checkpointd.errors import StateError
+from checkpointd.ha.failover_log import lost
+from checkpointd.hypervisor.base import PAGE_SIZE, NothingWholeError
 from checkpointd.hypervisor.capacity import available_memory
-from checkpointd.hypervisor.port import PAGE_SIZE, NothingWholeError
+from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from checkpointd.authority.ownership import Activation
+    from checkpointd.ha.ownership import Activation
+    from checkpointd.hypervisor.base import DomainInfo, Replica
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
     from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
-    from checkpointd.hypervisor.port import DomainInfo, Replica
 
 
 class EmbeddedRestorer:

@@ -9,16 +9,16 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.embedded import protocol
-from checkpointd.hypervisor.embedded.place import parse_info, read_domains
-from checkpointd.interpreter import run_module
+from checkpointd.hypervisor.embedded.domain_dir import parse_info, read_domains
+from checkpointd.util.errors import HypervisorError
+from checkpointd.util.spawn import run_module
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from checkpointd.hypervisor.embedded.fresh import FreshGuest
-    from checkpointd.hypervisor.port import DomainInfo
+    from checkpointd.hypervisor.base import DomainInfo
+    from checkpointd.hypervisor.embedded.boot import FreshGuest
 
 BALLOON_BATCH = 4096  # pfns in one order: less than 48 KiB of JSON, which is within MESSAGE_MAX
 
@@ -28,7 +28,7 @@ def create(guest: FreshGuest) -> tuple[subprocess.Popen[str], DomainInfo]:
     of the process. Raises HypervisorError, with what the process has said, if it ends before the guest runs.
     """
     process = subprocess.Popen(
-        run_module("checkpointd.hypervisor.embedded.fresh", json.dumps(asdict(guest))),
+        run_module("checkpointd.hypervisor.embedded.boot", json.dumps(asdict(guest))),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

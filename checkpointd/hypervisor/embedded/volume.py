@@ -2,9 +2,9 @@
 stays when the guest ends, so that a guest of the same UUID boots from it.
 
 UUID.disk     what the guest has written. The guest's host locks it (flock)
-UUID.running  the memory of the recorder (csrc/recorder.h) while a host serves the disk
+UUID.running  the memory of the recorder (csrc/write_log.h) while a host serves the disk
 
-The change log (tracking/change_log.py) is in the state directory, as it is for a Xen guest.
+The change log (block/tracking/change_log.py) is in the state directory, as it is for a Xen guest.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import logging
 import os
 from typing import TYPE_CHECKING
 
-from checkpointd.authority.records import OwnershipStore
 from checkpointd.block import geometry
-from checkpointd.errors import DomainBusyError, HypervisorError
+from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.block.tracking.era_map import Format
+from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded.lib import check, lib
-from checkpointd.tracking.change_log import ChangeLog
-from checkpointd.tracking.era_map import Format
+from checkpointd.util.errors import DomainBusyError, HypervisorError
 
 if TYPE_CHECKING:
     from pathlib import Path

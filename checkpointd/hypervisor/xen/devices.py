@@ -6,7 +6,7 @@ Xen.
 
 A device is a way around the checkpoint. What a guest writes to a disk, or sends by a vif, is not undone when the guest
 goes on elsewhere from an earlier epoch. So what it writes has to be a part of its epochs (disks/), and what it sends is
-held until its epoch is acknowledged (output/network.py). A disk or vif is refused if that cannot be done. What a
+held until its epoch is acknowledged (net/buffer.py). A disk or vif is refused if that cannot be done. What a
 backend writes into the guest's memory through a grant that it keeps mapped is in the dirty log only once it is unmapped
 (xen/common/grant_table.c), so the replica would lack it.
 """
@@ -19,14 +19,14 @@ import shlex
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
-from checkpointd.errors import UnfitError
-from checkpointd.hypervisor.xen.disks.specs import SCRIPT, is_ours
-from checkpointd.output.fitness import Obstacle
+from checkpointd.hypervisor.xen.disks.config import SCRIPT, is_ours
+from checkpointd.net.checks import Obstacle
+from checkpointd.util.errors import UnfitError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from checkpointd.output.fitness import Obstacles
+    from checkpointd.net.checks import Obstacles
 
 DISK: Final = "vbd"
 NETWORK: Final = "vif"

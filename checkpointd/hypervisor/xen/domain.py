@@ -1,4 +1,4 @@
-"""Attaches an engine to one Xen guest. Implements the Domain of hypervisor/port.py."""
+"""Attaches an engine to one Xen guest. Implements the Domain of hypervisor/base.py."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd import faults
-from checkpointd.authority.processes import identify, start_time
-from checkpointd.errors import HypervisorError, UnfitError
-from checkpointd.hypervisor.port import Configuration, DomainInfo, EndReason
+from checkpointd.hypervisor.base import Configuration, DomainInfo, EndReason
 from checkpointd.hypervisor.xen.devices import Allowances, changed, devices_of, refuse_or_list, unheld
-from checkpointd.hypervisor.xen.disks.disks import XenDisks
-from checkpointd.hypervisor.xen.facts import end_of
-from checkpointd.hypervisor.xen.fitness import SMALLER_P2M
-from checkpointd.hypervisor.xen.guard import state as states
-from checkpointd.hypervisor.xen.guard.handle import WatcherHandle
+from checkpointd.hypervisor.xen.disks.mirror import XenDisks
+from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M
 from checkpointd.hypervisor.xen.lib import EMULATORS, Store, check, ffi, lib
+from checkpointd.hypervisor.xen.recovery import engine_state as states
+from checkpointd.hypervisor.xen.recovery.supervisor_handle import WatcherHandle
+from checkpointd.hypervisor.xen.shutdown_reason import end_of
 from checkpointd.hypervisor.xen.throttle import Throttle
-from checkpointd.hypervisor.xen.toolstack import savers
-from checkpointd.hypervisor.xen.toolstack.room import room, with_room
+from checkpointd.hypervisor.xen.toolstack import migration_detect
+from checkpointd.hypervisor.xen.toolstack.adjust_config import room, with_room
 from checkpointd.hypervisor.xen.vifs import GuestNetwork, obstacles_for
-from checkpointd.output.untouched import UntouchedOutput
+from checkpointd.net.null import UntouchedOutput
+from checkpointd.util import failpoints
+from checkpointd.util.errors import HypervisorError, UnfitError
+from checkpointd.util.proc import identify, start_time
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.hypervisor.xen.devices import Device
-    from checkpointd.output.port import OutputBuffer
+    from checkpointd.net.base import OutputBuffer
 
 log = logging.getLogger(__name__)
 
@@ -146,7 +146,7 @@ class XenDomain:
             check(lib.xen_resume_ours(self._domain), f"domain {domid} cannot be resumed")
         self._watcher.start()
         server = ffi.new("uint16_t *")
-        deaf = any(rule.point == DEAF for rule in faults.armed())
+        deaf = any(rule.point == DEAF for rule in failpoints.armed())
         check(
             lib.xen_p2m_begin(self._domain, deaf, server),
             f"domain {domid} cannot be asked for changes of its memory map",
@@ -355,7 +355,7 @@ class XenDomain:
         if reason is None and (signs.foreign or signs.thefts):
             return EndReason.MOVED
         if signs.doubts:
-            if reason is None and savers.helper_of(self._info.domid) is not None:
+            if reason is None and migration_detect.helper_of(self._info.domid) is not None:
                 return EndReason.MOVED
             lib.xen_log_is_ours(self._attached(), signs.doubts)
         if signs.modelless and self._trouble is None:

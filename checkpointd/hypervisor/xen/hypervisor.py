@@ -1,4 +1,4 @@
-"""Implements the Hypervisor of hypervisor/port.py for a host that runs Xen."""
+"""Implements the Hypervisor of hypervisor/base.py for a host that runs Xen."""
 
 from __future__ import annotations
 
@@ -7,31 +7,39 @@ import uuid as uuids
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.authority.processes import HostIdentity, machine_boot
-from checkpointd.authority.records import OwnershipStore
-from checkpointd.domain import MAX_PAGES
-from checkpointd.errors import HypervisorError, NoSuchDomainError, UnfitError
-from checkpointd.hypervisor.port import DomainInfo, EndReason
-from checkpointd.hypervisor.xen import fitness, survey, versions
-from checkpointd.hypervisor.xen.disks import specs
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo, EndReason
+from checkpointd.hypervisor.xen import eligibility, inspection, versions
+from checkpointd.hypervisor.xen.disks import config as specs
 from checkpointd.hypervisor.xen.domain import XenDomain
-from checkpointd.hypervisor.xen.facts import end_of
-from checkpointd.hypervisor.xen.guard import opening
-from checkpointd.hypervisor.xen.guard import release as releases
-from checkpointd.hypervisor.xen.guard import state as states
 from checkpointd.hypervisor.xen.lib import Store, check, each_domain, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.recovery import cleanup as releases
+from checkpointd.hypervisor.xen.recovery import engine_state as states
+from checkpointd.hypervisor.xen.recovery import unplug
 from checkpointd.hypervisor.xen.restore.domains import Domains
-from checkpointd.hypervisor.xen.restore.recovery import IncomingNotes
+from checkpointd.hypervisor.xen.restore.orphans import IncomingNotes
 from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
-from checkpointd.hypervisor.xen.toolstack import autostart, commands, ends, needs, permissions, requirements, savers
-from checkpointd.hypervisor.xen.toolstack.room import with_name
-from checkpointd.output.fitness import lacking
+from checkpointd.hypervisor.xen.shutdown_reason import end_of
+from checkpointd.hypervisor.xen.toolstack import (
+    autostart,
+    lifecycle,
+    migration_detect,
+    needs,
+    permissions,
+    requirements,
+    xl,
+)
+from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
+from checkpointd.net.checks import lacking
+from checkpointd.util.domain import MAX_PAGES
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnfitError
+from checkpointd.util.proc import HostIdentity, machine_boot
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from checkpointd.authority.activations import Activations
+    from checkpointd.ha.failover_log import Activations
     from checkpointd.hypervisor.xen.devices import Allowances
 
 VOLUMES: Final = "volumes"  # the field of DomainInfo.config by which the other host compares its volumes
@@ -81,7 +89,7 @@ class XenHypervisor:
         describe only a part of a domain that is still being created.
         """
         found = self._search(domid, uuid)
-        known = commands.configuration(found.domid)
+        known = xl.configuration(found.domid)
         return self._with_config(self._search(found.domid, found.uuid), known)
 
     def _search(self, domid: int | None, uuid: str | None) -> DomainInfo:
@@ -99,7 +107,7 @@ class XenHypervisor:
         """Tell a guest from a copy: one that xl is bringing here or has sent away, or one that a secondary had prepared
         before it died.
         """
-        if not savers.is_guest(info.name, activated=activated):
+        if not migration_detect.is_guest(info.name, activated=activated):
             return False
         return activated or not IncomingNotes(self._run_dir / "xen").has_left(self._xl_domains(), info)
 
@@ -110,7 +118,7 @@ class XenHypervisor:
         try:
             late = self._release(domid)
             info = self.find(domid=domid)
-            if info.name.endswith(savers.INCOMING):  # a copy of a guest that still lives elsewhere
+            if info.name.endswith(migration_detect.INCOMING):  # a copy of a guest that still lives elsewhere
                 raise HypervisorError(f"xl is still bringing domain {domid} ({info.name}) here: begin once it runs")
             self._refuse(info, late=bool(late))
             return XenDomain(info, self._libs, self._run_dir, lock, self._allow, output_limit=output_limit, late=late)
@@ -119,7 +127,7 @@ class XenHypervisor:
             raise
 
     def open_output(self, info: DomainInfo) -> None:
-        opening.let_out(self._run_dir, info.domid, info.uuid)
+        unplug.let_out(self._run_dir, info.domid, info.uuid)
 
     def ended(self, uuid: str) -> tuple[DomainInfo, EndReason] | None:
         store = Store(self._libs)
@@ -133,7 +141,7 @@ class XenHypervisor:
         return None
 
     def settle(self, info: DomainInfo, reason: EndReason | None) -> None:
-        ends.settle(info, reason, ends.XlToolstack(self._libs, self._run_dir))
+        lifecycle.settle(info, reason, lifecycle.XlToolstack(self._libs, self._run_dir))
 
     def destroy(self, info: DomainInfo) -> None:
         self._xl_domains().destroy(info.domid, DESTROY_TIMEOUT)
@@ -200,7 +208,7 @@ class XenHypervisor:
         return DomainInfo(
             uuid=str(uuids.UUID(bytes=bytes(ffi.buffer(info.handle)))),
             domid=domid,
-            name=store.read(f"/local/domain/{domid}/name") or savers.NAMELESS,
+            name=store.read(f"/local/domain/{domid}/name") or migration_detect.NAMELESS,
             nr_pfns=int(nr_pfns[0]) if rc == 0 else 0,  # the domain is just being destroyed
             ram_pages=int(info.tot_pages),
             hypervisor=self.name,
@@ -210,7 +218,7 @@ class XenHypervisor:
         )
 
     @staticmethod
-    def _with_config(info: DomainInfo, known: commands.Configuration) -> DomainInfo:
+    def _with_config(info: DomainInfo, known: xl.Configuration) -> DomainInfo:
         config = {**info.config, "xl": known.text, MAX_PAGES: known.max_pages}
         volumes = specs.measure_all(known.text)
         if volumes:
@@ -243,17 +251,17 @@ class XenHypervisor:
         that it cannot protect now. `late`: the guest may have suspended for a dead engine, so a suspended guest is not
         refused.
         """
-        for reason in fitness.reasons(commands.Configuration.of(str(info.config["xl"]))):
+        for reason in eligibility.reasons(xl.Configuration.of(str(info.config["xl"]))):
             raise UnfitError(
                 f"domain {info.domid} ({info.name}) cannot be protected: {reason.why}. To protect it, {reason.remedy}"
             )
         why = ""
-        if survey.survey(info.domid, engine_attached=True).pod_pages:
+        if inspection.survey(info.domid, engine_attached=True).pod_pages:
             why = (
                 "parts of its memory are populated on demand, and looking at them would do it: "
                 "let memory and maxmem be equal, or wait until its balloon driver has settled"
             )
-        elif saver := savers.helper_of(info.domid):
+        elif saver := migration_detect.helper_of(info.domid):
             why = f"it is being saved or migrated (process {saver}): wait for the end of that"
         elif self._is_suspended(info.domid) and not late:
             why = (

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.errors import INSTALL_AGAIN, HypervisorError, NativeError
 from checkpointd.hypervisor.xen import versions
 from checkpointd.native import refuse_stale
+from checkpointd.util.errors import INSTALL_AGAIN, HypervisorError, NativeError
 
 try:
     from checkpointd._xen import ffi, lib

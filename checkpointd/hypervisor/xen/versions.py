@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from checkpointd.errors import HypervisorError
+from checkpointd.util.errors import HypervisorError
 
 TESTED = ((4, 17), (4, 20))  # Debian 12's and Debian 13's
 SYSFS = Path("/sys/hypervisor")  # sysfs-hypervisor-xen, in the documents of the kernel's ABI

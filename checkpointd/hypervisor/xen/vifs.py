@@ -15,19 +15,19 @@ import re
 import socket
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.errors import HypervisorError, NativeError
 from checkpointd.hypervisor.xen.devices import EMULATED, NETWORK, interfaces
-from checkpointd.output import note
-from checkpointd.output.fitness import obstacles_of, policers_of
-from checkpointd.output.network import NetworkOutput
+from checkpointd.net import state
+from checkpointd.net.buffer import NetworkOutput
+from checkpointd.net.checks import obstacles_of, policers_of
+from checkpointd.util.errors import HypervisorError, NativeError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from pathlib import Path
 
-    from checkpointd.hypervisor.port import DomainInfo
+    from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.xen.devices import Device
-    from checkpointd.output.fitness import Obstacles
+    from checkpointd.net.checks import Obstacles
 
 RTMGRP_LINK, RTMGRP_TC = 1, 8  # linux/rtnetlink.h: news of interfaces, and of the filters on them
 NEWS_ROOM: Final = 1 << 16  # bytes for one read of such news, whose text does not matter
@@ -74,7 +74,7 @@ class GuestNetwork:
         """
         self._domid = info.domid
         self._left_alone = {device.interface for device in left_alone}
-        self._note = note.path_of(run_dir, info.domid)
+        self._note = state.path_of(run_dir, info.domid)
         self._news = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
         try:
             self._news.setblocking(False)

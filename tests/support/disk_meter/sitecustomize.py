@@ -28,8 +28,8 @@ def _meter_reads(name: str) -> None:
 
 
 def _install() -> None:
-    from checkpointd.primary.capture.disks import DiskTaker
-    from checkpointd.tracking.change_log import ChangeLog
+    from checkpointd.block.tracking.change_log import ChangeLog
+    from checkpointd.primary.disk.capture import DiskTaker
 
     take, reopen = DiskTaker.take, ChangeLog.reopen
 

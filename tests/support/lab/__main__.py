@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lab import fence, image, machine, provision
-from lab.machine import Machine
-from lab.places import ENVIRONMENT, HOSTS, ROOT, SUITES, LabError, Place
+from tests.support.lab import fence, image, machine, provision
+from tests.support.lab.machine import Machine
+from tests.support.lab.paths import ENVIRONMENT, HOSTS, ROOT, SUITES, LabError, Place
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

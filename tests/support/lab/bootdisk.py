@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from lab.needs import EFI_LOADER, run
+from tests.support.lab.requirements import EFI_LOADER, run
 
 if TYPE_CHECKING:
     from pathlib import Path

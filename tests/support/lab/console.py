@@ -8,13 +8,13 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from lab.guests import Felt, Tick, felt, ticks
-from lab.places import LabError
+from tests.support.lab.guests import Felt, Tick, felt, ticks
+from tests.support.lab.paths import LabError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lab.machine import Machine
+    from tests.support.lab.machine import Machine
 
 TICK_LIMIT = 240.0  # s from the creation of a guest to its first tick; 20 s alone on an idle machine
 CONSOLES = "/var/log/xen/console"

@@ -8,12 +8,12 @@ import shlex
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from lab.console import Follower
+from tests.support.lab.console import Follower
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from lab.machine import Machine
+    from tests.support.lab.machine import Machine
 
 LOGS = "/var/log/checkpointd"
 STATE = "/var/lib/checkpointd"

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from lab import image, needs, ramdisk
-from lab.guests import ADDRESS, DISK, MAC, TSC, Guest
-from lab.machine import Machine
-from lab.needs import run
-from lab.places import ROOT, LabError, Place, digest
+from tests.support.lab import image, ramdisk, requirements
+from tests.support.lab.guests import ADDRESS, DISK, MAC, TSC, Guest
+from tests.support.lab.machine import Machine
+from tests.support.lab.paths import ROOT, LabError, Place, digest
+from tests.support.lab.requirements import run
 
-FILES = ROOT / "tests/xen/database"
+FILES = ROOT / "tests/system/xen/database"
 SUITE = "bookworm"
 PACKAGES = "postgresql-15,busybox-static"
 # Host b gets a copy of the whole disk, and no test needs these. PostgreSQL works without LLVM, its compiler of queries.
@@ -64,7 +64,7 @@ def ensure(place: Place, say: Callable[[str], None]) -> Path:
     path = place.path / f"{DATABASE.name}-{key}.img"
     if not path.exists():
         say("building the guest with a database")
-        needs.install()
+        requirements.install()
         for old in place.path.glob(f"{DATABASE.name}-*"):
             old.unlink()
         with tempfile.TemporaryDirectory(dir=place.path) as directory:

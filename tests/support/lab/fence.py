@@ -11,8 +11,9 @@ import sys
 import time
 from pathlib import Path
 
-from lab.places import HERE, HOSTS, LINK_NET, LabError, Place
-from lab.plug import Process, Record
+from tests.support import ROOT
+from tests.support.lab.detached import Process, Record
+from tests.support.lab.paths import HOSTS, LINK_NET, LabError, Place
 
 NAME = "fence"
 TIMEOUT = 10.0  # s in which a client must have asked
@@ -60,8 +61,14 @@ def ensure(place: Place) -> int:
         with (place.run / "fence.log").open("a") as log:
             # Through a shell, which leaves it to init: it outlives whoever boots the first host.
             subprocess.run(
-                ["/bin/sh", "-c", 'setsid "$0" -P -m lab --dir "$1" serve-fence &', sys.executable, place.path],
-                env={**os.environ, "PYTHONPATH": str(HERE.parent)},
+                [
+                    "/bin/sh",
+                    "-c",
+                    'setsid "$0" -P -m tests.support.lab --dir "$1" serve-fence &',
+                    sys.executable,
+                    place.path,
+                ],
+                env={**os.environ, "PYTHONPATH": str(ROOT)},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

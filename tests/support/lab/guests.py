@@ -1,11 +1,11 @@
-"""Guests of the lab: their xl configurations, and what they say on their consoles (tests/xen/guest/work.c)."""
+"""Guests of the lab: their xl configurations, and what they say on their consoles (tests/system/xen/guest/work.c)."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
 
-from lab.places import GUEST_NET
+from tests.support.lab.paths import GUEST_NET
 
 DISK = "xvda"
 ADDRESS = f"{GUEST_NET}.2"  # of a guest with a network card; it answers UDP at ECHO_PORT
@@ -21,7 +21,7 @@ MEMORY = 160  # MiB; the least that Debian's kernel starts in with some room
 
 # As on processors whose time stamp counter is invariant, which QEMU's is not: Xen would emulate each reading of it, and
 # a guest that looks at the clock all the time would do little else. QEMU's emulation of AMD-V breaks a guest once in
-# so many million entries (tests/xen/conftest.py): under such a load it lived for a minute.
+# so many million entries (tests/system/xen/conftest.py): under such a load it lived for a minute.
 TSC = 'tsc_mode="native"'
 
 _TICK = re.compile(

@@ -16,15 +16,15 @@ import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lab import needs, ramdisk
-from lab.needs import run
-from lab.places import DOM0_FILES, HERE, HOSTS, MANUAL, LabError, digest
-from lab.plug import Record
+from tests.support.lab import ramdisk, requirements
+from tests.support.lab.detached import Record
+from tests.support.lab.paths import DOM0_FILES, HERE, HOSTS, MANUAL, LabError, digest
+from tests.support.lab.requirements import run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lab.places import Place, Suite
+    from tests.support.lab.paths import Place, Suite
 
 SYSTEM = """
     linux-image-amd64 initramfs-tools systemd-sysv udev kmod busybox-static e2fsprogs procps
@@ -71,7 +71,7 @@ def ensure(place: Place, suite: Suite, say: Callable[[str], None]) -> Path:
     path = place.path / f"{suite.name}-{key}"
     with place.locked():
         if not path.exists():
-            needs.install()
+            requirements.install()
             if os.geteuid():
                 raise LabError("building an image needs root, for mmdebstrap and chroot: sudo deploy/lab build")
             _identity(place)

@@ -12,16 +12,16 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import IO, TYPE_CHECKING
 
-from lab import fence, image, needs, wire
-from lab.needs import run
-from lab.places import HOSTS, LINK_NET, LabError
-from lab.plug import PATIENCE, Process, Record
+from tests.support.lab import fence, image, requirements, switch
+from tests.support.lab.detached import PATIENCE, Process, Record
+from tests.support.lab.paths import HOSTS, LINK_NET, LabError
+from tests.support.lab.requirements import run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
-    from lab.places import Place, Suite
+    from tests.support.lab.paths import Place, Suite
 
 BOOT_LIMIT = 900.0  # s from power on to a working `xl`; 40 s alone on an idle machine, 100 s for two on two cores
 OFF_LIMIT = 300.0  # s from `poweroff` to its end, with guests to shut down
@@ -114,7 +114,7 @@ class Machine:
         line = f"{KERNEL_LINE} lab_name={self.name} lab_address={self.address} lab_fence={fence_port}"
         # A wire of datagrams: either end may vanish and come back. Nothing is lost on it while both are there.
         ends = f"local.path={self._file('link')},remote.path={Machine(self.place, peer)._file('link')}"
-        wire_here, wire_there = wire.port(self.place.run, self.name)
+        wire_here, wire_there = switch.port(self.place.run, self.name)
         return [
             "qemu-system-x86_64",
             "-daemonize",
@@ -342,7 +342,7 @@ def boot(
     if a newer one could be built. `cpus`: of each host; None: as many as it has, or CPUS. `kept`: see power_on(), of
     those that have been kept.
     """
-    needs.install()
+    requirements.install()
     machines = [Machine(place, name) for name in suites]
     for machine in machines:
         suite = suites[machine.name]

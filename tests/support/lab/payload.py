@@ -9,10 +9,10 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING
 
-from lab import ramdisk
-from lab.image import VENV
-from lab.needs import run
-from lab.places import GUEST_FILES, ROOT, digest
+from tests.support.lab import ramdisk
+from tests.support.lab.image import VENV
+from tests.support.lab.paths import GUEST_FILES, ROOT, digest
+from tests.support.lab.requirements import run
 
 if TYPE_CHECKING:
     from collections.abc import Callable

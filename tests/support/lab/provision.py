@@ -7,15 +7,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lab import bootdisk, payload
-from lab.guests import BOOT, KERNEL_DISK, SAMPLES, Guest
-from lab.image import VENV
-from lab.places import ROOT, TOOLS, digest
+from tests.support.lab import bootdisk, payload
+from tests.support.lab.guests import BOOT, KERNEL_DISK, SAMPLES, Guest
+from tests.support.lab.image import VENV
+from tests.support.lab.paths import ROOT, TOOLS, digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from lab.machine import Machine
+    from tests.support.lab.machine import Machine
 
 STAMP = "/var/lib/lab-provisioned"  # says what is there; written last
 GUEST_DIR = "/root"

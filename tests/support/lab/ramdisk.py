@@ -10,7 +10,7 @@ import shutil
 import subprocess
 from typing import TYPE_CHECKING
 
-from lab.needs import run
+from tests.support.lab.requirements import run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,7 +13,7 @@ SHARED = [
     PORT / name
     for name in (
         *("hypervisor.h", "output.h", "bitmap.h", "event.h", "clock.h"),
-        *("hold.h", "hold.c", "recorder.h", "recorder.c"),
+        *("packet_ring.h", "packet_ring.c", "write_log.h", "write_log.c"),
     )
 ]
 tools = runpy.run_path(str(PORT / "source_hash.py"))
@@ -26,7 +26,7 @@ def headers(*names: str) -> str:
 
 ffi = FFI()
 ffi.cdef(declared["port"]() + declared["struct"]("ck_output", PORT / "output.h"))
-ffi.cdef(declared["struct"]("ck_hold_state", PORT / "hold.h"))
+ffi.cdef(declared["struct"]("ck_hold_state", PORT / "packet_ring.h"))
 ffi.cdef(declared["constants"](headers("control.h", "fault.h", "guest.h")) + declared["types"](headers("fault.h")))
 for name in ("program", "step_result", "disk_request"):
     ffi.cdef(declared["struct"](name, HERE / "guest.h"))

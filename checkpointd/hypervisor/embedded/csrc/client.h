@@ -34,7 +34,7 @@ void client_hold(struct client *client);
 void client_release(struct client *client, uint64_t closed);
 /* Let out all that is held, and hold nothing from now on. Never waits. */
 void client_open_output(struct client *client);
-/* The eventfd that tells of a packet in the open epoch (hold.h). It is the client's. */
+/* The eventfd that tells of a packet in the open epoch (packet_ring.h). It is the client's. */
 int client_waits(const struct client *client);
 
 /* 1 once the host has hung up, else 0. */

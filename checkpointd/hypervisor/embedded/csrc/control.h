@@ -16,7 +16,7 @@
 #include <stdint.h>
 
 #include "../../../csrc/event.h"
-#include "../../../csrc/hold.h"
+#include "../../../csrc/packet_ring.h"
 
 #define CONTROL_ABI 4u
 #define CONTROL_PAGE 4096u      /* bytes; the bitmaps begin after this many */

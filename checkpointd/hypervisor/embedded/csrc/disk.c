@@ -76,7 +76,7 @@ static int touch_era_map(const struct disk *disk, time_t ahead)
 }
 
 /* Write one block. Wherever this process is killed, the volume's change time is not after the era map's modification
- * time, so a later change time proves a write by another process (tracking/change_log.py). */
+ * time, so a later change time proves a write by another process (block/tracking/change_log.py). */
 static int write_block(const struct disk *disk, const void *data, uint64_t offset)
 {
     int rc = touch_era_map(disk, WRITE_START_S);

@@ -2,11 +2,11 @@
  * The guest's disk: a raw file, and the thread that alone writes to it.
  *
  * The guest thread submits requests, and takes each one back once its block is on the disk: recorded for the standby
- * (csrc/recorder.h), written and flushed, in this order. The same thread copies regions of the disk for an engine, in
+ * (csrc/write_log.h), written and flushed, in this order. The same thread copies regions of the disk for an engine, in
  * between. So the last record of a block always has what the file has.
  *
  * Before the first write to a region in an era, the thread puts that era on stable storage in the era map
- * (tracking/era_map.py).
+ * (block/tracking/era_map.py).
  */
 #ifndef EMBEDDED_DISK_H
 #define EMBEDDED_DISK_H
@@ -15,7 +15,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "../../../csrc/recorder.h"
+#include "../../../csrc/write_log.h"
 #include "fault.h"
 #include "guest.h"
 

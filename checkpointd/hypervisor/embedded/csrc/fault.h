@@ -1,5 +1,5 @@
 /*
- * Fault injection in C: what checkpointd/faults.py is for Python. Rules are parsed there and handed over;
+ * Fault injection in C: what checkpointd/util/failpoints.py is for Python. Rules are parsed there and handed over;
  * with none, a point costs one comparison. Each point is passed by one thread only, so a rule needs no lock.
  */
 #ifndef EMBEDDED_FAULT_H

@@ -1,6 +1,6 @@
 /*
  * The guest's network card: a UDP socket behind a ring that holds what the guest sends until its epoch is released
- * (csrc/hold.h, which says what is held when). The ring's state lies in the control page, where the engine closes and
+ * (csrc/packet_ring.h, which says what is held when). The ring's state lies in the control page, where the engine closes and
  * releases epochs.
  *
  * The guest thread puts datagrams into the ring. The transmit thread sends what may leave. What dies with the process

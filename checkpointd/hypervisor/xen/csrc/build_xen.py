@@ -14,12 +14,15 @@ tools = runpy.run_path(str(PORT / "source_hash.py"))
 declared = runpy.run_path(str(PORT / "declared.py"))
 
 headers = "".join(
-    (HERE / name).read_text(encoding="ascii") for name in ("libs.h", "domain.h", "emulator.h", "p2m.h", "savers.h")
+    (HERE / name).read_text(encoding="ascii")
+    for name in ("libs.h", "domain.h", "emulator.h", "p2m.h", "migration_detect.h")
 )
 
 ffi = FFI()
 ffi.cdef(declared["port"]() + declared["struct"]("xen_dominfo", HERE / "libs.h"))
-ffi.cdef(declared["struct"]("xen_signs", HERE / "domain.h") + declared["struct"]("xen_savers", HERE / "savers.h"))
+ffi.cdef(
+    declared["struct"]("xen_signs", HERE / "domain.h") + declared["struct"]("xen_savers", HERE / "migration_detect.h")
+)
 ffi.cdef(
     """
     static char *const CK_SOURCE_HASH;
@@ -54,7 +57,7 @@ ffi.set_source(
     #include "domain.h"
     #include "emulator.h"
     #include "p2m.h"
-    #include "savers.h"
+    #include "migration_detect.h"
     """,
     sources=[str(path) for path in tools["sources"](HERE) if path.suffix == ".c"],
     # Headers and this file reach an sdist, and a change of one a rebuild, only by being named here.

@@ -7,17 +7,17 @@
 #ifndef CHECKPOINTD_XEN_DOMAIN_H
 #define CHECKPOINTD_XEN_DOMAIN_H
 
-#include "aside.h"
+#include "async_call.h"
 #include "hypervisor.h"
 #include "libs.h"
-#include "savers.h"
+#include "migration_detect.h"
 
 struct xen_emulator;     /* emulator.c */
 struct xen_p2m;          /* p2m.c */
 struct xen_invalidation; /* invalidation.c */
 
 #define XEN_PARAMS 16 /* of HVM_PARAMS, at most (context.c) */
-#define XEN_CANARIES 1024u /* pages that may be marked in the dirty log, at most (log.c) */
+#define XEN_CANARIES 1024u /* pages that may be marked in the dirty log, at most (dirty_log.c) */
 #define XEN_CANARIES_OUT 4u /* at a time: the guest may write to one of them, and hardly to all */
 
 struct xen_domain {
@@ -41,7 +41,7 @@ struct xen_domain {
     struct xen_registers registers;
     struct xen_savers savers; /* for a guest with a device model */
 
-    /* log.c */
+    /* dirty_log.c */
     struct xen_buffer log;  /* hypercall-safe: one bit a pfn */
     bool log_on;            /* we have begun the log */
     uint64_t *canaries;     /* pfns that had memory when the log was enabled */
@@ -91,7 +91,7 @@ void xen_domain_signs(const struct xen_domain *domain, struct xen_signs *signs);
 /* Functions of the table that are not of the p2m; see hypervisor.h. */
 int xen_suspend(void *domain, int64_t timeout_ns);       /* suspend.c */
 int xen_resume_ours(void *domain);
-int xen_harvest(void *domain, struct ck_bitmap *bitmap, int mode); /* log.c */
+int xen_harvest(void *domain, struct ck_bitmap *bitmap, int mode); /* dirty_log.c */
 int64_t xen_context(void *domain, uint8_t *buffer, uint64_t capacity);       /* context.c */
 int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity);       /* emulator.c */
 
@@ -119,7 +119,7 @@ static inline bool xen_log_has(const struct xen_domain *domain, uint64_t pfn)
     return ((const uint64_t *)domain->log.memory)[pfn / 64] >> pfn % 64 & 1;
 }
 
-/* log.c: begin the log, all clean. -EINVAL: it is on already, whoever began it. */
+/* dirty_log.c: begin the log, all clean. -EINVAL: it is on already, whoever began it. */
 int xen_log_begin(struct xen_domain *domain);
 
 /* Is the log still as we left it? Takes nothing out of it; for the epoch loop's thread. Returns 0; -ESTALE, and

@@ -10,7 +10,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "aside.h"
+#include "async_call.h"
 #include "hypercall.h"
 
 /* ioreq_t, public/hvm/ioreq.h. */

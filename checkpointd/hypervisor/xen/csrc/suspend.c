@@ -19,7 +19,7 @@
  * before the guest runs: it is obeyed then.
  *
  * An HVM guest without drivers for Xen, or asleep, hears none of this. Xen stops it, for us as for others, and nothing
- * tells for whom. So each pause of an HVM guest looks whether libxl saves it (savers.h), and once more before such a guest
+ * tells for whom. So each pause of an HVM guest looks whether libxl saves it (migration_detect.h), and once more before such a guest
  * runs on. libxl begins with steps of milliseconds before it has the guest stopped, so nobody is missed in between.
  */
 #include "strict.h"

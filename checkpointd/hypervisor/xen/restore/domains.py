@@ -11,11 +11,11 @@ import uuid as uuids
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.errors import HypervisorError
-from checkpointd.hypervisor.port import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.devices import interfaces_of
 from checkpointd.hypervisor.xen.lib import Store, check, each_domain, ffi, lib
-from checkpointd.hypervisor.xen.toolstack.room import SLACK
+from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
+from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,23 +11,22 @@ import threading
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
 
-from checkpointd import faults, native
-from checkpointd.errors import CheckpointdError, HypervisorError
-from checkpointd.hypervisor.port import PAGE_SIZE
+from checkpointd import native
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.xen.restore.receiver import InterruptedFeedError, Limits, XlReceiver
+from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name, with_room
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
-from checkpointd.hypervisor.xen.toolstack.room import with_name, with_room
 from checkpointd.stream.records import TYPE_SHIFT, PageType
 from checkpointd.stream.remus import RemusStream, seal
-
-from .receiver import InterruptedFeedError, Limits, XlReceiver
+from checkpointd.util import failpoints
+from checkpointd.util.errors import CheckpointdError, HypervisorError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from checkpointd.hypervisor.port import DomainInfo, Replica
+    from checkpointd.hypervisor.base import DomainInfo, Replica
+    from checkpointd.hypervisor.xen.restore.orphans import Claim
     from checkpointd.stream.records import Octets
-
-    from .recovery import Claim
 
 CHUNK_PAGES = 256  # in one record: 1 MiB, which is all the memory that a feed takes in this process
 # How large one epoch may grow, in multiples of the guest's memory. It grows because commits change pages that were sent
@@ -195,10 +194,10 @@ class Feed:
                     f"the guest changes faster than xl takes it in: an epoch would need {size >> 20} MiB there"
                 )
         self.receive.feed(context)
-        faults.point("xl.before-seal")
+        failpoints.point("xl.before-seal")
         self.receive.seal(seal(devices), context)
         self.epoch = epoch
-        faults.point("xl.after-seal")
+        failpoints.point("xl.after-seal")
         return size
 
     def _pages(self, stream: RemusStream, pages: list[int]) -> int:
@@ -213,7 +212,7 @@ class Feed:
             stream.gone(_words(PageType.XTAB << TYPE_SHIFT | pfn for pfn in sorted(gone)))
         self._flush()
         self.sent += len(here) * PAGE_SIZE
-        faults.point("xl.pages")
+        failpoints.point("xl.pages")
         return len(here) * PAGE_SIZE
 
     def _changed(self) -> native.Bitmap:

@@ -7,7 +7,7 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from checkpointd.errors import HypervisorError
+from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
     from checkpointd.stream.records import Octets

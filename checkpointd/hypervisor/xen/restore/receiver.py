@@ -28,19 +28,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Protocol, TypeVar
 
-from checkpointd.authority.processes import identify
-from checkpointd.errors import HypervisorError
-from checkpointd.hypervisor.xen.toolstack.savers import INCOMING
+from checkpointd.hypervisor.xen.restore.pipe import enlarge, write_whole
+from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING
 from checkpointd.stream.records import RecordType, split_records
 from checkpointd.stream.writer import record
-
-from .pipe import enlarge, write_whole
+from checkpointd.util.errors import HypervisorError
+from checkpointd.util.proc import identify
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from checkpointd.authority.processes import HostIdentity
     from checkpointd.stream.records import Octets
+    from checkpointd.util.proc import HostIdentity
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

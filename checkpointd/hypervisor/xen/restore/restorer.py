@@ -14,26 +14,24 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from checkpointd import faults
-from checkpointd.authority.ownership import Phase
-from checkpointd.errors import CheckpointdError, StateError
-from checkpointd.hypervisor.port import PAGE_SIZE
+from checkpointd.ha.ownership import Phase
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.xen.restore import garp
+from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MOST_ROUNDS, Feed
+from checkpointd.hypervisor.xen.restore.orphans import Claim, CrashRecovery, IncomingNotes
+from checkpointd.hypervisor.xen.restore.receiver import LAST_WORDS, Limits, XlReceiver
 from checkpointd.hypervisor.xen.toolstack import needs, requirements
-
-from . import announcing
-from .feed import APPLY_RATE, MOST_ROUNDS, Feed
-from .receiver import LAST_WORDS, Limits, XlReceiver
-from .recovery import Claim, CrashRecovery, IncomingNotes
+from checkpointd.util import failpoints
+from checkpointd.util.errors import CheckpointdError, StateError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from checkpointd.authority.activations import Activations
-    from checkpointd.authority.ownership import Activation
-    from checkpointd.hypervisor.port import DomainInfo, Replica
-
-    from .receiver import Domains
+    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.ownership import Activation
+    from checkpointd.hypervisor.base import DomainInfo, Replica
+    from checkpointd.hypervisor.xen.restore.receiver import Domains
 
 log = logging.getLogger(__name__)
 
@@ -253,19 +251,19 @@ class XlRestorer:
         """
         feed.catch_up(limit)
         self._activations.advance(info.uuid, Phase.SEALED, domid=feed.receive.domid, paused=paused)
-        faults.point("xl.sealed")
+        failpoints.point("xl.sealed")
         domid = feed.finish()
-        faults.point("xl.finished")
+        failpoints.point("xl.finished")
         self._activations.advance(info.uuid, Phase.FINISHED)
-        faults.point("xl.before-release")
+        failpoints.point("xl.before-release")
         self._notes.remove(info.uuid)
-        faults.point("xl.unnoted")
+        failpoints.point("xl.unnoted")
         if not paused:
-            announcing.announce(self._domains, domid)
+            garp.announce(self._domains, domid)
             feed.receive.release()
         self._feed = None  # the domain is the guest from here on: nothing may destroy it
         feed.close()
-        faults.point("xl.after-release")
+        failpoints.point("xl.after-release")
         return replace(info, domid=domid)
 
     def _gone(self, feed: Feed) -> None:

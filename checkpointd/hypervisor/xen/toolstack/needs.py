@@ -9,8 +9,9 @@ import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.errors import HypervisorError, UsageError
-from checkpointd.hypervisor.xen.toolstack import commands, permissions, requirements
+from checkpointd.hypervisor.xen.toolstack import permissions, requirements
+from checkpointd.hypervisor.xen.toolstack import xl as commands
+from checkpointd.util.errors import HypervisorError, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

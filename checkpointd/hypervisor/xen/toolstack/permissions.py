@@ -17,8 +17,8 @@ import re
 import shlex
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.errors import HypervisorError
-from checkpointd.hypervisor.xen.disks.specs import is_ours
+from checkpointd.hypervisor.xen.disks.config import is_ours
+from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence

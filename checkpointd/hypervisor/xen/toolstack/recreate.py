@@ -18,8 +18,8 @@ import json
 import sys
 from typing import Any, Final
 
-from checkpointd.errors import HypervisorError
 from checkpointd.hypervisor.xen import versions
+from checkpointd.util.errors import HypervisorError
 
 # Bytes for a libxl_domain_config. Only libxl's headers tell its size (1288 in Xen 4.17), and too much room is harmless,
 # because libxl touches only what its own release knows of.

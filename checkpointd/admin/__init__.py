@@ -1,0 +1,1 @@
+"""Administrative operations behind the commands of the same name."""

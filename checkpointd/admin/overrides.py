@@ -1,0 +1,332 @@
+"""An operator's changes to an ownership record: `failover --force`, `standalone --force`, `discard`, `disk assign`.
+
+These functions work on the state directory. What only a running daemon can do, its command asks that daemon for.
+"""
+
+from __future__ import annotations
+
+import shlex
+import time
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.daemon.history import utc
+from checkpointd.ha import arbiter, start_gate
+from checkpointd.ha.arbiter import Reason
+from checkpointd.ha.ownership import LATER, TRACKED, Content, Side, Volume
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.primary.main import lock_guest
+from checkpointd.secondary.disk.recovery import recover
+from checkpointd.secondary.disk.store import DiskError, DiskFailedError
+from checkpointd.util.domain import identity_of
+from checkpointd.util.errors import OwnershipError, UsageError, VolumeError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.ha.ownership import Ownership
+    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
+
+
+@dataclass(slots=True)
+class Report:
+    """What a forced command prints. Each entry is a sentence without its full stop."""
+
+    result: str = ""
+    data: str = ""  # which data the guest has from now on, and how old it is
+    verified: list[str] = field(default_factory=list)
+    unverified: list[str] = field(default_factory=list)
+
+    def __str__(self) -> str:
+        lines = [
+            *(f"Verified:     {text}." for text in self.verified or ["nothing"]),
+            *(f"NOT verified: {text}." for text in self.unverified),
+            f"Data:         {self.data}.",
+            f"{self.result}.",
+        ]
+        return "\n".join(lines)
+
+
+def age(when: float | None) -> str:
+    """Describe data that was current at `when`, in s since 1970; None: not known."""
+    return "of unknown age" if when is None else f"as of {utc(when)}, {max(0, round(time.time() - when))} s old"
+
+
+@dataclass(frozen=True, slots=True)
+class Guest:
+    """One host's record of a guest."""
+
+    records: OwnershipStore
+    record: Ownership
+
+    @property
+    def quoted(self) -> str:
+        """The guest's name, quoted for a shell command."""
+        return shlex.quote(self.record.called)
+
+    @property
+    def is_standby(self) -> bool:
+        return bool(self.record.replicas) or self.record.standby is Side.LOCAL
+
+    def running(self, run_dir: Path) -> tuple[Hypervisor, DomainInfo] | None:
+        """Return the guest's domain on this host, paused or not; None: it has none. Raises HypervisorError."""
+        namespace = self.records.namespace
+        hypervisor = choose_hypervisor("xen" if namespace is None else "embedded", run_dir, namespace or "")
+        domains = (info for info in hypervisor.domains() if info.uuid == self.record.uuid)
+        found = next((info for info in domains if hypervisor.is_guest(info, activated=self.record.promoted)), None)
+        return None if found is None else (hypervisor, found)
+
+
+def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[Guest], bool]) -> Guest:
+    """Return the record of a guest, by UUID or name. Embedded guests may have one in several namespaces; without
+    `namespace` the one that `prefer` accepts is taken. Raises UsageError if there is none, or more than one.
+    """
+    found = [
+        Guest(records, record)
+        for records in OwnershipStore.all_in(state_dir)
+        if namespace in (None, records.namespace)
+        for record in records.records()
+        if guest in (record.uuid, record.name)
+    ]
+    if not found:
+        raise UsageError(
+            f"{state_dir} has no ownership record of {guest}: see `checkpointd status`, or give --state-dir"
+        )
+    found = [each for each in found if prefer(each)] or found
+    if len(found) > 1:
+        choices = ", ".join(
+            each.record.uuid + (f" --namespace {each.records.namespace}" if each.records.namespace else "")
+            for each in found
+        )
+        raise UsageError(f"{guest} has {len(found)} records here, so nothing is changed. Name one of: {choices}")
+    return found[0]
+
+
+def peer_is_off(peer: str | None) -> str:
+    """Return the statement that no forced command can verify."""
+    return f"that {peer or 'the other host'} is off. If it runs or starts the guest too, the result is a split brain"
+
+
+# -------------------------------------------------------------------- failover --force, without a replica of memory
+
+
+def promote_disks(guest: Guest) -> Report:
+    """Make this host the owner of a guest of which it has only the replica of the disks. The secondary must have
+    released them. Raises OwnershipError, VolumeError and StateError, and then the record is unchanged.
+    """
+    records, record = guest.records, guest.records.load(guest.record.uuid)
+    paths = {disk: Path(path) for disk, path in record.replicas.items()}
+    otherwise = (
+        f"To start the guest from whatever the volumes contain, run `checkpointd discard {guest.quoted}`, then "
+        f"`checkpointd standalone {guest.quoted} --force`"
+    )
+    for probe in start_gate.probe_running(paths):
+        if arbiter.is_changed(record, probe):
+            raise VolumeError(
+                f"{probe.path} is not the volume that holds the replica of {guest.quoted}, so nothing is changed. Put "
+                f"the right volume back. {otherwise}"
+            )
+    final = all(volume.content is Content.FINAL for volume in record.volumes if volume.content in TRACKED)
+    report = Report(
+        f"This host now owns {guest.quoted}. Start it here, for example with `xl create`",
+        "the guest has no disks, and its memory is lost",
+        ["this host has no replica of the guest's memory, so the guest has to boot"],
+        [peer_is_off(record.peer.host if record.peer else None)],
+    )
+    with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes back
+        if paths:
+            try:
+                found = files.enter_context(recover(records.host_dir, record.uuid, paths))
+            except DiskFailedError:
+                raise  # the replica may be intact
+            except DiskError as error:
+                raise DiskError(f"{error}. {otherwise}") from error
+            report.data = f"the disks of epoch {found.epoch.number}, {age(found.time)}. "
+            if not found.epoch.number:  # a resync to this former owner was rolled back
+                report.data = "the disks as the guest left them when it last ran on this host. "
+            if not found.consistent:
+                report.data += "They are INCONSISTENT: a resync has overwritten parts of them. Run fsck in the guest"
+            elif final:
+                report.data += "They have every write up to that shutdown of the guest, and none of a later run"
+            else:
+                report.data += "Writes after that time are missing, also acknowledged ones"
+            if found.consistent:
+                report.verified.append("the volumes here are one consistent epoch")
+            final &= found.consistent
+
+        def promoted(current: Ownership) -> Ownership:
+            _require_same(current, record)
+            # Unless the replica is final, the old owner has acknowledged writes that it does not contain.
+            return current.standalone(current.term + LATER, inherit=final)
+
+        records.update(record.uuid, promoted)
+    if paths and not final:
+        report.result += ". To protect it to the old host later, run `checkpointd discard` there first"
+    return report
+
+
+# -------------------------------------------------------------------- standalone --force, without a running primary
+
+
+def standalone(guest: Guest, run_dir: Path) -> Report:
+    """Let a guest continue or boot on this host without its peer. The later term is on stable storage before any output
+    is released. Raises OwnershipError if the peer is known to run the guest or may fail over to it.
+    """
+    records, record = guest.records, guest.record
+    if record.replicas:
+        raise OwnershipError(
+            f"This host has the replica of {guest.quoted}, not its own disks, so nothing is changed. To start the "
+            f"guest from the replica, run `checkpointd failover {guest.quoted} --force`"
+        )
+    running = guest.running(run_dir)
+    with ExitStack() as stack:
+        if running:
+            stack.enter_context(lock_guest(records.state_dir, running[1]))
+        report = _ask_peer(guest, identity_of(running[1]) if running else "")
+        volumes = start_gate.probe_stopped(records, record) if not running else []
+        changed = {probe.disk: probe.path for probe in volumes if arbiter.is_changed(record, probe)}
+        inherit = bool(record.generations) and not changed  # a restored or discarded record has none
+
+        def overridden(current: Ownership) -> Ownership:
+            _require_same(current, record)
+            present = (Volume(each.path, each.identity, Content.GUEST, each.disk) for each in volumes if each.identity)
+            return current.with_volumes(present).standalone(current.term + LATER, inherit=inherit)
+
+        records.update(record.uuid, overridden)
+        for disk in changed:  # only now: until the record has changed, the fingerprint must keep the gate closed
+            ChangeLog(records.host_dir, record.uuid, disk).remove()
+        if running:
+            running[0].open_output(running[1])
+    if running:
+        report.data = "that of the running guest"
+        report.result = f"{guest.quoted} continues here, unprotected. Start `checkpointd primary` for it again"
+    else:
+        started = f", where it was last started at {utc(record.since)}" if record.since else ""
+        report.data = f"the disks as the guest left them on this host{started}. Writes on any other host are missing"
+        report.result = f"This host now owns {guest.quoted}. Start it here, for example with `xl create`"
+    if not inherit:
+        paths = ", ".join(changed.values())
+        cause = f"{paths} was replaced or modified" if changed else "the record does not describe them"
+        report.unverified.append(f"that the disks here are current or consistent: {cause}")
+    return report
+
+
+def _ask_peer(guest: Guest, domain: str) -> Report:
+    """Query the guest's secondary, and return what that has verified. Raises OwnershipError if it objects."""
+    peer = guest.record.peer
+    if peer is None or not peer.port:
+        return Report(
+            unverified=[peer_is_off(peer.host if peer else None), "anything there: no secondary is known to query"]
+        )
+    objection = start_gate.query_peer(guest.records, guest.record, domain=domain)
+    if objection is None:
+        return Report(verified=[f"{peer.host} does not run the guest, and has neither a replica nor newer disks of it"])
+    if objection.reason is Reason.PEER_UNREACHABLE:
+        return Report(unverified=[f"whether the standby has failed over: {objection.text}", peer_is_off(peer.host)])
+    if objection.reason in (Reason.RUNNING, Reason.REPLICA):
+        raise OwnershipError(f"Nothing is changed, because of the copy on {peer.host}. {objection.text}")
+    has = "has" if objection.reason is Reason.STALE else "may have"  # unrelated histories do not show which is newer
+    return Report(
+        verified=[
+            f"{peer.host} does not run the guest",
+            f"{peer.host} {has} WRITES THAT ARE MISSING HERE. This is a split brain: `checkpointd discard` resolves it",
+        ]
+    )
+
+
+def _require_same(current: Ownership, before: Ownership) -> None:
+    if (current.term, current.generations, current.volumes) != (before.term, before.generations, before.volumes):
+        raise OwnershipError(
+            f"The ownership of {before.called} has just changed, so this command has changed nothing. Check "
+            "`checkpointd status`, and retry"
+        )
+
+
+# -------------------------------------------------------------------- discard
+
+
+def losses(guest: Guest) -> list[str]:
+    """Describe the data on the guest's volumes that is lost by discard()."""
+    record = guest.record
+    since = f"including all writes since {utc(record.since)}" if record.since else "including all of its writes"
+    what = {
+        Content.GUEST: f"the disk as the guest left it on this host, {since}",
+        Content.REPLICA: "the replica",
+        Content.FINAL: "the replica, as of a clean shutdown of the guest",
+        Content.UNKNOWN: "data of unknown origin",
+    }
+    return [f"{volume.path}: {what[volume.content]}" for volume in record.volumes if volume.content in what]
+
+
+def discard(guest: Guest) -> None:
+    """Allow the secondary to overwrite this host's copy of a guest, and keep that copy from booting. No volume is
+    written to before a primary connects. Raises VolumeError if one is in use, OwnershipError and StateError.
+    """
+    for volume in guest.record.volumes:
+        if Path(volume.path).exists():
+            start_gate.require_unused(Path(volume.path))
+
+    def discarded(current: Ownership) -> Ownership:
+        if current.generations != guest.record.generations:  # the operator has seen the losses of these
+            _require_same(current, guest.record)
+        return current.discarded()
+
+    record = guest.records.update(guest.record.uuid, discarded)
+    if record.peer is not None and record.peer.port:
+        start_gate.query_peer(guest.records, record, discarded=True)  # ends the alert there
+
+
+# -------------------------------------------------------------------- disk assign
+
+
+def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
+    """Allow the secondary to keep a replica of a guest's disk on a volume. Returns a sentence for the operator. Raises
+    VolumeError if it is missing, in use or another guest's, and StateError.
+    """
+    if not (path.is_block_device() or path.is_file()):
+        raise VolumeError(f"{path} is neither a block device nor a raw file. Create it, as large as the guest's disk")
+    probe = start_gate.probe("", path)
+    for owner in start_gate.owners_of(records, probe.identity):
+        if owner.uuid != uuid:
+            raise VolumeError(
+                f"{path} belongs to the guest {owner.called}, so it is not assigned. If that guest no longer needs it, "
+                f"run `checkpointd disk unassign {owner.uuid} {shlex.quote(str(path))}`"
+            )
+        if (known := owner.volume(str(path))) and known.identity == probe.identity:
+            return f"{path} is already assigned to {owner.called}."
+    start_gate.require_unused(path)
+
+    def assigned(record: Ownership) -> Ownership:
+        # Unless this adds a disk to those that the guest has here, it must not boot from what is here.
+        adds = record.generations and record.volume(str(path)) is None
+        record = record if adds else replace(record, owner=Side.PEER)
+        return record.with_volumes([Volume(str(path), probe.identity, Content.UNKNOWN)])
+
+    record = records.update(uuid, assigned)
+    if probe.blank:
+        return f"{path} is assigned to {record.called}."
+    return (
+        f"{path} is assigned to {record.called}, but it contains data, so the secondary will not overwrite it. If the "
+        f"data is not needed, run `checkpointd discard {uuid}`."
+    )
+
+
+def unassign(guest: Guest, path: Path) -> None:
+    """Remove a volume from a guest's record, and leave its content as it is. Raises VolumeError and StateError."""
+    if guest.record.volume(str(path)) is None:
+        raise VolumeError(f"{path} is not assigned to {guest.quoted}: see `checkpointd disk list`")
+    if path.exists():
+        start_gate.require_unused(path)
+
+    def without(record: Ownership) -> Ownership:
+        # The volume may come back with other data, and a replica with a disk missing is of no use.
+        rest = tuple(each for each in record.volumes if each.path != str(path))
+        removed = record.volume(str(path))
+        record = replace(record, volumes=rest)
+        return record.restored() if removed and removed.content in TRACKED else record
+
+    guest.records.update(guest.record.uuid, without)

@@ -1,0 +1,61 @@
+"""A domain without a guest, to measure the native pause on (csrc/null_domain.h)."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+from checkpointd.bench.baselines import NOISE
+from checkpointd.bench.engine import PAGE, BenchError, Engine
+from checkpointd.bench.lib import ffi, lib
+from checkpointd.native import Bitmap
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+class Standin(Engine):
+    """A domain without a guest, and an engine that takes its epochs. Of its `nr_pfns` pages the first `memory_pages`
+    have memory, all written once. Raises BenchError if the machine has too little.
+    """
+
+    def __init__(self, nr_pfns: int, *, memory_pages: int | None = None, arena_pages: int = 0) -> None:
+        self.memory_pages = nr_pfns if memory_pages is None else memory_pages
+        self._fd = os.memfd_create("bench")
+        os.ftruncate(self._fd, nr_pfns * PAGE)
+        self._populate()
+        populated = Bitmap(nr_pfns)
+        populated.add(0, self.memory_pages)
+        self._handle = lib.standin_new(self._fd, nr_pfns, ffi.from_buffer("uint64_t[]", bytes(populated)))
+        if not self._handle:
+            os.close(self._fd)
+            raise BenchError(f"no domain of {nr_pfns} pages: {os.strerror(ffi.errno)}")
+        self.memory = lib.standin_memory(self._handle)
+        super().__init__(
+            int(ffi.cast("uintptr_t", lib.standin_table(self._handle))), nr_pfns, arena_pages or self.memory_pages
+        )
+
+    def _populate(self) -> None:
+        need = self.memory_pages * PAGE
+        free = os.sysconf("SC_AVPHYS_PAGES") * PAGE
+        if need > free:
+            os.close(self._fd)
+            raise BenchError(f"a guest of {need >> 20} MiB: only {free >> 20} MiB are free")
+        for at in range(0, need, len(NOISE)):
+            os.pwrite(self._fd, NOISE[: need - at], at)
+
+    def dirty(self, pfns: Iterable[int]) -> None:
+        """Mark pages as written in the dirty log, for the next epoch."""
+        listed = ffi.new("uint64_t[]", list(pfns))
+        lib.standin_dirty(self._handle, listed, len(listed))
+
+    def clear(self, pfns: Iterable[int]) -> None:
+        """Fill pages with zeros, and mark them as written."""
+        for pfn in pfns:
+            ffi.memmove(self.memory + pfn * PAGE, bytes(PAGE), PAGE)
+        self.dirty(pfns)
+
+    def close(self) -> None:
+        super().close()
+        lib.standin_free(self._handle)
+        os.close(self._fd)

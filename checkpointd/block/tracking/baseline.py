@@ -1,0 +1,76 @@
+"""Decides in which regions two volumes can differ, from what each host knows about its own. Pure.
+
+A *sync point* is the content of a guest's disk at one epoch of one session. The secondary gives each session a random
+identifier, because terms and epoch numbers repeat after a state directory is lost or a guest is cloned. A *baseline*
+states that a volume equals certain sync points outside a set of dirty regions. If the baselines of two volumes share a
+sync point, the volumes are equal outside the union of both sets.
+
+A set of regions is a *bitmap*: `bytes` with one byte for each region, 1 if it is dirty and 0 otherwise.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final, NamedTuple
+
+REGION_BYTES: Final = 1 << 20  # CK_REGION_BYTES of csrc/write_log.h; the hotplug script must not load compiled code
+REGIONS_MAX: Final = 1 << 24  # of one bitmap, which bounds what a peer can make this host allocate: a disk of 16 TiB
+
+
+class SyncPoints(NamedTuple):
+    """A range of epochs of one session."""
+
+    session: str  # 32 hexadecimal digits
+    first: int
+    last: int  # inclusive
+
+
+class Baseline(NamedTuple):
+    """A volume equals each of `points` outside the regions in `dirty`."""
+
+    points: tuple[SyncPoints, ...]
+    dirty: bytes  # bitmap; regions beyond its end are dirty
+
+
+def difference(ours: Baseline | None, theirs: Baseline | None, regions: int) -> bytes | None:
+    """Return the bitmap of the regions in which two volumes of `regions` regions can differ. None: the baselines share
+    no sync point, so the volumes can differ anywhere.
+    """
+    if ours is None or theirs is None:
+        return None
+    shared = any(
+        a.session == b.session and a.first <= b.last and b.first <= a.last for a in ours.points for b in theirs.points
+    )
+    return union(resized(ours.dirty, regions), resized(theirs.dirty, regions)) if shared else None
+
+
+def region_count(size: int) -> int:
+    """Return how many regions a disk of `size` bytes has. The last one may be short."""
+    return -(-size // REGION_BYTES)
+
+
+def resized(bitmap: bytes, regions: int) -> bytes:
+    """Return a bitmap cut or extended to `regions`. Added regions are dirty."""
+    return bitmap[:regions].ljust(regions, b"\1")
+
+
+def union(a: bytes, b: bytes) -> bytes:
+    """Return the union of two bitmaps of the same length."""
+    return (int.from_bytes(a, "little") | int.from_bytes(b, "little")).to_bytes(len(a), "little")
+
+
+def compress(bitmap: bytes) -> bytes:
+    """Return a bitmap in the form in which it is stored and sent."""
+    return zlib.compress(bitmap)
+
+
+def decompress(data: bytes) -> bytes:
+    """Return the bitmap that compress() made `data` of. Raises ValueError."""
+    stream = zlib.decompressobj()
+    try:
+        bitmap = stream.decompress(data, REGIONS_MAX)
+    except zlib.error as error:
+        raise ValueError(str(error)) from error
+    if not stream.eof or stream.unused_data or bitmap.translate(None, b"\0\1"):
+        raise ValueError("not a bitmap")
+    return bitmap

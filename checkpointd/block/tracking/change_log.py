@@ -1,0 +1,342 @@
+"""Stores the persistent dirty-region bitmap of one volume, with the sync points that it refers to (baseline.py).
+
+    UUID.DISK.changes   the record: sync points, dirty regions, and evidence by which the volume is recognized
+    UUID.DISK.ID.eras   the era map (era_map.py) of the guest's last run on this host. ID is random for each run
+
+The dirty regions are those in the record, and those that the map shows as written in the record's era or later. Each
+run starts with an empty map, and the previous one is merged into the record, so the kernel never loads old metadata.
+
+A change log is an optimization: without one, all regions are compared. So a log that is missing, damaged or outdated
+yields no baseline, and is never an error.
+"""
+
+from __future__ import annotations
+
+import base64
+import fcntl
+import heapq
+import json
+import logging
+import os
+import zlib
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.block.statx import file_id
+from checkpointd.block.superblock import journal_of
+from checkpointd.block.tracking import baseline as bitmaps
+from checkpointd.block.tracking import era_map, evidence
+from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
+from checkpointd.block.tracking.era_map import Format
+from checkpointd.block.tracking.evidence import SAMPLE_BYTES, Sample, Stamp
+from checkpointd.block.volume import identity
+from checkpointd.util import atomic
+from checkpointd.util.proc import machine_boot
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+log = logging.getLogger(__name__)
+
+FINGERPRINT_REGIONS: Final = 8  # most recently written regions in a fingerprint; they are read at each stop and start
+SAMPLES_MAX: Final = 16  # regions with a sample; enough that some are outside the guest's working set
+SESSIONS_MAX: Final = 8  # ranges of sync points in a record; a session that stays up for one era replaces them all
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """The content of a `.changes` file."""
+
+    volume: str  # path
+    identity: str  # of the volume: block.volume.identity()
+    stamp: Stamp
+    closed: bool = False  # set by a clean stop: no tracked write has followed `stamp`
+    points: tuple[SyncPoints, ...] = ()
+    dirty: bytes = b""  # bitmap; regions beyond its end are dirty, such as those by which the volume has grown
+    map_name: str = ""  # file name of the era map; "": no guest has run since `dirty` was stored
+    map_format: Format = Format.FLAT
+    era: int = 1  # the first era of the map that counts as dirty
+    samples: tuple[Sample, ...] = ()  # newest first; each is valid while its region is clean
+    fingerprint: tuple[Sample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
+
+
+def modified_offline(host_dir: Path, uuid: str, disk: str, volume: Path) -> bool:
+    """Return whether a volume no longer has the content with which its guest last stopped on this host, for example
+    because it was restored from a backup. Call this before ChangeLog.start(). Changes nothing.
+
+    `host_dir`: see ChangeLog. Reads up to FINGERPRINT_REGIONS MiB. After a clean stop the content decides, so growing
+    or moving a volume is no modification. After a crash there is no fingerprint, so any change that the kernel has
+    recorded since then counts. The result is False if there is no evidence, or the volume cannot be read.
+    """
+    change_log = ChangeLog(host_dir, uuid, disk)
+    try:
+        record = change_log.load()
+        if record is None:
+            return False
+        if record.closed and record.fingerprint:
+            return not evidence.matches(volume, record.fingerprint)
+        if not record.closed and record.map_format is not Format.FLAT and record.stamp.boot == machine_boot():
+            return False  # the guest reboots, and dm-era still has the map open
+        if not record.closed and change_log.written_since(record, volume):
+            return True
+        return not evidence.matches(volume, _clean_samples(record, change_log.dirty_regions(record)))
+    except (OSError, ValueError):
+        return False
+
+
+class ChangeLog:
+    """The change log of one disk of one guest. Any process may call the methods; a file lock serializes them. Each
+    change is on stable storage when its method returns. All methods raise OSError.
+    """
+
+    def __init__(self, host_dir: Path, uuid: str, disk: str) -> None:
+        """`host_dir`: OwnershipStore.host_dir. The log is beside the guest's disk journal."""
+        self._directory = directory = journal_of(host_dir, uuid).parent
+        self._stem = f"{uuid}.{disk}"
+        self._path = directory / f"{self._stem}.changes"
+
+    @classmethod
+    def of(cls, era_file: Path) -> ChangeLog:
+        """Return the change log that an era map belongs to."""
+        uuid, _, disk = era_file.name.rsplit(".", 2)[0].partition(".")
+        return cls(era_file.parents[1], uuid, disk)
+
+    # ------------------------------------------------------------ while the guest runs on this host
+
+    def start(self, volume: Path, size: int, kind: Format) -> Path:
+        """Start a run of the guest on a volume of `size` bytes, and return its empty era map. Every write must be
+        entered there before it reaches the volume. If that cannot be arranged, call remove().
+        """
+        with self._locked():
+            record = self._verified(volume) or _new(volume)
+            evidence.flush(volume)  # a write that a power failure undoes would be in no map
+            path = self._directory / f"{self._stem}.{os.urandom(8).hex()}.eras"
+            regions = bitmaps.region_count(size)
+            with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+                os.posix_fallocate(file.fileno(), 0, era_map.size_of(kind, regions))
+                os.fsync(file.fileno())
+            # Without a sync point, the bitmap refers to the current content, which later sessions descend from.
+            dirty = record.dirty if record.points else _clean(size)
+            self._store(replace(record, dirty=dirty, map_name=path.name, map_format=kind))
+            return path.absolute()
+
+    def stop(self, era_file: Path) -> None:
+        """Store the fingerprint of the volume, because the run with this era map has ended cleanly."""
+
+        def closed(record: Record) -> Record:
+            volume, eras = Path(record.volume), era_map.read(era_file, record.map_format)
+            recent = heapq.nlargest(FINGERPRINT_REGIONS, filter(eras.__getitem__, range(len(eras))), eras.__getitem__)
+            offsets = [region * REGION_BYTES for region in recent] + [each.offset for each in record.fingerprint]
+            evidence.flush(volume)
+            extents = [(offset, REGION_BYTES) for offset in dict.fromkeys(offsets)][:FINGERPRINT_REGIONS]
+            fingerprint = tuple(evidence.sample(volume, extents))
+            return replace(record, closed=True, stamp=evidence.stamp(volume), fingerprint=fingerprint)
+
+        self._update(era_file, closed)
+
+    def baseline(self, era_file: Path, read: Callable[[], Sequence[int]]) -> Baseline | None:
+        """Return the baseline of the volume during the run with this era map; None: there is none. `read` returns the
+        content of the map, and may raise ValueError.
+        """
+        with self._locked(), self._ignoring_damage():
+            record = self.load()
+            if record is not None and record.map_name == era_file.name and record.points:
+                return Baseline(record.points, _merged(record, read()))
+        return None
+
+    def extend(self, era_file: Path, points: SyncPoints) -> None:
+        """Add epochs that the guest reaches in this run to the sync points. If their session is already there, only its
+        last epoch changes.
+        """
+
+        def extended(record: Record) -> Record:
+            first = next((known.first for known in record.points if known.session == points.session), points.first)
+            others = [known for known in record.points if known.session != points.session]
+            return replace(record, points=(*others[1 - SESSIONS_MAX :], points._replace(first=first)))
+
+        self._update(era_file, extended)
+
+    def advance(self, era_file: Path, points: SyncPoints, era: int, size: int, samples: Sequence[Sample]) -> None:
+        """Replace the sync points, and clear all regions that were not written in `era` or later.
+
+        Each earlier write must be on the volume's stable storage, and in the first of these epochs. `size`: of the
+        disk, in bytes. `samples`: read from the volume during `era`.
+        """
+        dirty, kept = _clean(size), tuple(samples)
+        self._update(era_file, lambda record: replace(record, points=(points,), dirty=dirty, era=era, samples=kept))
+
+    def take_samples(self, offsets: Iterable[int]) -> list[Sample]:
+        """Flush the volume, and sample it at these offsets (bytes, newest first) and at those of the record."""
+        with self._ignoring_damage():
+            if record := self.load():
+                evidence.flush(Path(record.volume))
+                return _sample(Path(record.volume), [*offsets, *(each.offset for each in record.samples)])
+        return []
+
+    # ------------------------------------------------------------ while this host is the secondary
+
+    def reopen(self, volume: Path) -> Baseline | None:
+        """Return the baseline of a volume that the secondary is about to overwrite; None: there is none. Call
+        mark() before each write.
+        """
+        with self._locked():
+            record = self._verified(volume)
+            if record is None or not record.points:
+                self._remove()
+                return None
+            self._store(replace(record, fingerprint=()))
+            return Baseline(record.points, record.dirty)
+
+    def mark(self, dirty: bytes) -> None:
+        """Replace the bitmap that reopen() returned by a superset."""
+        self._update(None, lambda record: replace(record, dirty=dirty))
+
+    def reset(self, volume: Path, size: int, point: SyncPoints, offsets: Iterable[int]) -> None:
+        """Record that a volume equals a sync point of a disk of `size` bytes, before it is handed over to the guest.
+        `offsets`: bytes; where it was written last.
+        """
+        with self._locked():
+            dirty, samples = _clean(size), tuple(_sample(volume, offsets))
+            self._store(replace(_new(volume), closed=True, points=(point,), dirty=dirty, samples=samples))
+
+    def remove(self) -> None:
+        """Remove the log, because the volume is about to be written without tracking."""
+        if self._path.exists():
+            with self._locked():
+                self._remove()
+
+    # ------------------------------------------------------------ files
+
+    def load(self) -> Record | None:
+        """Return the record; None: there is none. Raises ValueError if it is damaged, or is a copy."""
+        try:
+            with self._path.open("rb") as file:
+                body, _, crc = file.read().rpartition(b"\n")
+                this_file = file_id(file.fileno())
+        except FileNotFoundError:
+            return None
+        if crc != b"%08x" % zlib.crc32(body):
+            raise ValueError("the record has a wrong checksum")
+        fields = json.loads(body)
+        if fields.pop("file") != this_file:
+            raise ValueError("the record was copied, or restored from a backup")
+        fields.update(
+            stamp=Stamp(*fields["stamp"]),
+            points=tuple(SyncPoints(*each) for each in fields["points"]),
+            dirty=bitmaps.decompress(base64.b64decode(fields["dirty"])),
+            map_format=Format(fields["map_format"]),
+            samples=tuple(Sample(*each) for each in fields["samples"]),
+            fingerprint=tuple(Sample(*each) for each in fields["fingerprint"]),
+        )
+        return Record(**fields)
+
+    def dirty_regions(self, record: Record) -> bytes:
+        """Return the bitmap of a record together with its era map, which is not in use. Raises ValueError."""
+        if not record.map_name:
+            return record.dirty
+        return _merged(record, era_map.read(self._directory / record.map_name, record.map_format))
+
+    def written_since(self, record: Record, volume: Path) -> bool:
+        """Return whether the kernel shows changes to a volume after the last write that a record has tracked."""
+        if record.closed or not record.map_name or record.map_format is not Format.FLAT:
+            return evidence.written_since(volume, record.stamp, closed=record.closed)
+        # A power failure may have lost the map's latest modification time, but the crash came before this boot.
+        last_write_ns = max((self._directory / record.map_name).stat().st_mtime_ns, evidence.booted_ns())
+        return volume.stat().st_ctime_ns > last_write_ns
+
+    def _verified(self, volume: Path) -> Record | None:
+        """Return the record with its era map merged into it, if it still describes this volume, which is not in use."""
+        with self._ignoring_damage():
+            record = self.load()
+            if record is None:
+                return None
+            dirty = self.dirty_regions(record)
+            samples = _clean_samples(record, dirty)
+            if identity(volume) != record.identity:
+                raise ValueError(f"{volume} was replaced")
+            expected = (*samples, *(record.fingerprint if record.closed else ()))
+            if self.written_since(record, volume) or not evidence.matches(volume, expected):
+                raise ValueError(f"{volume} was modified outside checkpointd")
+            return replace(
+                _new(volume), points=record.points, dirty=dirty, samples=samples, fingerprint=record.fingerprint
+            )
+        return None
+
+    def _update(self, era_file: Path | None, change: Callable[[Record], Record]) -> None:
+        """Change the record if it belongs to this era map, and not to a later run."""
+        with self._locked(), self._ignoring_damage():
+            record = self.load()
+            if record is not None and record.map_name == (era_file.name if era_file else ""):
+                self._store(change(record))
+
+    def _store(self, record: Record) -> None:
+        """Replace the record atomically, and delete the era maps of earlier runs. The record names its own file, so
+        that a copy from a backup is recognized.
+        """
+        fields = {**asdict(record), "dirty": base64.b64encode(bitmaps.compress(record.dirty)).decode()}
+
+        def content(fd: int) -> bytes:
+            body = json.dumps({**fields, "file": file_id(fd)}).encode()
+            return b"%s\n%08x" % (body, zlib.crc32(body))
+
+        atomic.put(self._directory, self._path.name, content)
+        self._remove_maps(record.map_name)
+
+    def _remove(self) -> None:
+        atomic.remove(self._directory, self._path.name)
+        self._remove_maps("")
+
+    def _remove_maps(self, keep: str) -> None:
+        for name in os.listdir(self._directory):
+            if name.startswith(f"{self._stem}.") and name.endswith(".eras") and name != keep:
+                (self._directory / name).unlink(missing_ok=True)
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        atomic.make_directory(self._directory)
+        lock = os.open(self._path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(lock)
+
+    @contextmanager
+    def _ignoring_damage(self) -> Iterator[None]:
+        """Log why the change log is invalid, and continue after the `with` block."""
+        try:
+            yield
+        except (ValueError, FileNotFoundError) as error:
+            log.warning("%s is invalid: %s. The next resync compares the entire disk", self._path, error)
+
+
+def _new(volume: Path) -> Record:
+    return Record(str(volume), identity(volume), evidence.stamp(volume))
+
+
+def _clean(size: int) -> bytes:
+    """Return the empty bitmap of a disk. A short last region is left out, and so is dirty: it changes if the disk
+    grows.
+    """
+    return bytes(size // REGION_BYTES)
+
+
+def _merged(record: Record, eras: Sequence[int]) -> bytes:
+    """Return the bitmap of a record together with its era map."""
+    written = bytes(era >= record.era for era in eras)
+    return bitmaps.union(bitmaps.resized(record.dirty, len(written)), written)
+
+
+def _clean_samples(record: Record, dirty: bytes) -> tuple[Sample, ...]:
+    """Return the samples of a record that are still valid, because their regions are clean in this bitmap."""
+    return tuple(each for each in record.samples if dirty[each.offset // REGION_BYTES :][:1] == b"\0")
+
+
+def _sample(volume: Path, offsets: Iterable[int]) -> list[Sample]:
+    """Sample a volume at the first of these offsets in each region."""
+    by_region: dict[int, int] = {}
+    for offset in offsets:
+        by_region.setdefault(offset // REGION_BYTES, offset // SAMPLE_BYTES * SAMPLE_BYTES)
+    return evidence.sample(volume, [(offset, SAMPLE_BYTES) for offset in by_region.values()][:SAMPLES_MAX])

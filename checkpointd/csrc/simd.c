@@ -1,0 +1,246 @@
+#include "strict.h"
+#include "simd.h"
+
+#include <stddef.h>
+#include <string.h>
+
+#include "hypervisor.h"
+
+static uint64_t load64(const uint8_t *at)
+{
+    uint64_t value;
+
+    memcpy(&value, at, sizeof value);
+    return value;
+}
+
+static uint32_t load32(const uint8_t *at)
+{
+    uint32_t value;
+
+    memcpy(&value, at, sizeof value);
+    return value;
+}
+
+static bool scalar_page_is_zero(const uint8_t *page)
+{
+    for (size_t at = 0; at < CK_PAGE_SIZE; at += 32) {
+        uint64_t any = load64(page + at) | load64(page + at + 8) | load64(page + at + 16)
+                       | load64(page + at + 24);
+
+        if (any)
+            return false;
+    }
+    return true;
+}
+
+static void scalar_nh(const uint32_t key[CK_NH_KEY_WORDS], const uint8_t *block, uint64_t sums[2])
+{
+    for (size_t pass = 0; pass < 2; pass++) {
+        const uint32_t *k = key + 4 * pass;
+        uint64_t sum = 0;
+
+        for (size_t i = 0; i < CK_NH_BLOCK / 4; i += 2) {
+            uint32_t even = load32(block + 4 * i) + k[i];
+            uint32_t odd = load32(block + 4 * i + 4) + k[i + 1];
+
+            sum += (uint64_t)even * odd;
+        }
+        sums[pass] = sum;
+    }
+}
+
+static uint64_t scalar_count(const uint64_t *words, uint64_t nr_words)
+{
+    uint64_t count = 0;
+
+    for (uint64_t i = 0; i < nr_words; i++)
+        count += (uint64_t)__builtin_popcountll(words[i]);
+    return count;
+}
+
+static void scalar_copy_page(uint8_t *to, const uint8_t *from) { memcpy(to, from, CK_PAGE_SIZE); }
+
+static void scalar_copied(void) {}
+
+static unsigned scalar_line(const uint8_t *was, const uint8_t *now)
+{
+    unsigned mask = 0;
+
+    for (unsigned w = 0; w < CK_LINE / 8; w++)
+        mask |= (unsigned)(load64(was + 8 * w) != load64(now + 8 * w)) << w;
+    return mask;
+}
+
+/* One mask for each line, by `line`; inlined into each kernel. */
+static inline __attribute__((always_inline)) uint32_t changes_by(
+    unsigned (*line)(const uint8_t *was, const uint8_t *now), uint8_t *was, const uint8_t *now,
+    uint8_t *out)
+{
+    uint64_t lines = 0;
+    uint8_t *to = out + sizeof lines;
+
+    for (unsigned l = 0; l < CK_PAGE_SIZE / CK_LINE; l++) {
+        uint8_t *old = was + l * CK_LINE;
+        const uint8_t *new = now + l * CK_LINE;
+        unsigned mask = line(old, new);
+
+        if (!mask)
+            continue;
+        if (to - out > (ptrdiff_t)CK_CHANGES_MAX)
+            return 0;
+        lines |= UINT64_C(1) << l;
+        *to++ = (uint8_t)mask;
+        for (unsigned bits = mask; bits; bits &= bits - 1, to += 8)
+            memcpy(to, new + 8 * (unsigned)__builtin_ctz(bits), 8);
+        memcpy(old, new, CK_LINE);
+    }
+    memcpy(out, &lines, sizeof lines);
+    return to - out > (ptrdiff_t)CK_CHANGES_MAX ? 0 : (uint32_t)(to - out);
+}
+
+static uint32_t scalar_changes(uint8_t *was, const uint8_t *now, uint8_t *out)
+{
+    return changes_by(scalar_line, was, now, out);
+}
+
+static const struct ck_kernel scalar = {
+    "scalar",         scalar_page_is_zero, scalar_nh,     scalar_count,
+    scalar_copy_page, scalar_copied,       scalar_changes,
+};
+
+#ifdef __x86_64__
+
+#include <immintrin.h>
+
+#define AVX2 __attribute__((target("avx2,popcnt")))
+
+AVX2 static __m256i load256(const void *at) { return _mm256_loadu_si256(at); }
+
+AVX2 static bool avx2_page_is_zero(const uint8_t *page)
+{
+    /* Two cache lines a step: most pages that hold anything hold something early. */
+    for (size_t at = 0; at < CK_PAGE_SIZE; at += 128) {
+        __m256i any = _mm256_or_si256(
+            _mm256_or_si256(load256(page + at), load256(page + at + 32)),
+            _mm256_or_si256(load256(page + at + 64), load256(page + at + 96)));
+
+        if (!_mm256_testz_si256(any, any))
+            return false;
+    }
+    return true;
+}
+
+/* Four pairs at once: the low and the high half of each 64-bit lane are the two factors. */
+AVX2 static __m256i nh_products(__m256i message, const uint32_t *key)
+{
+    __m256i sum = _mm256_add_epi32(message, load256(key));
+
+    return _mm256_mul_epu32(sum, _mm256_srli_epi64(sum, 32));
+}
+
+AVX2 static uint64_t sum_lanes(__m256i lanes)
+{
+    __m128i two = _mm_add_epi64(_mm256_castsi256_si128(lanes), _mm256_extracti128_si256(lanes, 1));
+
+    return (uint64_t)_mm_cvtsi128_si64(two) + (uint64_t)_mm_extract_epi64(two, 1);
+}
+
+AVX2 static void avx2_nh(const uint32_t key[CK_NH_KEY_WORDS], const uint8_t *block,
+                         uint64_t sums[2])
+{
+    __m256i first = _mm256_setzero_si256(), second = _mm256_setzero_si256();
+
+    for (size_t i = 0; i < CK_NH_BLOCK / 4; i += 8) {
+        __m256i message = load256(block + 4 * i);
+
+        first = _mm256_add_epi64(first, nh_products(message, key + i));
+        second = _mm256_add_epi64(second, nh_products(message, key + i + 4));
+    }
+    sums[0] = sum_lanes(first);
+    sums[1] = sum_lanes(second);
+}
+
+/* Same source as the scalar count, but compiled to the popcnt instruction. */
+AVX2 static uint64_t avx2_count(const uint64_t *words, uint64_t nr_words)
+{
+    uint64_t count = 0;
+
+    for (uint64_t i = 0; i < nr_words; i++)
+        count += (uint64_t)__builtin_popcountll(words[i]);
+    return count;
+}
+
+/* Past the caches: nothing of `to` is read in for being overwritten, and what the guest is about to
+ * use again stays where it was. Measured on pages that are in no cache: a quarter less time than
+ * memcpy, scattered or not. */
+AVX2 static void avx2_copy_page(uint8_t *to, const uint8_t *from)
+{
+    for (size_t at = 0; at < CK_PAGE_SIZE; at += 128) {
+        __m256i a = load256(from + at), b = load256(from + at + 32);
+        __m256i c = load256(from + at + 64), d = load256(from + at + 96);
+
+        _mm256_stream_si256((__m256i *)(to + at), a);
+        _mm256_stream_si256((__m256i *)(to + at + 32), b);
+        _mm256_stream_si256((__m256i *)(to + at + 64), c);
+        _mm256_stream_si256((__m256i *)(to + at + 96), d);
+    }
+}
+
+/* Streaming stores are ordered with no others until here. */
+static void sse_copied(void) { _mm_sfence(); }
+
+AVX2 static inline unsigned avx2_same(const uint8_t *was, const uint8_t *now)
+{
+    __m256i same = _mm256_cmpeq_epi64(load256(was), load256(now));
+
+    return (unsigned)_mm256_movemask_pd(_mm256_castsi256_pd(same));
+}
+
+AVX2 static inline unsigned avx2_line(const uint8_t *was, const uint8_t *now)
+{
+    return (avx2_same(was, now) | avx2_same(was + 32, now + 32) << 4) ^ 0xff;
+}
+
+AVX2 static uint32_t avx2_changes(uint8_t *was, const uint8_t *now, uint8_t *out)
+{
+    return changes_by(avx2_line, was, now, out);
+}
+
+static const struct ck_kernel avx2 = {
+    "avx2",         avx2_page_is_zero, avx2_nh,      avx2_count,
+    avx2_copy_page, sse_copied,        avx2_changes,
+};
+
+static bool avx2_runs(void)
+{
+    return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("popcnt");
+}
+
+static const struct ck_kernel *const kernels[] = {&scalar, &avx2};
+
+bool ck_kernel_runs(unsigned index) { return index == 0 || (index == 1 && avx2_runs()); }
+
+#else
+
+static const struct ck_kernel *const kernels[] = {&scalar};
+
+bool ck_kernel_runs(unsigned index) { return index == 0; }
+
+#endif
+
+const struct ck_kernel *ck_kernel = &scalar;
+
+const struct ck_kernel *ck_kernel_at(unsigned index)
+{
+    return index < sizeof kernels / sizeof *kernels ? kernels[index] : NULL;
+}
+
+const char *ck_kernel_name(unsigned index)
+{
+    const struct ck_kernel *kernel = ck_kernel_at(index);
+
+    return kernel ? kernel->name : NULL;
+}
+
+void ck_kernel_choose(unsigned index) { ck_kernel = ck_kernel_at(index); }

@@ -1,0 +1,217 @@
+"""Serves a daemon's HTTP: /metrics for Prometheus, /livez and /readyz for supervisors.
+
+The server answers GET and HEAD, one request a connection. Nobody has to authenticate, because it changes nothing, shows
+no secret, and listens on loopback by default. Slow, many or hostile clients are bounded: in how many connections are
+open at once (the oldest gives way), in the time of each, and in the length of a request.
+"""
+
+from __future__ import annotations
+
+import http.server
+import io
+import logging
+import socket
+import threading
+import time
+from contextlib import suppress
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Self
+from urllib.parse import urlsplit
+
+from prometheus_client import CONTENT_TYPE_LATEST
+
+from checkpointd import __version__
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import CheckpointdError, DaemonError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+log = logging.getLogger(__name__)
+
+CONNECTIONS = 16  # at once; Prometheus, a supervisor and a few people need less
+REQUEST_TIME = 5.0  # s from accept to close; an answer takes milliseconds
+SWEEP = 0.1  # s between two looks for connections that took too long; also what close() waits
+HEAD_LIMIT = 8192  # bytes of request line and header fields
+
+
+class ListenError(DaemonError):
+    """The HTTP address is in use, or is not an address of this host. Both may be temporary, so the exit code is one
+    after which systemd restarts the process.
+    """
+
+
+class HealthServer(Closing):
+    """Serves /metrics, /livez and /readyz by HTTP, on threads of its own, from start() to close().
+
+    `metrics` returns the text for Prometheus. `live` and `ready` return the reasons why the daemon is not live, or not
+    ready (empty: it is). The server's threads call them at any time.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        *,
+        metrics: Callable[[], str],
+        live: Callable[[], list[str]],
+        ready: Callable[[], list[str]],
+    ) -> None:
+        self.metrics, self.live, self.ready = metrics, live, ready
+        try:
+            self._server = _Server(self, host, port)
+        except (OSError, UnicodeError) as error:  # UnicodeError: not a valid host name
+            raise ListenError(
+                f"--metrics {host}:{port}: cannot listen there: {getattr(error, 'strerror', error)}; "
+                "choose another address, or --no-metrics"
+            ) from error
+        self._thread = threading.Thread(target=self._server.serve_forever, args=(SWEEP,), name="http", daemon=True)
+
+    @property
+    def url(self) -> str:
+        """Return http://HOST:PORT, with the port that the kernel chose if port 0 was asked for."""
+        host, port = self._server.server_address[:2]
+        name = host.decode() if isinstance(host, bytes | bytearray) else host
+        return f"http://[{name}]:{port}" if ":" in name else f"http://{name}:{port}"
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop listening and end every connection."""
+        if self._thread.is_alive():
+            self._server.shutdown()
+            self._thread.join()
+        self._server.server_close()
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def answer(self, path: str) -> tuple[HTTPStatus, str, bytes]:
+        """Return status, content type and body for a GET of `path`."""
+        match path:
+            case "/metrics":
+                return HTTPStatus.OK, CONTENT_TYPE_LATEST, self.metrics().encode()
+            case "/livez":
+                return _verdict(self.live())
+            case "/readyz":
+                return _verdict(self.ready())
+            case _:
+                return _text(HTTPStatus.NOT_FOUND, "there are /metrics, /livez, /readyz")
+
+
+def _text(code: HTTPStatus, text: str) -> tuple[HTTPStatus, str, bytes]:
+    return code, "text/plain; charset=utf-8", text.encode() + b"\n"
+
+
+def _verdict(reasons: list[str]) -> tuple[HTTPStatus, str, bytes]:
+    if reasons:
+        return _text(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join(reasons))
+    return _text(HTTPStatus.OK, "ok")
+
+
+class _Server(http.server.ThreadingHTTPServer):
+    """An HTTP server that bounds what clients may take: at most CONNECTIONS connections are open, and at most as many
+    more are ending.
+
+    A new connection takes the place of the oldest, and waits while too many are still ending.
+    """
+
+    daemon_threads = True
+    allow_reuse_address = True  # a restart finds its port again
+    request_queue_size = 128  # clients that may wait in the kernel; any more have to send their SYN again
+
+    def __init__(self, health: HealthServer, host: str, port: int) -> None:
+        self.health = health
+        self._since: dict[socket.socket, float] = {}  # when each open connection was accepted, the oldest first
+        self._ending: set[socket.socket] = set()  # connections shut down whose threads have not ended
+        self._changed = threading.Condition()
+        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+        self.address_family = family
+        super().__init__(address, _Handler)  # type: ignore[arg-type] # IPv6 has more
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        with self._changed:
+            if len(self._since) >= CONNECTIONS:
+                self._evict(next(iter(self._since)))
+            self._since[request] = time.monotonic()
+            # Threads whose connection was shut down end at once, except on a machine that is too busy to run them.
+            room = self._changed.wait_for(lambda: len(self._ending) <= CONNECTIONS, REQUEST_TIME)
+        if room:
+            super().process_request(request, client_address)
+        else:
+            self.shutdown_request(request)
+
+    def service_actions(self) -> None:
+        """End connections that took too long. The base class calls this between requests."""
+        limit = time.monotonic() - REQUEST_TIME
+        with self._changed:
+            for late in [connection for connection, since in self._since.items() if since < limit]:
+                self._evict(late)
+
+    def shutdown_request(self, request: Any) -> None:
+        with self._changed:
+            self._since.pop(request, None)
+            self._ending.discard(request)
+            self._changed.notify()
+        super().shutdown_request(request)
+
+    def server_close(self) -> None:
+        super().server_close()
+        with self._changed:
+            for connection in list(self._since):
+                self._evict(connection)
+
+    def _evict(self, connection: socket.socket) -> None:
+        """Wake the thread that serves this connection, so that it closes it. The caller holds `_changed`."""
+        del self._since[connection]
+        self._ending.add(connection)
+        with suppress(OSError):  # it has hung up itself
+            connection.shutdown(socket.SHUT_RDWR)
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Log a request that failed, at level debug only: a client that hangs up is no news."""
+        log.debug("HTTP request from %s failed", client_address, exc_info=True)
+
+
+class _Handler(http.server.BaseHTTPRequestHandler):
+    server: _Server
+    server_version = f"checkpointd/{__version__}"
+    sys_version = ""
+    timeout = REQUEST_TIME
+
+    def handle(self) -> None:
+        """Answer one request. Its head is read here, up to HEAD_LIMIT, because the base class accepts megabytes of
+        fields.
+        """
+        head = b""
+        while b"\r\n\r\n" not in head:
+            piece = self.connection.recv(HEAD_LIMIT - len(head))
+            if not piece:  # hung up, or too long
+                return
+            head += piece
+        self.rfile.close()
+        self.rfile = io.BytesIO(head)
+        self.close_connection = True
+        self.handle_one_request()
+
+    def do_GET(self) -> None:
+        try:
+            code, kind, body = self.server.health.answer(urlsplit(self.path).path)
+        except Exception as error:
+            trace = not isinstance(error, CheckpointdError)  # else the message says enough
+            log.error("HTTP %s failed: %s", self.path, error, exc_info=trace)
+            code, kind, body = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "failed; see the log")
+        self.send_response(code)
+        self.send_header("Content-Type", kind)
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Cache-Control", "no-store")
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(body)
+
+    do_HEAD = do_GET  # noqa: N815 - http.server looks for this name
+
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - its name in the base class
+        log.debug(format, *args)

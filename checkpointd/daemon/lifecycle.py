@@ -1,0 +1,79 @@
+"""Startup and shutdown steps that both daemons share."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from checkpointd.daemon import signals
+from checkpointd.daemon.control import OrderServer
+from checkpointd.daemon.http import HealthServer, ListenError
+from checkpointd.daemon.registry import Registration
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from checkpointd.daemon.config import CommonOptions
+
+log = logging.getLogger(__name__)
+
+
+class StopRequest:
+    """The operator's wish that this process ends. It stops the engine that runs now, and any that begins after it."""
+
+    def __init__(self) -> None:
+        self.told = False  # set once the operator has asked for the end
+        self._serving: Callable[[], None] | None = None  # stop() of the engine that runs now
+
+    def tell(self) -> None:
+        self.told = True
+        if self._serving is not None:
+            self._serving()
+
+    def serving(self, stop: Callable[[], None]) -> None:
+        self._serving = stop
+        if self.told:
+            stop()
+
+
+@contextmanager
+def stop_on_signal(consequence: str) -> Iterator[StopRequest]:
+    """Give a StopRequest to a `with` block, and tell it when a signal asks this daemon to end. The log then says what
+    follows: `consequence`.
+    """
+    wish = StopRequest()
+    with signals.ending_a_daemon(wish.tell, consequence):
+        yield wish
+
+
+def serve(
+    stack: ExitStack,
+    options: CommonOptions,
+    ident: str,
+    address: tuple[str, int],
+    *,
+    role: str,
+    domid: int | None,
+    metrics: Callable[[], str],
+    ready: Callable[[], list[str]],
+    orders: dict[str, Callable[..., Any]],
+) -> None:
+    """Accept commands, serve HTTP, and list this daemon in the run directory, until `stack` ends.
+
+    HTTP is optional, and any local user can take its port. If `address` is unavailable, serve on a free port of the
+    same host; if that fails too, run without HTTP. The exporter reads the metrics through the control socket anyway.
+    """
+    url = None
+    for port in () if options.no_metrics else dict.fromkeys((address[1], 0)):
+        try:
+            server = HealthServer(address[0], port, metrics=metrics, live=list, ready=ready)
+        except ListenError as error:
+            log.error("%s. Continuing %s", error, "on a free port" if port else "without HTTP")
+            continue
+        url = stack.enter_context(server).url
+        log.info("metrics at %s", url)
+        break
+    orders = {**orders, "metrics": metrics}
+    socket = stack.enter_context(OrderServer(options.run_dir, f"{role}-{ident}", orders)).path
+    stack.enter_context(Registration(options.run_dir, role, ident, domid=domid, http=url, orders=str(socket)))

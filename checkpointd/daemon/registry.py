@@ -1,0 +1,142 @@
+"""Lists the daemons that run on this host, by a small file each, so that `checkpointd status` finds them.
+
+A killed daemon leaves its file behind. The file's pid and start time together show that its process has gone, even if
+another process has got the same pid.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pwd
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from itertools import pairwise
+from pathlib import Path
+
+from checkpointd.daemon import paths
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import DaemonError
+from checkpointd.util.fs import is_served
+from checkpointd.util.proc import is_trusted, start_time
+
+SCHEMA = 1
+_LARGEST = 65536  # bytes; a longer file is no entry
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """What the list says about one daemon."""
+
+    role: str  # "primary" or "secondary"
+    id: str  # tells daemons of one role apart: the guest's UUID, or the control port
+    pid: int
+    start_time: int  # clock ticks since boot: field 22 of /proc/PID/stat
+    domid: int | None
+    http: str | None  # http://HOST:PORT of /metrics; None with --no-metrics
+    orders: str | None = None  # path of the socket that takes its orders; None: a version of checkpointd without one
+
+
+class Registration(Closing):
+    """Keeps the entry of this process in the list, until close()."""
+
+    def __init__(
+        self, run_dir: Path, role: str, ident: str, *, domid: int | None, http: str | None, orders: str | None = None
+    ) -> None:
+        pid = os.getpid()
+        started = start_time(pid)
+        assert started is not None  # this process lives
+        self.entry = Entry(role, ident, pid, started, domid, http, orders)
+        directory = paths.private(paths.private(run_dir) / "daemons")
+        self.path = directory / f"{role}-{ident}.json"
+        fresh = directory / f".{role}-{ident}.{pid}"
+        fresh.write_text(json.dumps({"schema": SCHEMA, **asdict(self.entry)}) + "\n")
+        fresh.rename(self.path)  # a reader sees the old entry or the new one, whole
+
+    def close(self) -> None:
+        """Remove the entry, unless a successor has written its own. Idempotent."""
+        if _read(self.path) == self.entry:
+            self.path.unlink(missing_ok=True)
+
+
+def running(run_dir: Path) -> list[Entry]:
+    """Return the entries of all daemons that live, sorted by role and id. Raises DaemonError if the list cannot be
+    read.
+    """
+    directory = run_dir / "daemons"
+    try:
+        names = sorted(os.listdir(directory))
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise DaemonError(
+            f"{directory} cannot be read ({error.strerror}), so it is not known which daemons run: ask as their user, "
+            "or as root"
+        ) from error
+    entries = []
+    for path in (directory / name for name in names if name.endswith(".json") and not name.startswith(".")):
+        entry = _read(path)
+        if entry is not None and _lives(entry):
+            entries.append(entry)
+    return entries
+
+
+def _lives(entry: Entry) -> bool:
+    """Return whether a daemon lives. That is seen by its socket, also from another container, or by its process if the
+    socket was removed.
+    """
+    served = entry.orders is not None and is_served(Path(entry.orders))
+    return served or start_time(entry.pid) == entry.start_time
+
+
+@dataclass(frozen=True, slots=True)
+class Process:
+    """A daemon that elsewhere() has found by its command line, whether it has an entry or not."""
+
+    role: str
+    pid: int
+    user: str
+
+
+def elsewhere(proc: Path = Path("/proc")) -> list[Process]:
+    """Return the primaries and secondaries in /proc that root or this user runs, whatever run directory they use."""
+    found = []
+    for entry in proc.iterdir():
+        if not entry.name.isdecimal():
+            continue
+        with suppress(OSError):  # it has just ended
+            if not is_trusted(entry):
+                continue
+            role = _role_of((entry / "cmdline").read_bytes().decode(errors="replace").split("\0"))
+            if role is not None:
+                found.append(Process(role, int(entry.name), _user(entry.stat().st_uid)))
+    return found
+
+
+def _role_of(words: list[str]) -> str | None:
+    """Return the role of a process with this command line: python [-P] [-m] checkpointd[.cli.main] ROLE ... None: it is
+    neither a primary nor a secondary.
+    """
+    if not Path(words[0]).name.startswith("py"):
+        return None
+    for word, role in pairwise(words[1:]):
+        if not word.startswith("-"):
+            ours = word == "checkpointd.cli.main" or Path(word).name == "checkpointd"
+            return role if ours and role in ("primary", "secondary") else None
+    return None
+
+
+def _user(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+def _read(path: Path) -> Entry | None:
+    with suppress(OSError, ValueError, TypeError, RecursionError):
+        with path.open("rb") as file:
+            fields = json.loads(file.read(_LARGEST))
+        if isinstance(fields, dict) and fields.pop("schema", None) == SCHEMA:
+            return Entry(**fields)
+    return None

@@ -1,0 +1,1 @@
+"""Fencing: proof that the peer no longer runs a guest."""

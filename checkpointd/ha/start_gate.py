@@ -1,0 +1,269 @@
+"""The start gate: no domain of a guest runs on this host unless authority.arbiter.may_start() allows it.
+
+Xen's hotplug scripts call admit() for each disk and network interface of a new domain, while libxl still keeps it
+paused. That covers `xl create`, `xl restore`, xendomains, libvirt and reboots. An embedded guest's host calls it too.
+This module collects the facts for the decision, which includes a query to the guest's secondary, and stores the result.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.block import volume as volumes
+from checkpointd.block.tracking.change_log import modified_offline
+from checkpointd.ha import arbiter
+from checkpointd.ha.arbiter import Probe, Reason, Refusal, Start
+from checkpointd.ha.ownership import Content, Phase, Volume
+from checkpointd.util.domain import identity_of
+from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from checkpointd.ha.ownership import Ownership
+    from checkpointd.ha.store import OwnershipStore
+    from checkpointd.util.domain import DomainInfo
+
+CONNECT_TIMEOUT: Final = 3.0  # s; a host that is reachable accepts or refuses within one round trip
+REPLY_TIMEOUT: Final = 5.0  # s; the secondary reads one file and lists its domains
+# s; after this time a reboot that waits for the secondary counts as blocked. libxl kills a hotplug script after 40 s.
+REBOOT_PATIENCE: Final = 20.0
+RETRY: Final = 0.1  # s between two queries; a primary needs a round trip to have a replica dropped
+RETRY_LATER: Final = 1.0  # s between two queries once a reboot is reported as blocked
+
+# Refusals that end without an operator: the secondary drops the replica of a domain that has ended, or comes back.
+_TRANSIENT: Final = (Reason.REPLICA, Reason.PEER_UNREACHABLE)
+
+
+def admit(
+    records: OwnershipStore,
+    uuid: str,
+    name: str,
+    domain: str,
+    disks: Mapping[str, Path],
+    *,
+    incoming: bool = False,
+    exclusive: bool = True,
+    patience: float = 0.0,
+    prepare: Callable[[], object] = lambda: None,
+) -> None:
+    """Permit a domain to run with these volumes, by the guest's names for them, and store that it begins a generation.
+    Call it again for each further device of the domain.
+
+    `domain`: its identity_of(). `incoming`: see arbiter.Start. `exclusive`: refuse a volume that is in use.
+    `patience`: s to wait for the secondary to drop the replica of the guest's last domain. `prepare` creates or
+    grows the volumes; it is called only if the guest may start.
+
+    Raises OwnershipError, VolumeError or StateError, and then no record of this guest has changed.
+    """
+    record = records.load(uuid)
+    if not (record.term or record.volumes or disks):
+        return  # never protected, and without disks: there is nothing to decide or to store
+    start = Start(domain, _probe_all(records, record, disks), incoming)
+    deadline = time.monotonic() + patience
+    while True:
+        record = replace(records.load(uuid), name=name)
+        refusal = check(records, record, start)
+        if refusal is None:
+            break
+        if refusal.reason not in _TRANSIENT or time.monotonic() >= deadline:
+            raise OwnershipError(refusal.text)
+        time.sleep(RETRY)
+    for path in disks.values():
+        if exclusive and path.exists():
+            require_unused(path)
+    prepare()
+    # Only the identities are read again: `prepare` may have created a volume, and its changes are no modification.
+    start = replace(start, volumes=[replace(each, identity=_identity(Path(each.path))) for each in start.volumes])
+    for probe in start.volumes:
+        _take_from_others(records, uuid, probe)
+
+    def started(current: Ownership) -> Ownership:
+        # Again under the record's lock: a session of the secondary may have begun since.
+        if refusal := arbiter.may_start(replace(current, name=name), start, None):
+            raise OwnershipError(refusal.text)
+        new = _started(current, name, start, trusted=True)
+        if incoming or current.domain == domain:
+            return new
+        # The peer has no replica. After a boot, an interrupted failover must not be resumed on these volumes.
+        return replace(new, standby=None, activation=new.activation and replace(new.activation, phase=Phase.FINISHED))
+
+    records.update(uuid, started)
+
+
+def check(records: OwnershipStore, record: Ownership, start: Start) -> Refusal | None:
+    """Return why the guest may not start; None: it may. Queries the peer if necessary, and changes nothing."""
+    refusal = arbiter.may_start(record, start, None)
+    if refusal is None and arbiter.must_query_peer(record, start):
+        return arbiter.may_start(record, start, query_peer(records, record))
+    return refusal
+
+
+def wait(
+    records: OwnershipStore, uuid: str, report: Callable[[str], object], stopped: Callable[[], bool] = lambda: False
+) -> None:
+    """Wait until a guest that reboots would be admitted, or until `stopped` returns True. `report` gets the reason once
+    the wait has taken REBOOT_PATIENCE. Raises OwnershipError if only an operator can resolve it, and StateError.
+    """
+    patient_until, reported = time.monotonic() + REBOOT_PATIENCE, ""
+    while not stopped() and (refusal := check(records, records.load(uuid), Start(""))):
+        if refusal.reason not in _TRANSIENT:
+            raise OwnershipError(refusal.text)
+        if time.monotonic() >= patient_until and refusal.text != reported:
+            report(f"The reboot is blocked: {refusal.text}")
+            reported = refusal.text
+        time.sleep(RETRY_LATER if reported else RETRY)
+
+
+def admit_boot_loader(records: OwnershipStore, path: Path) -> None:
+    """Raise OwnershipError if a volume belongs to a guest that may not start here. Stores nothing: a boot loader such
+    as pygrub only reads the volume, before there is a domain.
+    """
+    for record in owners_of(records, volumes.identity(path)):
+        if refusal := arbiter.may_start(record, Start(""), None):
+            raise OwnershipError(refusal.text)
+
+
+def adopted(record: Ownership, info: DomainInfo, disks: Sequence[Probe]) -> Ownership:
+    """Return the record for a domain that already runs here. `disks`: from probe_running().
+
+    The record may not know the domain: it was started by a failover or had no record yet, or the record was lost. If
+    the gate would have refused it, it begins an unrelated history, which can overwrite no other copy.
+    """
+    start = Start(identity_of(info), disks)
+    return _started(record, info.name, start, trusted=arbiter.may_start(record, start, None) is None)
+
+
+def _started(record: Ownership, name: str, start: Start, *, trusted: bool) -> Ownership:
+    inherit = trusted and not any(arbiter.is_changed(record, probe) for probe in start.volumes)
+    attached = (Volume(probe.path, probe.identity, Content.GUEST, probe.disk) for probe in start.volumes)
+    return replace(record.without_replica().started(start.domain, attached, inherit=inherit), name=name)
+
+
+# -------------------------------------------------------------------- the peer
+
+
+def query_peer(
+    records: OwnershipStore, record: Ownership, *, domain: str = "", discarded: bool = False
+) -> Refusal | None:
+    """Return the objection of the guest's secondary to the guest running here; None: it has none. If the query fails,
+    the reason is PEER_UNREACHABLE and the text is a clause that gives the cause. For the arguments see StartRequest.
+    """
+    peer = record.peer
+    assert peer is not None, "the caller has checked it"
+    try:
+        socket.create_connection((peer.host, peer.port), CONNECT_TIMEOUT).close()  # ZeroMQ does not report the cause
+    except ConnectionRefusedError:
+        return Refusal(Reason.PEER_UNREACHABLE, f"{peer.host} is up, and no secondary listens on its port {peer.port}")
+    except OSError as error:
+        return Refusal(Reason.PEER_UNREACHABLE, f"{peer.host} is unreachable ({error.strerror or error})")
+    # Imported late: a failover waits for the hotplug scripts, and needs no query.
+    from checkpointd.wire import request
+    from checkpointd.wire.keys import KeyStore, loopback_pair
+    from checkpointd.wire.messages import StartReply, StartRequest
+    from checkpointd.wire.sockets import Endpoint, is_loopback, new_context
+
+    directory = records.state_dir / "keys"
+    context = new_context()
+    try:
+        keys = loopback_pair(directory)[0] if is_loopback(peer.host) else KeyStore(directory / "primary")
+        endpoint = Endpoint(peer.host, peer.key.encode(), peer.port)
+        with request.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
+            message = StartRequest(record.uuid, record.generations, domain, discarded)
+            reply = connection.request(message, StartReply, REPLY_TIMEOUT)
+        return Refusal(Reason(reply.code), reply.text) if reply.code else None
+    except (CheckpointdError, ValueError) as error:
+        return Refusal(Reason.PEER_UNREACHABLE, f"the query to {peer.host} has failed ({error})")
+    finally:
+        context.term()
+
+
+# -------------------------------------------------------------------- volumes
+
+
+def probe(disk: str, path: Path) -> Probe:
+    """Inspect a volume that no guest is writing to. A missing one counts as blank. Raises VolumeError."""
+    try:
+        return Probe(disk, str(path), volumes.identity(path), volumes.is_blank(path))
+    except FileNotFoundError:
+        return Probe(disk, str(path), "", blank=True)
+    except OSError as error:
+        raise VolumeError(f"{path} cannot be read: {error.strerror}") from error
+
+
+def probe_running(disks: Mapping[str, Path]) -> list[Probe]:
+    """Identify volumes that are in use, without reading them."""
+    return [Probe(disk, str(path), _identity(path)) for disk, path in disks.items()]
+
+
+def probe_stopped(records: OwnershipStore, record: Ownership) -> list[Probe]:
+    """Inspect all volumes in the record of a guest that does not run. Raises VolumeError."""
+    return [each for volume in record.volumes for each in _probe_all(records, record, {volume.disk: Path(volume.path)})]
+
+
+def _probe_all(records: OwnershipStore, record: Ownership, disks: Mapping[str, Path]) -> list[Probe]:
+    found = []
+    for each in probe_running(disks):
+        checked = with_fingerprint(records, record, each)
+        if arbiter.is_changed(record, checked):  # no other volume is scanned: a failover waits for this
+            checked = replace(checked, blank=probe(each.disk, disks[each.disk]).blank)
+        found.append(checked)
+    return found
+
+
+def with_fingerprint(records: OwnershipStore, record: Ownership, found: Probe) -> Probe:
+    """Return `found`, marked as modified if the volume differs from what the guest last left on it."""
+    known = record.volume(found.path)
+    if known is None or known.content is not Content.GUEST:
+        return found
+    return replace(found, modified=modified_offline(records.host_dir, record.uuid, known.disk, Path(found.path)))
+
+
+def _identity(path: Path) -> str:
+    try:
+        return volumes.identity(path)
+    except FileNotFoundError:
+        return ""
+
+
+def require_unused(path: Path, root: Path = volumes.ROOT) -> None:
+    """Raise VolumeError if something may be writing to a volume. `root` contains sys and proc."""
+    try:
+        user = volumes.user_of(path, root)
+    except OSError as error:
+        raise VolumeError(f"{path} cannot be opened: {error.strerror}") from error
+    if user:
+        raise VolumeError(
+            f"{path} is in use by {user}, so it is left untouched. Release it there, or use another volume"
+        )
+
+
+def owners_of(records: OwnershipStore, identity: str) -> list[Ownership]:
+    """Return the records that list the volume with this identity. Raises StateError."""
+    return [record for record in records.records() if any(each.identity == identity for each in record.volumes)]
+
+
+def _take_from_others(records: OwnershipStore, uuid: str, probe: Probe) -> None:
+    """Remove a volume from the records of other guests. Raises VolumeError if one of them may not start from it.
+
+    A guest whose configuration has no `uuid` gets a new one at each start, and finds its volumes under the last one.
+    """
+
+    def without(other: Ownership) -> Ownership:
+        if refusal := check(records, other, Start("")):
+            raise VolumeError(
+                f"{probe.path} belongs to the guest with the UUID {other.uuid}. (If that is the same guest, its "
+                f"configuration needs `uuid`.) {refusal.text}"
+            )
+        rest = tuple(each for each in other.volumes if each.identity != probe.identity)
+        return replace(other, volumes=rest, generations=())  # the volume may come back with other data
+
+    for other in owners_of(records, probe.identity):
+        if other.uuid != uuid:
+            left = records.update(other.uuid, without)
+            if not (left.term or left.volumes):
+                records.remove(other.uuid)

@@ -1,0 +1,272 @@
+"""Keeps the ownership records of one host on stable storage (ownership.py).
+
+Each guest has one file, `guests/UUID.json`: a line of JSON and a line with its SHA-256. A record is replaced
+atomically. A record that cannot be read is an error, because a guess could run the guest twice.
+
+A record also names the file that it was written to, by inode and birth time. A file that was restored from a backup or
+copied from another host has others, so an out-of-date record is recognized as such.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import logging
+import os
+import uuid as uuids
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from checkpointd.block.statx import file_id
+from checkpointd.ha.ownership import Activation, Content, Ownership, PeerAddress, Phase, Side, Volume
+from checkpointd.util.atomic import REAL, fsync_directory, make_directory, put
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import StateError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    from checkpointd.util.atomic import FileSystem
+
+log = logging.getLogger(__name__)
+
+# Epoch numbers that are reserved at a time: a day's at 100 ms. More are reserved when half of them are left. So the
+# epoch loop waits for the disk once a day, and an operator has half a day to fix a full disk before protection ends.
+EPOCH_BLOCK: Final = 1_000_000
+ASK_AGAIN: Final = 1000  # epochs from a reservation that failed to the next try, and to the next error in the log
+MAX_U64: Final = (1 << 64) - 1  # terms and epochs are u64 on the wire
+RECORD_LIMIT: Final = 1 << 20  # bytes; a record has some KiB, so a longer file is damaged
+
+_SUFFIX: Final = ".json"
+_EMBEDDED: Final = "embedded"  # folder of the state directory, with one host's state for each namespace
+
+
+class OwnershipStore:
+    """The ownership records of one host. Any thread of any process may use them."""
+
+    def __init__(
+        self,
+        state_dir: Path,
+        namespace: str | None = None,
+        *,
+        files: FileSystem = REAL,
+        identify: Callable[[int], str] = file_id,
+    ) -> None:
+        """`namespace`: that of embedded guests, each of which is a separate host; None: the host is this machine.
+        Tests replace `files` and `identify` by a disk that crashes.
+        """
+        self.state_dir = state_dir
+        self.namespace = namespace
+        # All state of this host's guests is below this directory: their records, and the journals of their disks.
+        self.host_dir = state_dir if namespace is None else state_dir / _EMBEDDED / namespace
+        self._directory = self.host_dir / "guests"
+        self._files = files
+        self._identify = identify
+
+    @classmethod
+    def all_in(cls, state_dir: Path) -> list[OwnershipStore]:
+        """Return the store of this machine, and those of all namespaces of embedded guests."""
+        return [cls(state_dir), *(cls(state_dir, path.name) for path in sorted((state_dir / _EMBEDDED).glob("*")))]
+
+    def path(self, uuid: str) -> Path:
+        """Return the file of a guest's record. Raises StateError if `uuid` is not a UUID."""
+        return self._directory / f"{_canonical(uuid)}{_SUFFIX}"
+
+    def load(self, uuid: str) -> Ownership:
+        """Return a guest's record, or a blank one (term 0) if there is none. Raises StateError."""
+        path = self.path(uuid)
+        try:
+            fd = self._files.open(str(path), os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                data, file = self._files.read(fd, RECORD_LIMIT), self._identify(fd)
+            finally:
+                self._files.close(fd)
+        except FileNotFoundError:
+            return Ownership(_canonical(uuid))
+        except OSError as error:
+            raise StateError(f"{path} cannot be read: {error.strerror}") from error
+        try:
+            record, written_to = _decode(data, _canonical(uuid))
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise StateError(
+                f"{path} is damaged ({error}), so the owner of this guest is not known. Make sure that the guest runs "
+                "on one host only, then remove the file"
+            ) from error
+        return record if written_to == file else record.restored()
+
+    def records(self) -> list[Ownership]:
+        """Return every record, in the order of UUIDs. Raises StateError."""
+        return [self.load(path.stem) for path in sorted(self._directory.glob(f"*{_SUFFIX}"))]
+
+    def update(self, uuid: str, change: Callable[[Ownership], Ownership], *, always: bool = False) -> Ownership:
+        """Replace a guest's record by `change` of it, atomically, and return the new one. Once this returns, no crash
+        brings the old one back. `always`: write it even if it is unchanged.
+
+        Other updates of this guest wait while `change` runs. If it raises, nothing is stored. Raises StateError if the
+        record cannot be written, or if a term or an epoch number would decrease.
+        """
+        path = self.path(uuid)
+        try:
+            with self._locked(path):
+                old = self.load(uuid)
+                new = change(old)
+                if not (old.term <= new.term <= MAX_U64 and old.next_epoch <= new.next_epoch <= MAX_U64):
+                    raise StateError(
+                        f"{path} has term {old.term} and epoch {old.next_epoch}, and term {new.term} with epoch "
+                        f"{new.next_epoch} would go back: neither may be used twice"
+                    )
+                if new != old or always:
+                    put(self._directory, path.name, lambda fd: _encode(new, self._identify(fd)), files=self._files)
+                else:  # an earlier update may have renamed the file, and failed or died before its last fsync
+                    fsync_directory(self._directory, self._files)
+        except OSError as error:
+            raise StateError(
+                f"{path} cannot be written ({error.strerror}), so the guest's ownership cannot change. Free space "
+                "there, or make it writable"
+            ) from error
+        return new
+
+    def remove(self, uuid: str) -> None:
+        """Remove the record of a guest that was never protected. Raises OSError."""
+        path = self.path(uuid)
+        path.unlink(missing_ok=True)
+        path.with_suffix(".lock").unlink(missing_ok=True)
+
+    def reserve_epochs(self, uuid: str) -> range:
+        """Return epoch numbers that were never returned before and never will be again. Raises StateError."""
+        end = self.update(uuid, lambda record: replace(record, next_epoch=record.next_epoch + EPOCH_BLOCK)).next_epoch
+        return range(end - EPOCH_BLOCK, end)
+
+    @contextmanager
+    def _locked(self, record: Path) -> Iterator[None]:
+        # One lock for each guest: a stopped process that holds it must not delay the failover of another.
+        make_directory(self._directory)
+        lock = os.open(record.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(lock)
+
+
+class Epochs:
+    """Reserves epoch numbers for the engine of one domain. Each number is noted as used on stable storage before the
+    engine uses it (invariant 4).
+    """
+
+    def __init__(self, records: OwnershipStore, uuid: str) -> None:
+        """Reserve the first numbers. Raises StateError."""
+        self._records = records
+        self._uuid = uuid
+        block = records.reserve_epochs(uuid)
+        self.first, self._end = block.start, block.stop
+        self._ask_from = 0  # after a reservation that failed: the epoch before which none is tried again
+
+    def reserve(self, epoch: int) -> None:
+        """Make sure that `epoch` is reserved, before the engine takes it. Reserves more numbers when half a block is
+        left, so that a full disk can be fixed before it ends protection. Raises StateError once none is left.
+        """
+        while epoch >= self._end or (epoch >= self._end - EPOCH_BLOCK // 2 and epoch >= self._ask_from):
+            try:
+                self._end = self._records.reserve_epochs(self._uuid).stop
+            except StateError as error:
+                if epoch >= self._end:
+                    raise
+                log.error("protection ends in %d epochs: %s", self._end - epoch, error)
+                self._ask_from = epoch + ASK_AGAIN
+
+
+class HeldError(StateError):
+    """Another process holds a DaemonLock; `holder` is its pid, as text."""
+
+    def __init__(self, path: Path, holder: str) -> None:
+        super().__init__(
+            f"{path.parents[1]} is in use by another checkpointd (pid {holder}): stop that one first. "
+            "One secondary stands by for any number of guests"
+        )
+        self.holder = holder
+
+
+class DaemonLock(Closing):
+    """Keeps a second daemon of the same kind from using a state directory, until close() or the end of the process."""
+
+    def __init__(self, state_dir: Path, uuid: str | None = None) -> None:
+        """`uuid`: the guest of a primary; None: the secondary. Raises HeldError, StateError."""
+        path = _lock_path(state_dir, uuid)
+        try:
+            make_directory(path.parent)
+            self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise StateError(
+                f"{path.parent} cannot be used ({error.strerror}): make it writable, or choose another --state-dir"
+            ) from error
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            holder = os.pread(self._fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
+            os.close(self._fd)
+            raise HeldError(path, holder) from error
+        with suppress(OSError):  # a full disk: the lock holds, but its holder cannot be named
+            os.ftruncate(self._fd, 0)
+            os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
+
+    def close(self) -> None:
+        """Release the lock. Idempotent."""
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+
+def has_primary(state_dir: Path, uuid: str) -> bool:
+    """Return whether a `checkpointd primary` for this guest is running."""
+    try:
+        lock = os.open(_lock_path(state_dir, uuid), os.O_RDWR | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return False
+    try:
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(lock)
+    return False
+
+
+def _lock_path(state_dir: Path, uuid: str | None) -> Path:
+    return state_dir / "locks" / ("secondary" if uuid is None else f"primary-{_canonical(uuid)}")
+
+
+def _canonical(uuid: str) -> str:
+    try:
+        return str(uuids.UUID(uuid))
+    except ValueError:
+        raise StateError(f"{uuid!r} is not a UUID, so it has no ownership record") from None
+
+
+def _encode(record: Ownership, file: str) -> bytes:
+    """Return the content of a record's file. `file`: its file_id()."""
+    body = json.dumps({**asdict(record), "file": file}, sort_keys=True).encode()
+    return b"%s\n%s\n" % (body, hashlib.sha256(body).hexdigest().encode())
+
+
+def _decode(data: bytes, uuid: str) -> tuple[Ownership, str]:
+    """Return the arguments from which _encode() made `data`. Raises ValueError and others if it did not."""
+    body, _, checksum = data.partition(b"\n")
+    if checksum != hashlib.sha256(body).hexdigest().encode() + b"\n":
+        raise ValueError("wrong checksum")
+    fields: dict[str, Any] = json.loads(body)
+    if fields["uuid"] != uuid:
+        raise ValueError(f"it is the record of {fields['uuid']}")
+    file, activation, peer = fields.pop("file"), fields["activation"], fields["peer"]
+    fields |= {
+        "owner": fields["owner"] and Side(fields["owner"]),
+        "standby": fields["standby"] and Side(fields["standby"]),
+        "activation": activation and Activation(**{**activation, "phase": Phase(activation["phase"])}),
+        "generations": tuple(fields["generations"]),
+        "volumes": tuple(Volume(**{**each, "content": Content(each["content"])}) for each in fields["volumes"]),
+        "peer": peer and PeerAddress(**peer),
+    }
+    return Ownership(**fields), file

@@ -1,0 +1,28 @@
+"""Selects the hypervisor backend of this host."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from checkpointd.hypervisor.xen import versions
+from checkpointd.hypervisor.xen.devices import Allowances
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from checkpointd.hypervisor.base import Hypervisor
+
+
+def choose_hypervisor(wanted: str, run_dir: Path, namespace: str, allow: Allowances | None = None) -> Hypervisor:
+    """Return the adapter for the hypervisor `wanted`; for "auto", Xen's on a Xen host and the embedded one elsewhere.
+    `allow`: the dangers of a Xen guest that the user accepts; None: no danger.
+    """
+    if wanted == "auto":
+        wanted = "xen" if versions.is_dom0() else "embedded"
+    if wanted == "xen":
+        from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
+
+        return XenHypervisor(run_dir, allow or Allowances(disk=False, output=False, untested=False))
+    from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+
+    return EmbeddedHypervisor(namespace, run_dir)

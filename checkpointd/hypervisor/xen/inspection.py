@@ -1,0 +1,282 @@
+"""Surveys this Xen host and its domains, to tell whether a guest can be protected. Leaves them as they were.
+
+Xen's libraries are called through declarations of this module's own. The adapter's compiled half is not used, because
+`checkpointd check` has to say what is wrong when that does not load. Only what releases 4.17 and 4.20 declare alike is
+used (xenctrl.h, xenguest.h, public/sysctl.h), and the libraries are opened by the name of the running release. Ctypes
+is enough for a handful of calls that need not be fast: cffi would parse C at each start, or need one more compiled
+module.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.xen import versions
+from checkpointd.hypervisor.xen.toolstack import migration_detect
+from checkpointd.util.domain import CpuPolicy
+from checkpointd.util.errors import HypervisorError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+PRIVCMD: Final = Path("/dev/xen/privcmd")
+_GUEST_TYPE: Final = Path("/sys/hypervisor/guest_type")
+
+_HVM_MAX: Final = 3  # XEN_SYSCTL_cpu_policy_hvm_max: Xen compares a guest's policy with this one at a restore
+_LOG_OFF, _LOG_ENABLE = 0, 2  # XEN_DOMCTL_SHADOW_OP_OFF, _ENABLE_LOGDIRTY
+_LEAF_WORDS: Final = (  # leaf, subleaf and register of CPUID for each feature word (public/arch-x86/cpufeatureset.h)
+    (0x1, 0, "d"),
+    (0x1, 0, "c"),
+    (0x80000001, 0, "d"),
+    (0x80000001, 0, "c"),
+    (0xD, 1, "a"),
+    (0x7, 0, "b"),
+    (0x7, 0, "c"),
+    (0x80000007, 0, "d"),
+    (0x80000008, 0, "b"),
+    (0x7, 0, "d"),
+    (0x7, 1, "a"),
+    (0x80000021, 0, "a"),
+    (0x7, 1, "b"),
+    (0x7, 2, "d"),
+    (0x7, 1, "c"),
+    (0x7, 1, "d"),
+)
+# After these words a policy has two from this MSR, and then one from _LAST_LEAF. Xen emulates all else that a policy
+# has, alike on every host.
+_ARCH_CAPS: Final = 0x10A
+_LAST_LEAF: Final = (0x80000021, 0, "c")
+_RANGES: Final = ((0x0, 0), (0x7, 0), (0x80000000, 0))  # leaves whose eax names the last leaf of their kind
+
+# Bits that AMD's leaf 0x80000001 repeats from leaf 1 in edx; Xen's feature sets have them once.
+_REPEATED_1D: Final = 0x0183F3FF
+_SAVED: Final = "a save or a migration of this guest is under way"
+_NO_SUBLEAF: Final = 0xFFFFFFFF  # XEN_CPUID_NO_SUBLEAF: marks a leaf that has no subleaves
+
+
+class _Physinfo(ctypes.Structure):
+    """Xen's xc_physinfo_t, with room for what a later release may have added."""
+
+    _fields_ = (
+        ("counts", ctypes.c_uint32 * 7),
+        ("capabilities", ctypes.c_uint32),
+        ("arch_capabilities", ctypes.c_uint32),
+        ("pad", ctypes.c_uint32),
+        ("total_pages", ctypes.c_uint64),
+        ("free_pages", ctypes.c_uint64),
+        ("scrub_pages", ctypes.c_uint64),
+        ("outstanding_pages", ctypes.c_uint64),
+        ("max_mfn", ctypes.c_uint64),
+        ("hw_cap", ctypes.c_uint32 * 8),
+        ("room", ctypes.c_uint8 * 256),
+    )
+
+
+class _Leaf(ctypes.Structure):
+    """Xen's xen_cpuid_leaf_t."""
+
+    _fields_ = tuple((name, ctypes.c_uint32) for name in ("leaf", "subleaf", "a", "b", "c", "d"))
+
+
+class _Msr(ctypes.Structure):
+    """Xen's xen_msr_entry_t."""
+
+    _fields_ = (("index", ctypes.c_uint32), ("flags", ctypes.c_uint32), ("value", ctypes.c_uint64))
+
+
+_HANDLE: Final = ctypes.c_void_p
+_U32: Final = ctypes.c_uint32
+_U32_AT: Final = ctypes.POINTER(ctypes.c_uint32)
+_U64_AT: Final = ctypes.POINTER(ctypes.c_uint64)
+_CTRL: Final[dict[str, tuple[Any, ...]]] = {  # name: result, arguments
+    "xc_interface_open": (_HANDLE, _HANDLE, _HANDLE, ctypes.c_uint),
+    "xc_interface_close": (ctypes.c_int, _HANDLE),
+    "xc_physinfo": (ctypes.c_int, _HANDLE, ctypes.POINTER(_Physinfo)),
+    "xc_domain_get_pod_target": (ctypes.c_int, _HANDLE, _U32, _U64_AT, _U64_AT, _U64_AT),
+    "xc_shadow_control": (ctypes.c_int, _HANDLE, _U32, ctypes.c_uint, _U32_AT, ctypes.c_uint),
+}
+_GUEST: Final[dict[str, tuple[Any, ...]]] = {
+    "xc_cpu_policy_init": (_HANDLE,),
+    "xc_cpu_policy_destroy": (None, _HANDLE),
+    "xc_cpu_policy_get_domain": (ctypes.c_int, _HANDLE, _U32, _HANDLE),
+    "xc_cpu_policy_get_system": (ctypes.c_int, _HANDLE, ctypes.c_uint, _HANDLE),
+    "xc_cpu_policy_get_size": (ctypes.c_int, _HANDLE, _U32_AT, _U32_AT),
+    "xc_cpu_policy_serialise": (
+        *(ctypes.c_int, _HANDLE, _HANDLE),
+        *(ctypes.POINTER(_Leaf), _U32_AT, ctypes.POINTER(_Msr), _U32_AT),
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class HostSurvey:
+    """What this Xen host offers to guests: free memory and processor features."""
+
+    guest_memory_free: int  # bytes
+    xen: str  # version of the running Xen
+    cpu: CpuPolicy  # the most that a guest can see here
+    ballooned: bool  # to map a guest's page takes a page of dom0's memory
+
+
+@dataclass(frozen=True, slots=True)
+class DomainSurvey:
+    """Facts about one domain that DomainInfo does not have."""
+
+    pod_pages: int  # pages that the domain was promised and has no memory for (populate on demand)
+    log_trouble: str  # why the dirty log cannot begin; empty: it can, or an engine of checkpointd has it
+    cpu: CpuPolicy  # what the guest sees
+
+
+class _Xen:
+    """libxenctrl and libxenguest of the running release, with an interface to the hypervisor."""
+
+    def __init__(self) -> None:
+        version = versions.running()
+        try:
+            self.ctrl = _load(f"libxenctrl.so.{version}", _CTRL)
+            self.guest = _load(f"libxenguest.so.{version}", _GUEST)
+        except (OSError, AttributeError) as error:
+            raise HypervisorError(
+                f"Xen {version} runs here, and its libraries cannot be used: {error}; install them (Debian: "
+                f"libxenmisc{version}), or boot the Xen that is installed"
+            ) from None
+        self.handle = self.ctrl.xc_interface_open(None, None, 0)
+        if not self.handle:
+            raise HypervisorError(f"Xen cannot be called: {_reason()}; run as root in dom0")
+
+
+def _load(name: str, functions: dict[str, tuple[Any, ...]]) -> ctypes.CDLL:
+    library = ctypes.CDLL(name, use_errno=True)
+    for function, (result, *arguments) in functions.items():
+        declared = getattr(library, function)
+        declared.restype, declared.argtypes = result, arguments
+    return library
+
+
+def _reason() -> str:
+    return os.strerror(ctypes.get_errno())
+
+
+@contextmanager
+def _opened() -> Iterator[_Xen]:
+    xen = _Xen()
+    try:
+        yield xen
+    finally:
+        xen.ctrl.xc_interface_close(xen.handle)
+
+
+def host() -> HostSurvey:
+    """Survey this host. Raises HypervisorError."""
+    with _opened() as xen:
+        info = _Physinfo()
+        if xen.ctrl.xc_physinfo(xen.handle, ctypes.byref(info)) < 0:
+            raise HypervisorError(f"Xen does not describe this machine: {_reason()}")
+        cpu = _policy(xen, xen.guest.xc_cpu_policy_get_system, _HVM_MAX)
+    return HostSurvey(
+        max(0, info.free_pages - info.outstanding_pages) * PAGE_SIZE,
+        str(versions.running()),
+        cpu,
+        ballooned=not is_pv_dom0(),
+    )
+
+
+def is_pv_dom0() -> bool:
+    try:
+        return _GUEST_TYPE.read_text(encoding="ascii").strip() == "PV"
+    except OSError:
+        return False  # the safe guess: it only ever asks for more memory
+
+
+def survey(domid: int, *, engine_attached: bool) -> DomainSurvey:
+    """Survey a domain. Also tries its dirty log, except while an engine is attached. Raises HypervisorError."""
+    with _opened() as xen:
+        total, cached, entries = (ctypes.c_uint64() for _ in range(3))
+        status = xen.ctrl.xc_domain_get_pod_target(
+            xen.handle, domid, ctypes.byref(total), ctypes.byref(cached), ctypes.byref(entries)
+        )
+        return DomainSurvey(
+            entries.value if status >= 0 else 0,  # a PV guest has none: EINVAL
+            "" if engine_attached else _log_trouble(xen, domid),
+            _policy(xen, xen.guest.xc_cpu_policy_get_domain, domid),
+        )
+
+
+def _log_trouble(xen: _Xen, domid: int) -> str:
+    """Try the dirty log: begin it and end it. Returns why it cannot begin, or "".
+
+    If somebody has begun it already, ENABLE fails and nothing changes. An engine that begins in between is refused by
+    Xen, says so, and loses nothing. A save or a migration would not be refused: on EINVAL libxenguest ends the log and
+    begins its own (xg_sr_save.c, enable_logdirty()), which is not ours to end. So the log is not tried beside a save,
+    and not ended once one has come. What is left is the moment between that look and OFF.
+    """
+    if saver := migration_detect.helper_of(domid):
+        return f"{_SAVED} (process {saver})"
+    if xen.ctrl.xc_shadow_control(xen.handle, domid, _LOG_ENABLE, None, 0) >= 0:
+        if saver := migration_detect.helper_of(domid):
+            return f"{_SAVED} (process {saver})"
+        if xen.ctrl.xc_shadow_control(xen.handle, domid, _LOG_OFF, None, 0) < 0:
+            raise HypervisorError(
+                f"the dirty log of domain {domid} was tried and cannot be ended again: {_reason()}; "
+                f"`checkpointd release --domid {domid} --force` does it"
+            )
+        return ""
+    match ctypes.get_errno():
+        case errno.EOPNOTSUPP:
+            return "this Xen has no dirty log for a guest of this type: for PV it must be built with shadow paging"
+        case errno.EINVAL:
+            return f"somebody has it already: {_SAVED}, or was broken off"
+        case number:
+            return os.strerror(number)
+
+
+def _policy(xen: _Xen, get: Callable[..., int], whose: int) -> CpuPolicy:
+    """Return the CPU policy that `get`, a function of libxenguest, finds for `whose`: a domid, or the number of one of
+    the host's own policies. Empty if Xen has none: for example, a Xen built without HVM has none for HVM guests.
+    """
+    policy = xen.guest.xc_cpu_policy_init()
+    if not policy:
+        return CpuPolicy()
+    try:
+        nr_leaves, nr_msrs = _U32(), _U32()
+        counts = ctypes.byref(nr_leaves), ctypes.byref(nr_msrs)
+        if xen.guest.xc_cpu_policy_get_size(xen.handle, *counts) < 0:
+            return CpuPolicy()
+        leaves, msrs = (_Leaf * nr_leaves.value)(), (_Msr * nr_msrs.value)()
+        if (
+            get(xen.handle, whose, policy) < 0
+            or xen.guest.xc_cpu_policy_serialise(xen.handle, policy, leaves, counts[0], msrs, counts[1]) < 0
+        ):
+            return CpuPolicy()
+        return cpu_policy(
+            {
+                (leaf.leaf, 0 if leaf.subleaf == _NO_SUBLEAF else leaf.subleaf): {
+                    register: getattr(leaf, register) for register in "abcd"
+                }
+                for leaf in leaves[: nr_leaves.value]
+            },
+            next((msr.value for msr in msrs[: nr_msrs.value] if msr.index == _ARCH_CAPS), 0),
+        )
+    finally:
+        xen.guest.xc_cpu_policy_destroy(policy)
+
+
+def cpu_policy(leaves: Mapping[tuple[int, int], Mapping[str, int]], arch_caps: int) -> CpuPolicy:
+    """Make a policy from the registers a to d of each leaf and subleaf, and from MSR_ARCH_CAPABILITIES."""
+
+    def word(leaf: int, subleaf: int, register: str) -> int:
+        return leaves.get((leaf, subleaf), {}).get(register, 0)
+
+    words = [word(*place) for place in _LEAF_WORDS]
+    words[2] &= ~_REPEATED_1D
+    return CpuPolicy(
+        (*words, arch_caps & 0xFFFFFFFF, arch_caps >> 32, word(*_LAST_LEAF)),
+        tuple(word(*place, "a") for place in _RANGES),
+    )

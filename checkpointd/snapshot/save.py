@@ -1,0 +1,131 @@
+"""Saves a running guest to a file, and then lets it run, leaves it paused or destroys it."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import ExitStack
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from checkpointd import native
+from checkpointd.daemon.signals import ending_orderly
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.hypervisor.xen.devices import Allowances
+from checkpointd.snapshot.live_save import save
+from checkpointd.snapshot.writer import Limits, refuse_disks
+from checkpointd.stream import files
+from checkpointd.util.errors import StateError, UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.hypervisor.base import DomainInfo
+    from checkpointd.snapshot.live_save import Saved
+
+# How many times over a guest's memory may be copied while it runs. A guest that writes faster needs a larger arena.
+LIVE_ROUNDS = 10
+SUSPEND_TIMEOUT_NS = 60_000_000_000  # as long as libxl waits for a guest that saves itself
+MAPPING_BUDGET = 256 << 20  # bytes of guest memory mapped at a time
+# A stream is larger than the guest's memory by one part in so many: pages that were written to after they were copied.
+REPEATED = 16
+
+
+class After(StrEnum):
+    """What happens to the guest once the file is whole."""
+
+    RUN = "run"
+    PAUSE = "pause"
+    DESTROY = "destroy"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Save:
+    """The options of `checkpointd save`."""
+
+    target: str
+    domid: int | None = None
+    uuid: str | None = None
+    after: After = After.RUN
+    force: bool = False
+    arena: int = 64 << 20  # bytes
+    hypervisor: str = "auto"
+    namespace: str = "primary"
+    run_dir: Path = Path()
+    unsafe_disk: bool = False
+    unsafe_untested_xen: bool = False
+
+
+def run_save(wanted: Save, progress: Callable[[int, int], None]) -> Saved:
+    """Save a guest. Raises UsageError, HypervisorError, ProtectionLostError, StateError, StreamError.
+
+    After an error the guest runs on, with one exception: if it was saved and then could not be destroyed, it stays
+    paused, in the state that its file has.
+    """
+    native.self_test()
+    stays = wanted.after is not After.RUN
+    # Disk and image fit each other as long as the guest does nothing after the image.
+    allow = Allowances(disk=wanted.unsafe_disk or stays, output=False, untested=wanted.unsafe_untested_xen)
+    hypervisor = choose_hypervisor(wanted.hypervisor, wanted.run_dir, wanted.namespace, allow)
+    info = hypervisor.find(domid=wanted.domid, uuid=wanted.uuid)
+    if not allow.disk:
+        refuse_disks(
+            info, "Give --pause or --destroy, so that disks and file fit each other; or accept it: --unsafe-disk"
+        )
+    _check_target(wanted, info)
+    with ExitStack() as stack:
+        stack.enter_context(ending_orderly())
+        domain = hypervisor.attach(info.domid)
+        stack.callback(domain.close)  # which lets a suspended guest go on
+        with ExitStack() as unless_named:
+            with files.replacing(wanted.target) as sink:
+                saved = save(
+                    domain,
+                    sink.write,
+                    Limits(wanted.arena, MAPPING_BUDGET, SUSPEND_TIMEOUT_NS, LIVE_ROUNDS),
+                    stay=stays,
+                    progress=progress,
+                )
+                if stays:
+                    # Before the file gets its name: a guest that goes on beside its image would change its disks.
+                    domain.pause()
+                    unless_named.callback(domain.unpause)
+            unless_named.pop_all()
+        if wanted.after is After.DESTROY:
+            hypervisor.destroy(info)
+        else:
+            ended = domain.ended()
+    if wanted.after is not After.DESTROY:
+        hypervisor.settle(info, ended)
+    return saved
+
+
+def _check_target(wanted: Save, info: DomainInfo) -> None:
+    path = wanted.target
+    if path == "-":
+        if sys.stdout.isatty():
+            raise UsageError("a guest's memory does not go to a terminal: redirect standard output")
+        if wanted.after is After.DESTROY:
+            raise UsageError(
+                "--destroy needs a file: what left by a pipe may not have arrived when the guest is gone. Give "
+                "--pause, and destroy it once you have seen that the copy is whole"
+            )
+        return
+    if os.path.exists(path) and not wanted.force:
+        raise UsageError(f"{path} exists already: --force replaces it")
+    directory = os.path.dirname(os.path.realpath(path))
+    memory = info.ram_pages * PAGE_SIZE
+    needed = memory + memory // REPEATED
+    try:
+        found = os.statvfs(directory)
+    except OSError as error:
+        raise UsageError(f"{directory}: {error.strerror}") from error
+    free = found.f_bavail * found.f_frsize
+    if free < needed and not path.endswith(".zst"):  # what compression leaves nobody knows
+        raise StateError(
+            f"{directory} has {free >> 20} MiB free, and the image of {info.name} takes about "
+            f"{needed >> 20} MiB: free some, or save elsewhere"
+        )

@@ -1,0 +1,90 @@
+"""Asks the Linux kernel questions and gives it orders by netlink(7). What they are about is up to the subclasses."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from typing import TYPE_CHECKING
+
+from checkpointd.util.closing import Closing
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_NLM_F_REQUEST, _NLM_F_ACK, NLM_F_DUMP = 0x1, 0x4, 0x300
+_NLMSG_ERROR, _NLMSG_DONE = 2, 3
+_NLA_TYPE_MASK = 0x3FFF  # the two bits above it say how the attribute is encoded
+
+_HEADER = struct.Struct("=IHHII")  # struct nlmsghdr: length, type, flags, sequence, port
+_ATTRIBUTE = struct.Struct("=HH")  # struct nlattr: length, type
+_ANSWER = 1 << 16  # bytes; the kernel sends 32 KiB at a time at most
+
+Attributes = dict[int, bytes]
+
+
+class Connection(Closing):
+    """A connection to one part of the kernel. Close it, or use it as a context manager."""
+
+    def __init__(self, protocol: int) -> None:
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
+
+    def close(self) -> None:
+        """Close the connection. Idempotent."""
+        self._socket.close()
+
+    def order(self, kind: int, flags: int, body: bytes) -> None:
+        """Have the kernel do something, and wait until it has. Raises OSError with the kernel's reason."""
+        self._send(kind, flags | _NLM_F_ACK, body)
+        for _ in self._answers():
+            pass
+
+    def ask(self, kind: int, flags: int, body: bytes, size: int) -> list[tuple[bytes, Attributes]]:
+        """Return the kernel's answers to a question: the struct of `size` bytes that each begins with, and its
+        attributes. Raises OSError with the kernel's reason.
+        """
+        self._send(kind, flags | (0 if flags & NLM_F_DUMP else _NLM_F_ACK), body)
+        return [(answer[:size], read_attributes(answer[size:])) for answer in self._answers()]
+
+    def _send(self, kind: int, flags: int, body: bytes) -> None:
+        self._socket.send(_HEADER.pack(_HEADER.size + len(body), kind, flags | _NLM_F_REQUEST, 0, 0) + body)
+
+    def _answers(self) -> Iterator[bytes]:
+        """Yield the bodies of the messages up to the one that ends the kernel's answer. Raises OSError if that is an
+        error.
+        """
+        while True:
+            data = self._socket.recv(_ANSWER)
+            while data:
+                length, kind, _, _, _ = _HEADER.unpack_from(data)
+                body, data = data[_HEADER.size : length], data[_aligned(length) :]
+                if kind in (_NLMSG_ERROR, _NLMSG_DONE):
+                    (error,) = struct.unpack_from("=i", body)  # negative errno; 0: done
+                    if error:
+                        raise OSError(-error, os.strerror(-error))
+                    return
+                yield body
+
+
+def attribute(kind: int, value: bytes) -> bytes:
+    """Return an attribute of a message, with the padding that the next one needs."""
+    length = _ATTRIBUTE.size + len(value)
+    return (_ATTRIBUTE.pack(length, kind) + value).ljust(_aligned(length), b"\0")
+
+
+def read_attributes(data: bytes) -> Attributes:
+    """Return the attributes in `data` by their kinds."""
+    return dict(each_attribute(data))
+
+
+def each_attribute(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the kind and the value of each attribute in `data`. A kind may occur several times."""
+    while len(data) >= _ATTRIBUTE.size:
+        length, kind = _ATTRIBUTE.unpack_from(data)
+        yield kind & _NLA_TYPE_MASK, data[_ATTRIBUTE.size : length]
+        data = data[_aligned(length) :]
+
+
+def _aligned(length: int) -> int:
+    """Return where what follows `length` bytes begins: at a multiple of four."""
+    return length + 3 & ~3

@@ -1,0 +1,217 @@
+"""Tells processes apart even if a pid is used again, watches whether they are gone, and kills them."""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import signal
+from functools import cache
+from pathlib import Path
+
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostView
+from checkpointd.util.domain import HostIdentity as HostIdentity
+
+# Inodes of the PID and time namespaces outside all containers: Linux, PROC_PID_INIT_INO and PROC_TIME_INIT_INO.
+INIT_PIDS = 0xEFFFFFFC
+INIT_TIME = 0xEFFFFFFA
+
+# Flags of a process (Linux, <linux/sched.h>): it is exiting; a signal has killed it, and a core dump may come first.
+PF_EXITING, PF_SIGNALED = 0x4, 0x400
+
+
+def machine_boot() -> str:
+    """Return the id of this computer's present boot, the same in all containers: proc(5),
+    /proc/sys/kernel/random/boot_id.
+    """
+    return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+
+
+def boot_id() -> str:
+    """Return an id of this boot and this container. Processes with the same id can compare pids and start times.
+
+    Outside containers that is machine_boot(). In a container the PID namespace is added, because pids mean nothing
+    beyond it, and a time namespace, because start times differ there. A process with another boot_id() is out of sight,
+    which does not mean that it is gone.
+    """
+    boot = machine_boot()
+    pids = Path("/proc/self/ns/pid").stat().st_ino
+    try:
+        time = Path("/proc/self/ns/time").stat().st_ino
+    except FileNotFoundError:  # a kernel before 5.6
+        time = INIT_TIME
+    if time != INIT_TIME:
+        return f"{boot}/{pids}/{time}"
+    return boot if pids == INIT_PIDS else f"{boot}/{pids}"
+
+
+def is_this_boot(boot: str) -> bool:
+    """Return whether `boot`, from some boot_id(), is this computer's present boot, in whatever container."""
+    return boot.partition("/")[0] == machine_boot()
+
+
+@cache
+def sees_others() -> bool:
+    """Return whether /proc shows the processes of this PID namespace. If not, /proc was mounted outside, as after
+    `unshare --pid` alone, and shows other processes under the pids of ours.
+    """
+    status = Path("/proc/self/status").read_text(encoding="utf-8", errors="replace")
+    return all(len(line.split()) == 2 for line in status.splitlines() if line.startswith("NSpid:"))
+
+
+def start_time(pid: int) -> int | None:
+    """Return the clock ticks from boot to the start of process `pid`; None: it has ended, or cannot be seen."""
+    if pid != os.getpid() and not sees_others():
+        return None
+    try:
+        fields = _stat("self" if pid == os.getpid() else pid)
+    except ProcessLookupError:
+        return None
+    return None if fields[0] in (b"Z", b"X") else int(fields[19])
+
+
+def is_trusted(process: Path) -> bool:
+    """Return whether root or the caller's own user runs the process whose directory in /proc is `process`.
+
+    The command line of any other process proves nothing. The real, effective, saved and file system user IDs must all
+    qualify, so a set-user-ID program does not. Raises OSError if the process has ended.
+    """
+    for line in (process / "status").read_bytes().split(b"\n"):
+        if line.startswith(b"Uid:"):
+            return {int(uid) for uid in line.split()[1:]} <= {0, os.geteuid()}
+    return False
+
+
+def processor_time(pid: int) -> float:
+    """Return the seconds of processor time that process `pid` has used, also after its end until somebody waits for it.
+    Raises ProcessLookupError if there is no such process.
+    """
+    fields = _stat(pid)
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def is_ending(pid: int) -> bool:
+    """Return whether process `pid` has ended or is ending. Its end may take the kernel seconds, if much was mapped."""
+    try:
+        return bool(int(_stat(pid)[6]) & (PF_EXITING | PF_SIGNALED))
+    except ProcessLookupError:
+        return True
+
+
+def is_over(pid: int) -> bool:
+    """Return whether every thread of process `pid` has ended. Its memory and its files may still be there, for seconds
+    if much was mapped. False also for a process that cannot be seen.
+    """
+    before = _threads(pid)
+    for thread in before:
+        try:
+            if not int(_stat(thread)[6]) & PF_EXITING:
+                return False
+        except ProcessLookupError:
+            pass  # the thread has ended
+    return bool(before) and _threads(pid) <= before  # else a thread had started another one before it ended
+
+
+def _threads(pid: int) -> set[int]:
+    try:
+        return {int(name) for name in os.listdir(f"/proc/{pid}/task")}
+    except (FileNotFoundError, ProcessLookupError):
+        return set()
+
+
+def _stat(pid: int | str) -> list[bytes]:
+    """Return the third and all further fields of /proc/PID/stat, see proc(5); `pid` may be a thread's, or "self".
+    Raises ProcessLookupError if there is no such process.
+    """
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):  # the latter: the process ended during the read
+        raise ProcessLookupError(f"no process {pid}") from None
+    # The command's name (field 2) is in parentheses and may hold anything, so count from its end.
+    return stat.rpartition(b")")[2].split()
+
+
+def identify(pid: int | None = None, control: str = "") -> HostIdentity:
+    """Return the identity of process `pid`, or of this one. Raises ProcessLookupError if it has ended."""
+    pid = os.getpid() if pid is None else pid
+    started = start_time(pid)
+    if started is None:
+        raise ProcessLookupError(f"no process {pid}")
+    return HostIdentity(boot_id(), pid, started, control)
+
+
+def kill(identity: HostIdentity) -> None:
+    """Send SIGKILL to the process that `identity` names, if it still lives. Spare any later one with its pid."""
+    pidfd = open_pidfd(identity) if identity.boot_id == boot_id() and sees_others() else None
+    if pidfd is None:
+        return
+    try:
+        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    except ProcessLookupError:
+        pass  # the process has ended meanwhile
+    finally:
+        os.close(pidfd)
+
+
+def open_pidfd(identity: HostIdentity) -> int | None:
+    """Return a pidfd of the process that `identity` names; None: it is gone, even if a later process has its pid. The
+    process must be of this boot_id().
+
+    A process whose start time cannot be seen (another user's, if /proc is mounted with hidepid, or if /proc is from
+    outside) does not count as gone. Its pidfd becomes readable once it has ended.
+    """
+    try:
+        pidfd = os.pidfd_open(identity.pid)
+    except OSError as error:
+        # Some kernels raise the other two if the number still names a group, or a thread of another process.
+        if identity.pid > 0 and error.errno in (errno.ESRCH, errno.EINVAL, errno.ENOENT):
+            return None
+        raise
+    if start_time(identity.pid) in (None, identity.start_time):  # after the open, so that both are of one process
+        return pidfd
+    os.close(pidfd)
+    return None
+
+
+class ProcessWatch(Fence):
+    """Tells whether one process is gone, also if another one has got its pid. Does nothing to the process.
+
+    An engine uses it as the Fence of its standby, which succeeds only if the standby's process is gone. That is proof
+    enough, because a secondary activates only what the same process has acked.
+    """
+
+    def __init__(self, identity: HostIdentity) -> None:
+        self._elsewhere = identity.boot_id != boot_id()
+        self._pidfd = None if self._elsewhere else open_pidfd(identity)
+        self._text = f"process {identity.pid}"
+
+    def gone(self, timeout: float) -> bool | None:
+        """Wait `timeout` seconds at most for the end of the process. Return whether it has ended; None: it cannot be
+        seen from here, because it is on another host or in another container.
+        """
+        if self._elsewhere:
+            return None
+        if self._pidfd is None:
+            return True
+        poll = select.poll()
+        poll.register(self._pidfd, select.POLLIN)
+        return bool(poll.poll(max(0, round(timeout * 1000))))
+
+    def probe(self, timeout: float) -> HostView:
+        gone = self.gone(0)
+        return HostView(None if gone is None else not gone, None, self._text)
+
+    def fence(self, timeout: float) -> FenceResult:
+        match self.gone(timeout):
+            case True:
+                return FenceResult(True, f"{self._text} is gone")
+            case False:
+                return FenceResult(False, f"{self._text} is still there, and silent")
+            case None:
+                return FenceResult(False, f"{self._text} is on another machine, out of sight")
+
+    def close(self) -> None:
+        if self._pidfd is not None:
+            os.close(self._pidfd)
+            self._pidfd = None
+            self._elsewhere = True  # gone() gives None from now on

@@ -1,0 +1,297 @@
+"""The primary's control link: a thread that sends heartbeats and receives acks."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+import zmq
+
+from checkpointd.ha.fencing.windows import Contact, uptime_ns
+from checkpointd.util.errors import WireError
+from checkpointd.wire import connect_errors
+from checkpointd.wire.frames import FrameError
+from checkpointd.wire.messages import Hello, encode
+from checkpointd.wire.session import ControlSession, Progress
+from checkpointd.wire.sockets import CONNECT_MS, CONTROL, DIALLED_HANDSHAKE_MS, next_event, watched_dealer
+from checkpointd.wire.wake import Wake
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.wire.keys import KeyPair
+    from checkpointd.wire.messages import FromPrimary, Message
+    from checkpointd.wire.sockets import Context, Endpoint, Socket
+
+log = logging.getLogger(__name__)
+
+_TURN_MAX: Final = 64  # messages received before it is time to look at the heartbeat again
+
+# libzmq dials again after a lost connection, but gives up for good when it is denied or meets bytes that are no ZMTP.
+# An operator may allow our key at any moment, so the link then makes a new socket after DENIED_REDIAL_MS. As a last
+# resort it makes one after REDIAL_MS without a connection, which is longer than one attempt may take.
+_FINAL_EVENTS: Final = (zmq.EVENT_HANDSHAKE_FAILED_AUTH, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+DENIED_REDIAL_MS: Final = 1000
+REDIAL_MS: Final = CONNECT_MS + DIALLED_HANDSHAKE_MS + 1000
+
+
+class ControlLink:
+    """The primary's control connection. Its own thread sends heartbeats and receives the secondary's answers, and does
+    nothing that could block (invariant 9).
+
+    On that thread `deliver` is called with each message of this session; it must hand the message on and return.
+    `on_error` is called with the first malformed message of each connection; the link drops it and goes on. `on_fatal`
+    is called once, with any other error: the thread has then ended, and so must the daemon. `on_rtt` is called with the
+    round trip of each heartbeat that was answered, in ns.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        endpoint: Endpoint,
+        keys: KeyPair,
+        *,
+        heartbeat_s: float,
+        deliver: Callable[[Message], None],
+        on_error: Callable[[FrameError], None],
+        on_fatal: Callable[[BaseException], None],
+        on_rtt: Callable[[int], None] | None = None,
+        clock: Callable[[], int] = time.monotonic_ns,
+    ) -> None:
+        self._context = context
+        self._endpoint = endpoint
+        self._keys = keys
+        self._deliver = deliver
+        self._on_error = on_error
+        self._on_fatal = on_fatal
+        self._on_rtt = on_rtt
+        self._clock = clock
+        self._dialling = connect_errors.Dialling(endpoint)
+        self._session = ControlSession(int(heartbeat_s * 1e9))
+        self._progress = Progress()
+        self._queue: deque[Hello | list[bytes]] = deque()  # for the thread to send
+        self._hello: Hello | None = None  # the last one that was given to hello(); the thread may not have sent it yet
+        self._wake = Wake()
+        self._closing = False
+        self._blamed = False  # on_error was called for this connection
+        self._handshake_failed = False  # there is no connection because a handshake has failed
+        self._last_heard_ns: int | None = None
+        self._trouble = f"connecting to {endpoint}"
+        # When to replace the socket by a new one, unless it connects before; None: it has connected.
+        self._redial_at: int | None = None
+        # The last contact, of whatever session, by uptime_ns(); None: there was none. Any thread may read it.
+        self.contact: Contact | None = None
+        # When the connection ended on which the secondary was heard last; None: it is there. By the link's clock.
+        self.lost_ns: int | None = None
+        self.peer_address = ""  # the secondary's IP address; "": nothing has come from there yet
+        self.bad_frames = 0
+        self._thread = threading.Thread(target=self._run, name="control-link", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def hello(self, hello: Hello) -> None:
+        """Begin this session: say HELLO now, and after each reconnect, until it is answered. From any thread. Raises
+        FrameError if a field is out of its bounds.
+        """
+        encode(hello, session=hello.session, term=hello.term)
+        self._hello = hello
+        self._queue.append(hello)
+        self._wake.set()
+
+    def send(self, message: FromPrimary) -> bool:
+        """Send a message once, as soon as there is a connection; from any thread.
+
+        A message that is lost with a connection is not repeated: whoever needs an answer asks again. Returns False if
+        too many messages wait already: this one is then dropped. Raises FrameError if a field is out of its bounds.
+        """
+        if self._hello is None:
+            raise WireError(f"{type(message).__name__} before any session: call hello() first")
+        parts = encode(message, session=self._hello.session, term=self._hello.term)
+        if len(self._queue) >= CONTROL.waiting:
+            return False
+        self._queue.append(parts)
+        self._wake.set()
+        return True
+
+    def progress(self, epoch: int, phase: int, count: int) -> None:
+        """Set what the next heartbeats say about the epoch loop; from any thread, at the cost of one assignment."""
+        self._progress = Progress(epoch, phase, count)
+
+    @property
+    def last_heard_ns(self) -> int | None:
+        """When the last message of this session came, by the link's clock; None: none has come yet."""
+        return self._last_heard_ns
+
+    @property
+    def connected(self) -> bool:
+        return self._session.connected
+
+    @property
+    def round_trip_ns(self) -> int:
+        """The shortest round trip to the secondary on this connection; 0: not known yet."""
+        return self._session.round_trip_ns
+
+    @property
+    def session(self) -> int:
+        """The session whose messages `deliver` gets. The link's thread changes it some time after hello(), so only
+        `deliver` can rely on it.
+        """
+        return self._session.mark[0]
+
+    @property
+    def trouble(self) -> str:
+        """Why there is no connection, for a person; empty while there is one."""
+        return self._trouble
+
+    @property
+    def dropped(self) -> int:
+        """How many messages of another session or term were dropped unread."""
+        return self._session.dropped
+
+    def close(self) -> None:
+        """End the thread and the connection. Idempotent."""
+        self._closing = True
+        self._wake.set()
+        if self._thread.ident is not None:
+            self._thread.join()
+        self._wake.close()
+
+    def _run(self) -> None:
+        try:
+            self._serve()
+        except Exception as error:  # noqa: BLE001 - the thread's boundary: handed on, never lost
+            self._on_fatal(error)
+
+    def _serve(self) -> None:
+        while not self._closing:
+            # Closed however this ends, because its context waits for every socket.
+            with watched_dealer(self._context, self._endpoint, self._keys, connect_errors.EVENTS) as (socket, monitor):
+                self._serve_socket(socket, monitor)
+
+    def _serve_socket(self, socket: Socket, monitor: Socket) -> None:
+        """Send and receive on one socket, until close() is called or the socket has to be replaced by a new one."""
+        self._dialling.begin(self._clock())
+        self._redial_in(REDIAL_MS)
+        poller = zmq.Poller()
+        for source in (socket, monitor, self._wake.fd):
+            poller.register(source, zmq.POLLIN)
+        while not self._closing and not self._redial_due():
+            poller.poll(self._wait_ms())
+            self._wake.clear()
+            self._watch(monitor)
+            self._receive(socket)
+            self._send_due(socket)
+            self._send_queue(socket)
+            if self._session.silent(self._clock()):
+                self._set_trouble(f"{self._endpoint} answers nothing any more: connecting anew")
+                self._session.give_up()
+                self._lose()
+                return
+
+    def _lose(self) -> None:
+        """Note that a connection has ended, unless one before it had, on which the secondary was heard later."""
+        if self.lost_ns is None:
+            self.lost_ns = self._clock()
+
+    def _redial_in(self, milliseconds: int) -> None:
+        self._redial_at = self._clock() + milliseconds * 1_000_000
+
+    def _redial_due(self) -> bool:
+        return self._redial_at is not None and self._clock() >= self._redial_at
+
+    def _wait_ms(self) -> int | None:
+        now = self._clock()
+        waits = [self._session.wait_ns(now)]
+        if self._redial_at is not None:
+            waits.append(max(0, self._redial_at - now))
+        left = [wait for wait in waits if wait is not None]
+        return math.ceil(min(left) / 1e6) if left else None  # rounded down, the thread would spin
+
+    def _watch(self, monitor: Socket) -> None:
+        """Take in the monitor's events: note whether there is a connection, and log each change once."""
+        while monitor.poll(0):
+            event = next_event(monitor)
+            trouble = self._dialling.trouble(event, self._clock())
+            if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                log.info("connected to %s", self._endpoint)
+                self._trouble, self._blamed, self._redial_at = "", False, None
+                self._session.connect(self._clock())
+            elif event == zmq.EVENT_CONNECT_RETRIED:
+                # This event says the least, and must not hide why the last handshake failed.
+                if not self._handshake_failed:
+                    self._set_trouble(trouble)
+            elif trouble and (self._session.connected or event != zmq.EVENT_DISCONNECTED):
+                self._handshake_failed = event != zmq.EVENT_DISCONNECTED
+                self._set_trouble(trouble)
+                self._session.disconnect()
+                self._lose()
+                if event in _FINAL_EVENTS:
+                    self._redial_in(DENIED_REDIAL_MS)
+                elif self._redial_at is None:
+                    self._redial_in(REDIAL_MS)
+
+    def _set_trouble(self, trouble: str) -> None:
+        if trouble != self._trouble:
+            log.warning("%s", trouble)
+        self._trouble = trouble
+
+    def _receive(self, socket: Socket) -> None:
+        for _ in range(_TURN_MAX):
+            try:
+                frames = socket.recv_multipart(zmq.NOBLOCK, copy=False)
+            except zmq.Again:
+                return
+            now = self._clock()
+            try:
+                message = self._session.received([frame.bytes for frame in frames], now)
+            except FrameError as error:
+                self.bad_frames += 1
+                if not self._blamed:
+                    self._blamed = True
+                    log.warning("from %s: %s", self._endpoint, error)
+                    self._on_error(error)
+                continue
+            if message is None:
+                continue
+            self._last_heard_ns, self.lost_ns = now, None
+            self.peer_address = str(frames[0].get("Peer-Address"))
+            if self._session.contact is not None:
+                slept_ns = uptime_ns() - now
+                asked, answered = self._session.contact
+                self.contact, self._session.contact = Contact(asked + slept_ns, answered + slept_ns), None
+            if self._session.rtt_ns is not None and self._on_rtt is not None:
+                self._on_rtt(self._session.rtt_ns)
+                self._session.rtt_ns = None
+            self._deliver(message)
+
+    def _send_due(self, socket: Socket) -> None:
+        while (message := self._session.due(now := self._clock(), self._progress)) is not None:
+            session, term = self._session.mark
+            if _sent(socket, encode(message, session=session, term=term)):
+                self._session.sent(message, now)
+            else:
+                self._session.blocked(message, now)
+
+    def _send_queue(self, socket: Socket) -> None:
+        while self._queue:
+            item = self._queue[0]
+            if isinstance(item, Hello):
+                self._session.open(item, self._clock())
+                self._send_due(socket)
+            elif not self._session.connected or not _sent(socket, item):
+                return
+            self._queue.popleft()
+
+
+def _sent(socket: Socket, parts: list[bytes]) -> bool:
+    """Send a message without waiting. Returns False if there is no connection, or its queue is full."""
+    try:
+        socket.send_multipart(parts, zmq.NOBLOCK)
+    except zmq.Again:
+        return False
+    return True

@@ -1,0 +1,1 @@
+"""Captures a guest's disk writes, and resyncs and scrubs its disks."""

@@ -1,0 +1,150 @@
+"""Keeps the change logs of a protected guest's disks short, by advancing their sync points (baseline.py).
+
+One round has these steps. The guest writes throughout.
+
+    1  A new era starts, and the volume is flushed. All earlier writes are recorded, and survive a power failure.
+    2  An epoch is closed after that, so it contains all of them.
+    3  The secondary reports that epoch, or the last one before it that changed a disk, on stable storage.
+    4  The change log stores it as its sync point. Only regions of the new era stay dirty.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+from collections import deque
+from concurrent.futures import Future
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from checkpointd.block.tracking.baseline import SyncPoints, difference, region_count
+from checkpointd.block.tracking.change_log import SAMPLES_MAX
+from checkpointd.util.errors import CheckpointdError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from checkpointd.block.tracking.baseline import Baseline
+    from checkpointd.block.tracking.evidence import Sample
+    from checkpointd.block.tracking.tracker import Tracker
+
+log = logging.getLogger(__name__)
+
+# Epochs by which a change log's sync points run ahead of the guest. The log is rewritten after half as many. Without a
+# bound, a host that was rolled back to a snapshot would claim epochs whose writes it never tracked.
+HORIZON: Final = 2000
+_WRITE: Final = struct.Struct("<IIQ")  # disk, flags and offset of struct ck_write (csrc/write_log.h)
+
+_Eras: TypeAlias = "dict[int, tuple[int, list[Sample]]]"  # by disk: the new era, and samples read during it
+
+
+class ChangeTracking:
+    """Advances the change logs of one guest. Only the epoch loop's thread may call the methods."""
+
+    def __init__(self, trackers: Mapping[int, Tracker], run: Callable[[Callable[[], None]], None]) -> None:
+        """`trackers`: by disk number; a disk without tracking has none. `run` executes calls in order on another
+        thread, because they wait for storage.
+        """
+        self._trackers = trackers
+        self._run = run
+        self._period = max((tracker.period for tracker in trackers.values()), default=0.0)
+        self._offsets = {disk: deque[int](maxlen=SAMPLES_MAX) for disk in trackers}  # of recent writes, newest first
+        self._error = ""  # the last error that was logged, so that it is not repeated every round
+        self.begin("", {})
+
+    def begin(self, session: str, theirs: Mapping[int, Baseline]) -> None:
+        """Start a session with this identifier. `theirs`: the baselines of the secondary's volumes, by disk number."""
+        self._session = session
+        self._theirs = theirs  # cleared by the first epoch, after which the recorder is more precise
+        self._horizon = 0  # the last epoch of this session in the change logs
+        self._due = 0.0  # the earliest start of the next round, in s
+        self._written = True  # set by a write or a new session, cleared when a round starts
+        self._changed = self._synced = 0  # the last epoch that changed a disk, and the last one on stable storage
+        self._eras: Future[_Eras] | None = None  # step 1 of the current round; None: there is no round
+        self._started = False  # step 1 was seen complete, so the next epoch is closed after it
+        self._awaited = 0  # the epoch of step 3; 0: not known yet
+
+    def dirty(self, disk: int) -> bytes | None:
+        """Return the bitmap of the regions in which the secondary's volume can differ from a disk; None: unknown. Call
+        Disks.watch() first, so that later writes are recorded.
+        """
+        tracker, theirs = self._trackers.get(disk), self._theirs.get(disk)
+        if tracker is None or theirs is None:
+            return None
+        try:
+            return difference(tracker.log.baseline(tracker.era_file, tracker.read), theirs, region_count(tracker.size))
+        except (OSError, CheckpointdError) as error:
+            log.warning("cannot read the change log of disk %d: %s. The entire disk is compared", disk, error)
+            return None
+
+    def wrote(self, pieces: Iterable[memoryview]) -> None:
+        """Take the runs of records that a part contains."""
+        for piece in pieces:
+            disk, zeros, offset = _WRITE.unpack_from(piece)
+            self._written = True
+            if disk in self._offsets and not zeros:
+                self._offsets[disk].appendleft(offset)
+
+    def closed(self, epoch: int, now: float, *, changed: bool) -> None:
+        """Take a complete epoch, after wrote() for its last part. `changed`: it has writes. `now`: s."""
+        self._theirs = {}
+        if not self._trackers or not self._session:
+            return
+        if changed:
+            self._changed = epoch
+        if not self._horizon or epoch + HORIZON // 2 > self._horizon:
+            self._horizon = epoch + HORIZON
+            self._submit(partial(self._extend, SyncPoints(self._session, epoch, self._horizon)))
+        if self._eras is None:
+            if self._written and now >= self._due:
+                self._written, self._due, self._eras = False, now + self._period, Future()
+                offsets = {disk: [*recent] for disk, recent in self._offsets.items()}
+                self._run(partial(self._next_eras, offsets, self._eras))
+        elif not self._started:
+            self._started = self._eras.done()
+        elif not self._awaited:
+            self._awaited = self._changed
+            self.synced(self._synced)
+
+    def synced(self, epoch: int) -> None:
+        """Take the last epoch of this session that the secondary has on stable storage."""
+        self._synced = epoch
+        if self._eras is not None and 0 < self._awaited <= epoch:
+            points, eras = SyncPoints(self._session, self._awaited, self._horizon), self._eras.result()
+            self._written |= len(eras) < len(self._trackers)  # retry after an error
+            self._eras, self._started, self._awaited = None, False, 0
+            self._submit(partial(self._advance, points, eras))
+
+    # ------------------------------------------------------------ on the other thread
+
+    def _submit(self, step: Callable[[int, Tracker], None]) -> None:
+        self._run(partial(self._for_each_disk, step))
+
+    def _for_each_disk(self, step: Callable[[int, Tracker], None]) -> None:
+        for disk, tracker in self._trackers.items():
+            try:
+                step(disk, tracker)
+            except (OSError, CheckpointdError) as error:
+                if str(error) != self._error:
+                    log.warning("cannot update the change log of disk %d: %s. A resync will take longer", disk, error)
+                self._error = str(error)
+
+    def _next_eras(self, offsets: Mapping[int, Sequence[int]], result: Future[_Eras]) -> None:
+        eras: _Eras = {}
+
+        def step(disk: int, tracker: Tracker) -> None:
+            era = tracker.next_era()
+            eras[disk] = era, tracker.log.take_samples(offsets[disk])
+
+        self._for_each_disk(step)
+        result.set_result(eras)
+
+    @staticmethod
+    def _extend(points: SyncPoints, _: int, tracker: Tracker) -> None:
+        tracker.log.extend(tracker.era_file, points)
+
+    @staticmethod
+    def _advance(points: SyncPoints, eras: _Eras, disk: int, tracker: Tracker) -> None:
+        if disk in eras:
+            era, samples = eras[disk]
+            tracker.log.advance(tracker.era_file, points, era, tracker.size, samples)

@@ -1,0 +1,108 @@
+"""Has the standby's host switched off by the operator's command (--standby-fence-command)."""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import TYPE_CHECKING
+
+from checkpointd.daemon.background import BackgroundCall
+from checkpointd.daemon.config import ROUND_TRIPS_LOST
+from checkpointd.ha.fencing.command import CommandFence, unusable, whom
+from checkpointd.ha.fencing.windows import Turns, uptime_ns
+from checkpointd.ha.ownership import LATER
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.peer_fencing import Standoff
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.daemon.config import PrimaryOptions
+    from checkpointd.hypervisor.base import DomainInfo
+    from checkpointd.primary.peer import SecondaryPeer
+    from checkpointd.wire.control_client import ControlLink
+
+log = logging.getLogger(__name__)
+
+OPTION = "--standby-fence-command"
+# ns; a new connection has to be tried in vain for so long. The old one may be dead alone (a firewall has forgotten it),
+# and then a standby that lives answers on the next one within some round trips.
+RECONNECT_NS = 1_000_000_000
+
+
+class StandbyFence:
+    """Runs the command for one engine, on a thread of its own, because it takes seconds. Only the engine's loop calls
+    the methods.
+    """
+
+    def __init__(
+        self,
+        options: PrimaryOptions,
+        info: DomainInfo,
+        term: int,
+        peer: SecondaryPeer,
+        control: ControlLink,
+        tell: Callable[[e.Event], None],
+    ) -> None:
+        """`term`: the term in which the guest lives here. `tell` takes the command's result, from its thread."""
+        self._command = options.standby_fence_command
+        # ns; the standby takes no shorter silence for a loss, because the link is slow. It has the same rule
+        # (`Detector.is_far`).
+        self._far_ns = 0
+        self._info = info
+        self._term = term
+        self._peer = peer
+        self._control = control
+        self._tell = tell
+        self._call = BackgroundCall("standby-fence")
+
+    def trouble(self) -> str:
+        """Return why the command cannot be run; "" if it can, or if there is none."""
+        return unusable(OPTION, self._command) if self._command is not None else ""
+
+    def standoff(self) -> Standoff | None:
+        """Return what is known of two hosts that do not hear each other; call this at each tick. None: the standby's
+        host is not to be switched off, because there is no command, the command runs already, or no new connection was
+        tried for long enough.
+        """
+        contact, welcome, lost_ns = self._control.contact, self._peer.welcome, self._control.lost_ns
+        self._far_ns = max(self._far_ns, ROUND_TRIPS_LOST * self._control.round_trip_ns)
+        if self._command is None or welcome is None or contact is None:
+            return None
+        if lost_ns is None or time.monotonic_ns() - lost_ns < RECONNECT_NS or self._call.under_way:
+            return None
+        return Standoff(contact, Turns(max(welcome.silence_ns, self._far_ns), welcome.fence_ns), uptime_ns())
+
+    def begin(self) -> None:
+        """Run the command. StandbyOff follows if it succeeds, otherwise StandbyStays."""
+        heard_ns, standoff = self._control.last_heard_ns, self.standoff()
+        if standoff is None:
+            self._tell(e.StandbyStays(""))
+        elif not self._call.begin(lambda: self._tell(self._fence(standoff, heard_ns))):
+            self._tell(e.StandbyStays("no thread could be started for it"))
+
+    def _fence(self, standoff: Standoff, heard_ns: int | None) -> e.StandbyOff | e.StandbyStays:
+        """Run the command, unless the standby was heard after `heard_ns` or this side's turn is over. Called on
+        the command's thread.
+
+        Break the command off if the standby is heard meanwhile. Its replica is good then, and its own turn has begun:
+        should the link break again, it may have this host switched off.
+        """
+        control, welcome = self._control, self._peer.welcome
+        assert self._command is not None, "it is due"
+        assert welcome is not None, "its times are known"
+
+        def heard() -> bool:
+            return control.last_heard_ns != heard_ns
+
+        if heard() or not standoff.turns.primary_may(standoff.contact, uptime_ns()):
+            return e.StandbyStays("")
+        log.warning("the secondary at %s is silent: having its host switched off", control.peer_address)
+        whose = whom(self._info.uuid, self._info.name, None, control.peer_address, welcome.secondary.boot_id)
+        result = CommandFence(self._command, whose, option=OPTION, unwanted=heard).fence(welcome.fence_ns / 1e9)
+        if result.fenced:
+            return e.StandbyOff(self._term + LATER, control.last_heard_ns or 0, result.detail)
+        if heard():
+            log.warning("the secondary at %s is heard again: its host is left on", control.peer_address)
+            return e.StandbyStays("")
+        return e.StandbyStays(result.detail)

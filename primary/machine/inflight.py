@@ -1,0 +1,143 @@
+"""Parts that are staged and not acked, each in its arena, and how far each has come on its way. (Pure.)"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+
+from checkpointd.primary.machine.events import AskMissing, BreakOff, Ship
+
+
+@dataclass(slots=True)
+class Flight:
+    """One part, from its staging until its arena is free. Times are nanoseconds of the driver's clock."""
+
+    arena: int
+    epoch: int
+    part: int
+    final: bool  # the part ends its epoch
+    closed: int | None  # the number under which its pause closed the guest's output; None: it closed none
+    staged_ns: int
+    sent: bool = False  # the shipper was told to send the part
+    shipped: bool = False  # all frames have arrived, or their sending was cut short; cleared when some are sent again
+    acked: bool = False
+    asked_ns: int = 0  # when the part was last sent, or the standby was last asked what it lacks
+    shipped_ns: int = 0  # when `shipped` was first set; 0: the first sending is under way
+
+    def ship(self, now: int, ranges: tuple[tuple[int, int], ...] | None = None) -> Ship:
+        """Return the instruction to send this part, or only those `ranges` of its frames that the standby lacks."""
+        self.sent = True
+        self.shipped = False
+        self.asked_ns = now
+        return Ship(self.arena, self.epoch, self.part, self.final, ranges)
+
+    def ask(self, now: int) -> AskMissing:
+        """Return the instruction to ask the standby what it lacks of this part."""
+        self.asked_ns = now
+        return AskMissing(self.epoch, self.part)
+
+
+class Flights:
+    """All flights, in the order in which they were staged. Only the first one, the head, is on the wire."""
+
+    def __init__(self, arenas: int) -> None:
+        self._arenas = arenas
+        self._queue: deque[Flight] = deque()
+        self._free = list(range(arenas))  # arenas without a flight
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    @property
+    def head(self) -> Flight | None:
+        return self._queue[0] if self._queue else None
+
+    @property
+    def free_arena(self) -> int | None:
+        return self._free[0] if self._free else None
+
+    @property
+    def unreleased(self) -> int:
+        """How many epochs in flight have closed output that is still not released."""
+        return sum(1 for flight in self._queue if flight.closed is not None)
+
+    def take_off(self, flight: Flight) -> None:
+        """Add a part that was just staged. Its arena is no longer free."""
+        self._free.remove(flight.arena)
+        self._queue.append(flight)
+
+    def ship(self, now: int) -> Ship | None:
+        """Return the instruction to send the first part in flight. None: there is no part, or it was sent already."""
+        head = self.head
+        return None if head is None or head.sent else head.ship(now)
+
+    def shipped(self, epoch: int, part: int, now: int, *, whole: bool = True) -> bool:
+        """Note that a part has arrived, or, if not `whole`, that its sending was cut short. Returns False if the part
+        is no longer on the wire: this news is late and changes nothing.
+        """
+        head = self._on_wire(epoch, part)
+        if head is None:
+            return False
+        head.shipped = True
+        head.asked_ns = now
+        if whole or not head.shipped_ns:
+            head.shipped_ns = now
+        return True
+
+    def acked(self, epoch: int, part: int) -> bool:
+        """Note that the standby has all of a part. Returns False if the part is no longer on the wire: this ack is late
+        and changes nothing.
+        """
+        head = self._on_wire(epoch, part)
+        if head is None or not head.sent:
+            return False
+        head.acked = True
+        return True
+
+    def land(self) -> Flight | None:
+        """Remove and return the first part, and free its arena, if the part is both acked and shipped. Otherwise return
+        None.
+        """
+        head = self.head
+        if head is None or not (head.acked and head.shipped):
+            return None
+        self._free.append(head.arena)
+        return self._queue.popleft()
+
+    def ship_again(self, epoch: int, part: int, ranges: tuple[tuple[int, int], ...] | None, now: int) -> Ship | None:
+        """Return the instruction to send the frames that the standby lacks of a part. None: the part is being sent, is
+        acked, or is not in flight.
+        """
+        head = self._on_wire(epoch, part)
+        return None if head is None or not head.shipped or head.acked else head.ship(now, ranges)
+
+    def put_off(self, epoch: int, part: int, now: int) -> BreakOff | None:
+        """Note that the standby will take a part later, so that its ack does not count as late. Returns the instruction
+        to stop sending the part. None: the part is acked or not in flight.
+        """
+        head = self._on_wire(epoch, part)
+        if head is None or not head.sent or head.acked:
+            return None
+        head.asked_ns = now
+        if head.shipped_ns:
+            head.shipped_ns = now
+        return BreakOff(epoch, part)
+
+    def outlived(self, now: int) -> None:
+        """Restart the times of all parts, because the standby is back. The time without it does not count as a slow
+        ack.
+        """
+        for flight in self._queue:
+            flight.staged_ns = now
+            if flight.shipped_ns:
+                flight.shipped_ns = now
+
+    def clear(self) -> None:
+        """Forget all parts and free all arenas, because everything in flight was abandoned."""
+        self._queue.clear()
+        self._free = list(range(self._arenas))
+
+    def _on_wire(self, epoch: int, part: int) -> Flight | None:
+        """Return the part on the wire, if it is this one, otherwise None."""
+        head = self.head
+        return head if head and (head.epoch, head.part) == (epoch, part) else None

@@ -1,0 +1,530 @@
+"""The state machine of protection: what the engine does next, and why. Pure: no I/O, no clock.
+
+    connecting ─► syncing ◄─► protected ◄─► holding ─► unprotected
+                     ▲             │           │           │    holding: the standby is silent, acks nothing, or drops
+                     │             │           │           │             its replica, because it ends or users wait
+                     └─────────────┴───────────┴───────────┘    unprotected: --standby-loss run, standby proved gone
+                       a new standby begins with a full copy    back to syncing: the last epoch is old, or given up
+    connecting ─► unprotected     (the same, if a new standby dies before it takes the session)
+    any ─► retiring ─► over       (SIGTERM, or protection given up: the standby drops its replica first)
+    any ─► over                   (guest ended, refused by a higher term, host lost)
+    holding ─► over               (an operator confirms that the standby's host is off: protected anew in a later term)
+
+Invariants kept here (docs/architecture.md has all ten):
+
+1. *Output commit.* `Release(n)` is given only once the standby has acked all of the epoch that closed n, and flights
+   are acked in the order they were staged. `OpenOutput` is given only while no standby has an epoch from which it could
+   run the guest: the standby has retired its replica (`Retired`, `ReplicaRejected`), was proved gone (`StandbyGone`),
+   or has begun a new life without any (`Welcomed`).
+3. *No lost dirt.* The dirty bits of a flight, which is a staged part, are dropped only at the ack of its epoch's final
+   part. Whatever ends a flight otherwise goes through `Abandon`, which makes all its pages pending again, and precedes
+   any reuse of an arena.
+   An arena is free again only when its part is acked *and* shipped, because the shipper reads from it until then.
+
+The driver (primary/service.py) performs the instructions in order and reports back with events. At most one part is on
+the wire at a time; others wait staged, one to an arena.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.held_output import HeldOutput
+from checkpointd.primary.machine.inflight import Flight, Flights
+from checkpointd.primary.machine.invalidate import Dismissal
+from checkpointd.primary.machine.next_epoch import NextEpoch, Phase
+from checkpointd.primary.machine.peer_exit import StandbyProof
+from checkpointd.primary.machine.peer_fencing import StandbyLoss
+from checkpointd.primary.machine.scheduler import Early
+from checkpointd.primary.machine.shutdown import Ending
+from checkpointd.primary.machine.states import COPYING, State, contradiction
+from checkpointd.util import failpoints
+
+if TYPE_CHECKING:
+    from checkpointd.primary.machine.policy import Policy
+
+
+# A standby without an epoch may be silent for so many times --standby-timeout. None of the guest's output waits for it,
+# and where answers are slow, as between hosts that have just booted, a copy that rests at each silence may never end.
+FIRST_COPY = 10
+# ns between two sessions that the standby refuses because of its storage: first, and at most. Each attempt is logged.
+FIRST_RETRY_NS = 1_000_000_000
+LAST_RETRY_NS = 30_000_000_000
+
+
+class Protection:
+    """Decides what the engine of one guest does next. Give each event to handle(), and carry out the instructions that
+    it returns. Give it a Tick by deadline() at the latest. `state` and `reason` tell people how protection stands.
+    """
+
+    def __init__(
+        self,
+        policy: Policy,
+        first_epoch: int,
+        now: int,
+        *,
+        output_shut: bool = False,
+        replicated: bool = False,
+        alone: str = "",
+        term: int = 1,
+    ) -> None:
+        """`output_shut`: an earlier engine left the guest's output held. `replicated`: a standby may have a replica
+        that an earlier engine made. `alone`: why the guest goes on without its standby, if that is so.
+        `term`: the term in which the guest lives here.
+        """
+        self.policy = policy
+        self.state = State.UNPROTECTED if alone else State.CONNECTING
+        self.reason = alone or "waiting for the secondary"
+        # The last epoch that was acked. Cleared when a full copy begins, and when the standby gives its replica up.
+        self.acked_epoch: int | None = None
+        self.output = HeldOutput(shut=output_shut, replicated=replicated)
+        # The standby has taken the session and is heard. Set by Welcomed, cleared by _lose_standby().
+        self.standby_up = False
+        self._dismissal = Dismissal(self)
+        self._next = NextEpoch(policy, first_epoch, now)
+        self.ending = Ending(self, self._next, term)
+        self.pacer = self._next.pacer
+        self._flights = Flights(policy.arenas)
+        # Kinds of events that have raised an alarm. They may come ten times a second, so each raises the next one only
+        # after an epoch was taken in a single pause, as it should be. Cleared by _staged().
+        self._told: set[type[e.Event]] = set()
+        self._greeted_ns = now  # when the last SayHello went to a standby that was silent
+        self._loss = StandbyLoss(now)
+        # When to request a new session after a refusal with the code `storage`; None: no refusal is pending.
+        self._retry_ns: int | None = None
+        self._retry_after_ns = FIRST_RETRY_NS  # doubles with each refusal; reset when a session begins
+        # The time of the event in hand, and the instructions that it leads to. Set by handle().
+        self.now = now
+        self._out: list[e.Instruction] = []
+        self._proof = StandbyProof(self)
+
+    # ------------------------------------------------------------ what the driver reads
+
+    @property
+    def epoch(self) -> int:
+        """The number of the epoch in the making."""
+        return self._next.number
+
+    @property
+    def in_flight(self) -> int:
+        """How many parts are staged and not acked."""
+        return len(self._flights)
+
+    @property
+    def awaits_standby(self) -> bool:
+        """Whether an operator can let the guest go on, by confirming that the standby's host is off. This is so while a
+        silent standby may have a replica.
+        """
+        return self.output.replicated and not self.standby_up and self.state in (State.CONNECTING, State.HOLDING)
+
+    def deadline(self) -> int | None:
+        """Return when (ns, the driver's clock) the next Tick is wanted at the latest. None: any time will do."""
+        if self.ending.retirement is not None:
+            return self.ending.retirement.deadline
+        return None if self._next_arena() is None else self._next.start
+
+    # ------------------------------------------------------------ events
+
+    def handle(self, event: e.Event, now: int) -> list[e.Instruction]:
+        """Take an event, and return the instructions that follow from it, in order. After a LiveRound or a Pause the
+        next event has to be its answer.
+        """
+        if self.state is State.OVER:
+            return []
+        self.now, self._out = now, []
+        self._loss.turned(now)
+        self._understand(event)
+        if self.state in COPYING and (ship := self._flights.ship(now)):
+            self.do(ship)
+        # After an empty round the driver looks at its queue first: all rounds are empty if the standby has all pages.
+        if not (self._next.phase is Phase.LIVE and isinstance(event, e.Staged) and event.pages == 0):
+            self._stage()
+        if wrong := contradiction(self.state, self._facts()):
+            assert not failpoints.strict(), wrong
+            self._distrust(wrong)
+        return self._out
+
+    def _understand(self, event: e.Event) -> None:
+        match event:
+            case e.Tick():
+                self._tick(event)
+            case e.Welcomed():
+                self._welcomed(event)
+            case e.Refused("storage", text):
+                self._wait_for_storage(text)
+            case e.Refused():
+                self.ending.refused(event)
+            case e.KnownPages():
+                # The digests come only once, so they count during a silence, too.
+                if self._next.phase is Phase.WAITING and self.state in (State.SYNCING, State.HOLDING):
+                    self._next.copy()
+                self._next.stall.progressed(self.now)
+            case e.Staged():
+                self._staged(event)
+            case e.Overflow():
+                self._overflow(event)
+            case e.StageFailed():
+                self._failed(event)
+            case e.WritesLost():
+                text = "the guest has written to its disks faster than the secondary took it: copying what it lacks"
+                self.tell(event, text)
+                self.enter(State.SYNCING, text)
+                self._next.copy()
+            case e.DisksDiffer(text, again):
+                if self.state is State.PROTECTED:
+                    self.enter(State.SYNCING, text)
+                    self._next.copy()
+                if again:
+                    self.do(e.Alarm(text))
+            case e.CameToRest():
+                self._next.came_to_rest(self.now)
+                self._dismissal.guest_stopped_late()
+            case e.EpochWanted(why):
+                self.pacer.ask(why, self.now)  # if no part can be staged now, the epoch starts as soon as one can
+                if why is Early.DISKS_FULL:
+                    self._next.disks_full(self.now, waits=self.acked_epoch is None and self.in_flight > 0)
+            case e.Shipped():
+                if self._flights.shipped(event.epoch, event.part, self.now):
+                    self._land()
+            case e.ShipFailed():
+                # Unless the part is acked, all of it is still in its arena, and the standby will say what it lacks.
+                if self._flights.shipped(event.epoch, event.part, self.now, whole=False) and not self._land():
+                    text = f"shipping epoch {event.epoch} was cut short: {event.why}; will ship what is missing"
+                    self.tell(event, text)
+            case e.Acked():
+                if self._flights.acked(event.epoch, event.part):
+                    self._land()
+            case e.Lacking():
+                if ship := self._flights.ship_again(event.epoch, event.part, event.ranges, self.now):
+                    self.do(ship)
+            case e.PutOff():
+                self._put_off(event)
+            case e.ReplicaRejected():
+                self._rejected(event)
+            case e.ReplicaGivenUp():
+                if self.acked_epoch is not None and self.state in COPYING:
+                    text = "the secondary had no room for a large copy beside its replica: none until that is whole"
+                    self.do(e.Alarm(f"{text}; a larger --epoch-memory there avoids it"))
+                    self.enter(State.SYNCING, text)
+                self.acked_epoch = None
+            case e.Retired():
+                self._retired()
+            case e.RetireWanted():
+                self._dismissal.standby_ends()
+            case e.StandbyOff():
+                self.ending.standby_off(event)
+            case e.StandbyStays(why):
+                if why and self.awaits_standby:
+                    self.reason = f"the secondary is silent, and its host could not be switched off: {why}"
+                    self.tell(event, f"{self.reason}; its users get no answers, and it is tried again")
+            case e.StandbyGone():
+                self._proof.looked(event)
+            case e.GuestEnded(reason):
+                self.ending.guest_ended(reason)
+            case e.Unprotectable(why):
+                if self.state is not State.RETIRING:
+                    self.ending.give_up(why)
+            case e.StopAsked():
+                self.ending.retire("stopped by its operator", 0, "stopped: the guest runs unprotected")
+
+    def _tick(self, event: e.Tick) -> None:
+        if self.ending.retirement is not None:
+            self.ending.tick(self.ending.retirement)
+            return
+        if self._retry_ns is not None and self.now >= self._retry_ns:
+            self.begin_anew(self.reason)
+        silent = self._listen(event.heard_ns)
+        self._watch_progress(event.sent)
+        if self._next.phase is not Phase.LAST:  # else END follows, which drops the replica, too
+            self._dismissal.tick(event.waiting_ns)
+        due = self._loss.is_due(self.now, event.heard_ns, event.standoff)
+        if due and self.awaits_standby and event.waiting_ns:  # else nobody waits for the guest
+            self.do(e.FenceStandby())
+        if silent:
+            self._proof.tick()
+
+    def _listen(self, heard_ns: int) -> bool:
+        """Note when the standby was last heard. Enter `holding` once it has been silent for too long, and say hello
+        once it is heard again. Returns whether it has been silent for too long.
+        """
+        silent_ns, limit_ns = self.now - heard_ns, self.policy.standby_timeout_ns
+        if silent_ns > limit_ns:
+            self._next.stall.silent(self.now)
+            self._dismissal.silent()
+        elif self.standby_up:
+            self._next.stall.heard(self.now)
+        silent = silent_ns > limit_ns * (1 if self.acked_epoch is not None or self.output.shut else FIRST_COPY)
+        if self.standby_up and silent:
+            self._lose_standby("the secondary is silent")
+        elif (
+            not self.standby_up
+            and heard_ns
+            and silent_ns < limit_ns // 2
+            and self.state in (State.HOLDING, State.UNPROTECTED)
+            and self.now - self._greeted_ns > self.policy.ask_every_ns
+        ):
+            self._greeted_ns = self.now
+            self.do(e.SayHello(resume=True))
+        return silent
+
+    def _watch_progress(self, sent: int) -> None:
+        head = self._flights.head
+        first_time = head is not None and head.sent and not head.shipped_ns
+        self._next.stall.sending(self.now, sent, first_time=first_time)
+        if self._next.phase is not Phase.WAITING and self._flights.free_arena is None:
+            self.pacer.blocked(self.now)
+        if self.state is State.PROTECTED and self._next.is_late(self.now):
+            self.enter(State.SYNCING, f"nothing since epoch {self.acked_epoch}: the next one takes long")
+        if self.standby_up and head and head.shipped:
+            if self.now - head.shipped_ns > self.policy.ack_timeout_ns:
+                self._lose_standby(f"no ack of epoch {head.epoch} within the limit")
+            elif self.now - head.asked_ns > self.policy.ask_every_ns:
+                self.do(head.ask(self.now))
+        # While the standby says which pages it has, another limit counts (primary/send/sender.py).
+        copying = self._next.phase is not Phase.WAITING and self.state in COPYING
+        if copying and self._next.stall.is_over(self.now):
+            self.ending.give_up("no progress within --give-up-after")
+
+    def _welcomed(self, event: e.Welcomed) -> None:
+        self.standby_up = True
+        self._next.stall.heard(self.now)
+        if self.ending.retirement is not None:
+            self.do(self.ending.retirement.say(self.now))  # the last word may have been lost with the connection
+        elif self.state is State.CONNECTING:
+            self._begin_session(event)
+        elif not event.same_standby:
+            self.begin_anew("a new secondary: copying all memory")
+        elif self._dismissal.word is None:  # else the next tick repeats the order to drop the replica
+            self._resume()
+
+    def _wait_for_storage(self, text: str) -> None:
+        """Let the guest run unprotected, and retry later: the standby has no replica, and its storage hangs or is too
+        small.
+        """
+        if self.state is State.RETIRING or self._retry_ns is not None:
+            return
+        if self._retry_after_ns == FIRST_RETRY_NS:
+            self.do(e.Alarm(f"the guest is unprotected until the secondary's storage is usable: {text}"))
+        if self.output.shut:
+            self.open("the secondary has no replica")
+        self.output.no_replica()
+        self.enter(State.CONNECTING, f"waiting for the secondary's storage: {text}")
+        self._retry_ns = self.now + self._retry_after_ns
+        self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
+
+    def _begin_session(self, event: e.Welcomed) -> None:
+        self._retry_after_ns = FIRST_RETRY_NS
+        if not event.has_replica:
+            if self.output.shut:
+                self.open("the secondary has no replica yet, so no answer can be taken back")
+            self.output.no_replica()
+        self._next.stall.progressed(self.now)
+        self._next.number = max(self._next.number, event.last_epoch)
+        self.acked_epoch = None
+        self._abandon()
+        self.do(e.BeginAnew(bare=not event.has_image))
+        self.enter(State.SYNCING, self._dismissal.why_copying or "copying all memory")
+        if event.has_image:
+            self.do(e.FetchKnown())
+        else:
+            self._next.copy()
+
+    def _resume(self) -> None:
+        """Go on with the parts in flight, because the standby is back with its memory intact."""
+        if self.state is State.HOLDING:
+            synced = self.acked_epoch is not None and not self._next.is_late(self.now)
+            self.enter(State.PROTECTED if synced else State.SYNCING, "the secondary is back")
+        self._flights.outlived(self.now)
+        head = self._flights.head
+        if head and head.sent:
+            self.do(head.ask(self.now))
+
+    def _staged(self, event: e.Staged) -> None:
+        epoch, part, final = self._next.number, self._next.part, self._next.phase is Phase.PAUSE
+        self._next.staged(event, self.now)
+        if final or event.pages or event.writes:
+            self._flights.take_off(Flight(event.arena, epoch, part, final, event.closed, self.now))
+        else:
+            # Nothing to ship, but the arena owns the dirt of pages that the standby has already. No earlier epoch is in
+            # flight that could settle this dirt, because a pause ends the use of what the standby has
+            # (primary/memory/capture.py).
+            self.do(e.KeepDirt(event.arena))
+        if final:
+            if part == 0:  # no live round was needed
+                self._told.clear()
+            self.output.staged(closed=event.closed is not None)
+
+    def _failed(self, event: e.StageFailed) -> None:
+        self.tell(event, f"epoch {self.epoch}: {event.where}; every dirty page is kept")
+        if event.shut:  # so that it opens only by the rules for a guest with a replica
+            self.output.distrust()
+        self._next.failed(event, self.now)
+        if event.waits:
+            self._dismissal.guest_did_not_stop()
+
+    def _overflow(self, event: e.Overflow) -> None:
+        if self.state is State.PROTECTED:
+            text = f"{event.dirty} dirty pages do not fit an arena of {self.policy.arena_pages}"
+            held = ", its output held" if self.output.shut else ""
+            self.tell(event, f"epoch {self.epoch}: {text}; copying while the guest runs{held}")
+        self._next.too_large(event, self.now)
+        if self._next.outrun:
+            self.ending.give_up(
+                f"the guest dirties memory faster than it can be shipped: {event.dirty} pages after "
+                f"{self.policy.max_live_rounds} rounds; enlarge --arena or use a faster link"
+            )
+
+    def _land(self) -> bool:
+        """Finish the part on the wire, if it is acked and shipped: free its arena, and release the guest's output if
+        the part ends an epoch. Returns False if it is not acked and shipped.
+        """
+        head = self._flights.land()
+        if head is None:
+            return False
+        self._next.stall.progressed(self.now)
+        if not head.final:
+            self.do(e.KeepDirt(head.arena))
+            return True
+        if head.closed is not None:
+            self.do(e.Release(head.closed))  # first, because users wait for it
+        self.do(e.Settle(head.arena, head.epoch))
+        self.acked_epoch = head.epoch
+        self._dismissal.acked()
+        self.pacer.interval.acked(self.now - head.staged_ns)
+        if self.state is State.SYNCING and not self._next.is_late(self.now):
+            self.enter(State.PROTECTED, "")
+        return True
+
+    def _put_off(self, event: e.PutOff) -> None:
+        break_off = self._flights.put_off(event.epoch, event.part, self.now)
+        if break_off is None:
+            return
+        self.do(break_off)
+        if self.acked_epoch is not None:
+            return  # a guest with a replica comes before those without, so this one waits for a moment only
+        text = "the secondary's --epoch-memory is less than --arena and 3 MiB for each guest: they are copied in turns"
+        self.tell(event, text)
+        if self.state is State.SYNCING:
+            self.reason = text
+        self._next.stall.progressed(self.now)
+
+    def _rejected(self, event: e.ReplicaRejected) -> None:
+        # While connecting, the word is of a session that was given up. It may come from a new standby, and then says
+        # nothing about the replica of the old one.
+        if self.state in (State.RETIRING, State.CONNECTING):
+            return
+        self.do(e.Alarm(f"the secondary retired its replica: {event.reason}; beginning again with a full copy"))
+        self.open("the replica was retired")
+        self.begin_anew("beginning again after a failed audit")
+        self._next.stall.progressed(self.now)
+
+    def _retired(self) -> None:
+        if self.ending.retirement is not None:
+            self.ending.retired(self.ending.retirement)
+        elif self._dismissal.word is not None:
+            self._dismissal.retired(self._dismissal.word)
+
+    # ------------------------------------------------------------ moves
+
+    def enter(self, state: State, reason: str) -> None:
+        """Change the state, and reset what has no meaning in the new one (states.py). No other code changes it."""
+        self.state = state
+        self.reason = reason
+        self._retry_ns = None
+        if state is not State.HOLDING:
+            self._dismissal.word = None
+        if state is not State.RETIRING:
+            self.ending.retirement = None
+        if state in (State.CONNECTING, State.UNPROTECTED, State.RETIRING):
+            self._abandon()
+
+    def _facts(self) -> dict[str, bool]:
+        """Return what is so now, for the check against the table in states.py."""
+        return {
+            "the standby is heard": self.standby_up,
+            "the standby drops its replica": self._dismissal.word is not None,
+            "parts may be staged": self._next.phase is not Phase.WAITING,
+            "parts are in flight": self.in_flight > 0,
+            "an epoch of the session is acked": self.acked_epoch is not None,
+            "a standby may have a replica": self.output.replicated,
+            "output is held without a replica": self.output.shut and not self.output.replicated,
+            "the last word is said": self.ending.retirement is not None,
+        }
+
+    def do(self, step: e.Instruction) -> None:
+        self._out.append(step)
+
+    def open(self, why: str) -> None:
+        """Let all of the guest's output out, because no standby has a replica any more."""
+        self.output.no_replica()
+        self.do(self.output.open(why))
+
+    def _distrust(self, wrong: str) -> None:
+        """Begin a new session with a full copy, because the facts kept here contradict the state: a bug in checkpointd.
+        The instructions for the present event are dropped. The guest's output counts as held until the standby has said
+        that it has no replica.
+        """
+        self.output.distrust()
+        text = "beginning again with a full copy, after an error of checkpointd's own"
+        self._out = [e.Alarm(f"{text}: {wrong}")]
+        self.begin_anew(text)
+
+    def tell(self, event: e.Event, text: str) -> None:
+        """Raise an alarm, unless an event of this kind has raised one already (_told)."""
+        if type(event) not in self._told:
+            self.do(e.Alarm(text))
+        self._told.add(type(event))
+
+    def _next_arena(self) -> int | None:
+        """Return the arena for the next part. None: no part may be staged now.
+
+        The pause that ends a first copy waits for the acks of its live parts. From this pause on the guest's output is
+        held until all of them have arrived, which may take a slow link a minute. A copy of the disks that begins waits
+        for them, too, because it drops the records from which they are sent.
+        """
+        early = self.in_flight and (
+            self._next.copies_disks or (self._next.phase is Phase.PAUSE and self.acked_epoch is None)
+        )
+        if self.state not in COPYING or self._next.phase is Phase.WAITING or early:
+            return None
+        return self._flights.free_arena
+
+    def _stage(self) -> None:
+        """Have the next part copied, in a live round or in a pause, if its time has come."""
+        arena, making = self._next_arena(), self._next
+        if arena is None or self.now < making.start:
+            return
+        if making.phase is Phase.LIVE:
+            self.do(e.LiveRound(arena, making.number, making.part))
+            return
+        if making.phase is not Phase.PAUSE:
+            self.do(e.DiskRound(arena, making.number, making.part, making.copies_disks, hurry=self.output.shut))
+            return
+        self.pacer.start(self.now)
+        close = self._flights.unreleased < self.policy.output_depth
+        self.do(e.Pause(arena, making.number, making.part, close, self.output.shut))
+
+    def _lose_standby(self, why: str) -> None:
+        self.standby_up = False
+        if self.state not in COPYING:
+            return
+        self.enter(State.HOLDING, why)
+        self.do(e.Alarm(f"{why}; the guest runs on, its output held" if self.output.shut else why))
+        self._told.discard(e.StandbyGone)
+        self._proof.lost()
+
+    def _abandon(self) -> None:
+        """Give up all parts in flight. Their pages are pending again, and the numbers of their epochs are never used
+        again.
+        """
+        self.do(e.Abandon())
+        self._flights.clear()
+        self._next.renumber()
+        self._next.phase = Phase.WAITING
+
+    def begin_anew(self, reason: str, rest_ns: int = 0) -> None:
+        """Begin a new session, with a full copy that starts after `rest_ns`."""
+        self.enter(State.CONNECTING, reason)
+        self.do(e.NewSession())
+        self._next.rest(self.now, rest_ns)

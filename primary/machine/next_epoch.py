@@ -1,0 +1,191 @@
+"""The epoch in the making: its number, how its next part is copied, and when. (Pure; times are nanoseconds.)"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+from checkpointd.primary.machine.precopy import LiveRounds
+from checkpointd.primary.machine.scheduler import Pacer
+
+if TYPE_CHECKING:
+    from checkpointd.primary.machine.events import Overflow, Staged, StageFailed
+    from checkpointd.primary.machine.policy import Policy
+
+# ns; a copy of the disks that has recorded nothing since the last round is looked at again after so long.
+LOOK_AGAIN_NS = 10_000_000
+# ns; if the recorder of writes to disks is half full and no pause may start for so long, it is emptied without one. The
+# guest may be unable to stop because it waits for room there.
+SOON_NS = 100_000_000
+
+
+class StallTimer:
+    """Tells when there has been no progress for too long. Times in which no progress was possible do not count."""
+
+    def __init__(self, now: int, limit_ns: int) -> None:
+        self._limit_ns = limit_ns
+        self._progress_ns = now  # when the last progress was made; later than now while nothing is tried
+        self._sent = 0  # bytes that had arrived by the last tick
+        # Since when the standby has been silent. Set by silent(), cleared by heard(); None: it is heard.
+        self._silent_since: int | None = None
+
+    def progressed(self, now: int) -> None:
+        self._progress_ns = max(self._progress_ns, now)
+
+    def excuse(self, time_ns: int) -> None:
+        """Leave `time_ns` out of the count. A time below 0 is counted after all."""
+        self._progress_ns += time_ns
+
+    def sending(self, now: int, sent: int, *, first_time: bool) -> None:
+        """Note how many bytes have arrived by now. On a slow link a part takes minutes, and each byte that is sent for
+        the first time is progress; one that is sent again is none.
+        """
+        if first_time and sent != self._sent:
+            self.progressed(now)
+        self._sent = sent
+
+    def silent(self, now: int) -> None:
+        """Stop counting the time without progress, because the standby is silent."""
+        if self._silent_since is None:
+            self._silent_since = now
+
+    def heard(self, now: int) -> None:
+        """Go on counting the time without progress, because the standby is heard. Its silence is left out."""
+        if self._silent_since is not None:
+            self.excuse(now - self._silent_since)
+            self._silent_since = None
+
+    def is_over(self, now: int) -> bool:
+        """Return whether the limit has passed without progress."""
+        until = now if self._silent_since is None else self._silent_since
+        return until - self._progress_ns > self._limit_ns
+
+
+class Phase(Enum):
+    """How the next part is copied."""
+
+    WAITING = auto()  # not at all: the standby has not said which pages it has
+    DISKS = auto()  # while the guest runs, and only its disks: a copy of them may take hours, and the memory waits
+    LIVE = auto()  # while the guest runs
+    PAUSE = auto()  # with the guest stopped, because what is left fits an arena; this part ends the epoch
+    LAST = auto()  # only what the guest has still written to its disks, because it has ended
+
+
+class NextEpoch:
+    """The epoch in the making. Call staged(), too_large() or failed() after each attempt to copy a part."""
+
+    def __init__(self, policy: Policy, number: int, now: int) -> None:
+        self.number = number
+        self.part = 0  # the number of the epoch's next part
+        self.phase = Phase.WAITING
+        self.pacer = Pacer(policy.pace, now)
+        self.stall = StallTimer(now, policy.give_up_after_ns)
+        self._policy = policy
+        self._rounds = self._new_rounds()
+        self._live_from = now  # no round starts earlier; set by a call that failed, and after an empty round
+        # The next round begins a copy of the disks. Set by copy(), cleared once that round is staged.
+        self.copies_disks = False
+        self._to_copy = 0  # bytes of the disks that the last round has left to copy
+        self._after_disks = Phase.LIVE  # the phase that follows DISKS. Set with it
+        self.drained = False  # all that the guest has written before its end is staged. Set in the phase LAST
+
+    @property
+    def start(self) -> int:
+        """The earliest time for staging the next part."""
+        return self.pacer.next_start if self.phase is Phase.PAUSE else self._live_from
+
+    @property
+    def outrun(self) -> bool:
+        """Whether the guest dirties memory faster than live rounds can copy it."""
+        return self._rounds.used_up
+
+    def is_late(self, now: int) -> bool:
+        """Return whether the next epoch has been due for longer than --ack-timeout, so that the last one is old."""
+        since = self.pacer.overdue_since
+        return since is not None and now - since > self._policy.ack_timeout_ns
+
+    def renumber(self) -> None:
+        """Begin another epoch. No number is used twice, so that a late message about the old one matches nothing."""
+        self.number += 1
+        self.part = 0
+        self._rounds = self._new_rounds()
+
+    def copy(self) -> None:
+        """Copy what the standby lacks while the guest runs: first of its disks, if it has any, then of its memory."""
+        self.phase = Phase.DISKS if self._policy.disks else Phase.LIVE
+        self.copies_disks = self._policy.disks
+        self._after_disks = Phase.LIVE
+
+    def disks_full(self, now: int, *, waits: bool) -> None:
+        """Have the writes to disks taken without a pause if none can start soon. `waits`: the next one waits for the
+        acks of parts in flight.
+        """
+        if self.phase is Phase.PAUSE and (waits or self.pacer.next_start - now > SOON_NS):
+            self.phase, self._after_disks = Phase.DISKS, Phase.PAUSE
+            self._live_from = now
+
+    def guest_ended(self, now: int) -> None:
+        """Take what the guest has written to its disks since the last part. It can do nothing else any more."""
+        relieved = self.phase is Phase.DISKS and self._after_disks is Phase.PAUSE  # see disks_full()
+        if relieved or self.phase in (Phase.LIVE, Phase.PAUSE):  # else its disks are not copied, and never will be
+            self.phase = Phase.LAST
+            self._live_from = now
+
+    def staged(self, event: Staged, now: int) -> None:
+        """Note that the next part was staged, and decide whether the one after it is copied live or in a pause."""
+        if self.phase in (Phase.DISKS, Phase.LAST):
+            self._disks_staged(event, now)
+            return
+        self.stall.progressed(now)
+        if self.phase is Phase.PAUSE:
+            self.renumber()
+            self.pacer.taken(now, event.pause_ns, event.pages / self._policy.arena_pages)
+            return
+        self.part += event.pages > 0 or event.writes > 0
+        # Once the rounds are used up the guest is stopped anyway: the rest fits now, or protection is given up.
+        if self._rounds.enough(event.pages - event.gone, event.left) or self._rounds.used_up:
+            self.phase = Phase.PAUSE
+
+    def _disks_staged(self, event: Staged, now: int) -> None:
+        if event.writes or event.to_copy < self._to_copy:
+            self.stall.progressed(now)
+        if not event.writes:
+            self._live_from = now + LOOK_AGAIN_NS
+        self.part += event.writes > 0
+        self.copies_disks = False
+        self._to_copy = event.to_copy
+        if self.phase is Phase.LAST:
+            self.drained = not event.writes
+        elif not event.to_copy:
+            self.phase = self._after_disks
+            self._live_from = now
+
+    def too_large(self, event: Overflow, now: int) -> None:
+        """Go back to live rounds, because the dirty pages did not fit the arena of a pause."""
+        self.stall.progressed(now)
+        self.pacer.too_large(now, event.dirty / self._policy.arena_pages)
+        self.phase = Phase.LIVE
+
+    def failed(self, event: StageFailed, now: int) -> None:
+        """Plan the next attempt after one interval or later, because a live round or a pause has failed."""
+        self.pacer.failed(now, event.pause_ns, event.trying_ns)
+        self._live_from = now + self.pacer.interval.least_ns
+        if event.trying_ns:
+            self.stall.excuse(self.pacer.next_start - now)  # nothing is tried until then
+
+    def rest(self, now: int, rest_ns: int) -> None:
+        """Let no live round start for `rest_ns`."""
+        self._live_from = now + rest_ns
+        self.stall.excuse(rest_ns)
+
+    def came_to_rest(self, now: int) -> None:
+        """Bring the next epoch forward: the guest has stopped late, after its pause had given up, and can be stopped
+        again.
+        """
+        expected = self.pacer.next_start
+        self.pacer.came_to_rest(now)
+        self.stall.excuse(self.pacer.next_start - expected)  # less than failed() excused
+
+    def _new_rounds(self) -> LiveRounds:
+        policy = self._policy
+        return LiveRounds(policy.arena_pages, policy.max_live_rounds * max(policy.ram_pages, 1))

@@ -1,0 +1,176 @@
+"""Determines the baselines of a guest's volumes on the secondary (checkpointd/block/tracking/baseline.py), and
+maintains their change logs.
+
+A consistent replica equals one sync point, and needs no change log. Its journal names the epoch by term and number;
+the file UUID.sessions beside it translates that into the session's identifier. Any other volume has a baseline only if
+it has a valid change log, as the old primary's has after a failover, and as a replica has during a resync.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, NamedTuple
+
+from checkpointd.block.superblock import DiskState, journal_of, read_mark
+from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, region_count, resized
+from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.secondary.disk.fingerprint import Samples
+from checkpointd.secondary.disk.store import DiskFailedError
+from checkpointd.util import atomic
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+    from pathlib import Path
+
+    from checkpointd.block.superblock import Epoch
+    from checkpointd.secondary.disk.store import DiskStore
+    from checkpointd.secondary.disk.writes import Write
+
+log = logging.getLogger(__name__)
+
+
+class Session(NamedTuple):
+    """Identifies the epochs of one term from `first` on, up to the next session's."""
+
+    identifier: str
+    term: int
+    first: int
+
+
+def sync_point(sessions: Iterable[Session], epoch: Epoch) -> SyncPoints | None:
+    """Return the sync point of an epoch; None: its session is unknown. `sessions`: newest first. Pure."""
+    session = _session_of(sessions, epoch)
+    return SyncPoints(session.identifier, epoch.number, epoch.number) if session else None
+
+
+def with_session(sessions: list[Session], new: Session, stored: Iterable[Epoch]) -> list[Session]:
+    """Return `new`, and those of `sessions` that identify the `stored` epochs. Pure.
+
+    A primary whose state directory was restored can repeat epoch numbers. Such numbers then identify no session.
+    """
+    epochs = [*stored]
+    repeated = [epoch.number for epoch in epochs if _session_of([new], epoch)]
+    if repeated:
+        return [new._replace(first=max(repeated) + 1)]
+    return [new, *(old for old in sessions if any(_session_of(sessions, epoch) == old for epoch in epochs))]
+
+
+def _session_of(sessions: Iterable[Session], epoch: Epoch) -> Session | None:
+    return next((each for each in sessions if each.term == epoch.term and each.first <= epoch.number), None)
+
+
+class Baselines:
+    """The baselines of one guest's volumes. Only the replica's thread may call the methods, except current()."""
+
+    def __init__(self, state_dir: Path, uuid: str) -> None:
+        self.session = ""  # the identifier of the current session, set by begin()
+        self._uuid = uuid
+        self._journal = journal_of(state_dir, uuid)
+        self._path = self._journal.with_suffix(".sessions")
+        self._state_dir = state_dir
+        self._sessions: list[Session] = []
+        self._sizes: Mapping[str, int] = {}
+        self._reported: dict[int, Baseline] = {}  # from the change logs as of begin(), by disk number
+        self._dirty: dict[str, bytearray] = {}  # the bitmap in each change log that a resync has to maintain
+
+    def begin(self, store: DiskStore, sizes: Mapping[str, int], paths: Mapping[str, Path], first: Epoch) -> None:
+        """Start a session, before anything of it is written. `first`: its first epoch. Raises DiskFailedError."""
+        self.session, self._sizes, self._reported, self._dirty = os.urandom(16).hex(), sizes, {}, {}
+        with self._errors():
+            sessions = with_session(self._load(store), Session(self.session, *first), (store.synced, store.committed))
+            atomic.put(self._path.parent, self._path.name, json.dumps([store.name, sessions]).encode())
+            self._sessions = sessions
+            for number, (disk, size) in enumerate(sizes.items()):
+                if store.state is DiskState.WHOLE or store.exchanged:
+                    self._log(disk).remove()
+                elif baseline := self._log(disk).reopen(paths[disk]):
+                    self._reported[number] = baseline._replace(dirty=resized(baseline.dirty, region_count(size)))
+                    self._dirty[disk] = bytearray(self._reported[number].dirty)
+
+    def current(self, store: DiskStore) -> dict[int, Baseline]:
+        """Return the baselines for WELCOME, by disk number."""
+        if store.state is not DiskState.WHOLE:
+            return self._reported
+        sessions, synced = self._sessions, store.synced
+        point = sync_point(sessions, synced)
+        # Pending writes of another session may be another primary's.
+        if point is None or (
+            store.unsynced and _session_of(sessions, store.committed) != _session_of(sessions, synced)
+        ):
+            return {}
+        return {n: Baseline((point,), bytes(region_count(size))) for n, size in enumerate(self._sizes.values())}
+
+    def is_clean(self, disk: int, region: int, digest: bytes) -> bool:
+        """Return whether an entry of ALIKE refers to the reported baseline, and the region is clean there."""
+        baseline = self._reported.get(disk)
+        return baseline is not None and digest.hex() == self.session and baseline.dirty[region : region + 1] == b"\0"
+
+    def will_resync(self, store: DiskStore, paths: Mapping[str, Path]) -> None:
+        """Start change logs for a consistent, synced replica that a resync is about to overwrite. A resume point ends
+        with the guest's run, but these logs still limit the next resync after a restart. Raises DiskFailedError.
+        """
+        self.handed_over(store, paths)
+        with self._errors():
+            for disk, size in self._sizes.items():
+                if baseline := self._log(disk).reopen(paths[disk]):
+                    self._dirty[disk] = bytearray(resized(baseline.dirty, region_count(size)))
+        self.will_write(store.admitted)
+
+    def will_write(self, writes: Iterable[Write]) -> None:
+        """Mark the regions of a resync as dirty, before they are written. Raises DiskFailedError."""
+        changed = set()
+        for write in writes:
+            dirty = self._dirty.get(write.disk, bytearray())
+            last = min(len(dirty), region_count(write.offset + write.length))
+            for region in range(write.offset // REGION_BYTES, last):
+                if not dirty[region]:
+                    dirty[region] = 1
+                    changed.add(write.disk)
+        with self._errors():
+            for disk in changed:
+                self._log(disk).mark(bytes(self._dirty[disk]))
+
+    def resynced(self) -> None:
+        """Remove the change logs, because the volumes have become a replica. Raises DiskFailedError."""
+        with self._errors():
+            for disk in self._dirty:
+                self._log(disk).remove()
+        self._reported, self._dirty = {}, {}
+
+    def handed_over(self, store: DiskStore, paths: Mapping[str, Path]) -> None:
+        """Start the change logs of consistent volumes that the guest is about to get. An error is only logged, so that
+        it cannot prevent a failover.
+        """
+        try:
+            point, mark = sync_point(self._load(store), store.synced), read_mark(self._journal)
+            if point is None or mark is None:
+                return
+            samples = Samples.unpack(mark.samples, mark.disks)
+            for disk, path in paths.items():
+                self._log(disk).reset(path, mark.disks[disk], point, samples.offsets(disk))
+        except OSError as error:
+            log.warning("cannot start a change log: %s. The next resync compares the entire disk", error)
+
+    def _log(self, disk: str) -> ChangeLog:
+        return ChangeLog(self._state_dir, self._uuid, disk)
+
+    def _load(self, store: DiskStore) -> list[Session]:
+        """Return the sessions of a store's journal, newest first. Raises OSError."""
+        try:
+            name, sessions = json.loads(self._path.read_bytes())
+            return [Session(*each) for each in sessions] if name == store.name else []
+        except (FileNotFoundError, ValueError, TypeError):
+            return []
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise DiskFailedError(
+                f"cannot update {error.filename or self._path}: {error.strerror}. The guest's disks cannot be "
+                "replicated. Free space on that file system, or make it writable"
+            ) from error

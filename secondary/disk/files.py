@@ -1,0 +1,257 @@
+"""Volumes and journals as the kernel has them: block devices and raw files, read and written directly.
+
+Nothing goes through the page cache (O_DIRECT). A guest's disk is a device above the volume, so what it writes would
+leave older blocks in that cache, and we would read those. The exception is a raw file whose file system does not allow
+direct access to 512-byte sectors; a guest's loop device uses the cache of such a file, too.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import mmap
+import os
+import stat
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Protocol
+
+from checkpointd.block import geometry
+from checkpointd.block.stall import PendingCalls
+from checkpointd.block.superblock import AREAS, BLOCK
+from checkpointd.block.volume import loop_of
+from checkpointd.util.atomic import fsync_directory, make_directory
+from checkpointd.util.errors import StateError
+
+if TYPE_CHECKING:
+    from checkpointd.wire.frames import Octets
+
+STEP: Final = 1 << 20  # bytes in one call of the kernel; larger ones are no faster
+# Bytes that an undo log leaves free in its file system. A failover has to write its records there.
+RESERVE: Final = 64 << 20
+
+
+class File(Protocol):
+    """A volume or journal, as far as a store uses it. Each call raises OSError."""
+
+    name: str  # for people
+    size: int  # bytes
+    sector: int  # bytes; what is read or written begins and ends at a multiple of this
+
+    def read(self, offset: int, length: int) -> bytes: ...
+    def write(self, offset: int, data: Octets) -> None: ...
+    def sync(self) -> None:
+        """Put all that was written on stable storage."""
+        ...
+
+    def close(self) -> None: ...
+
+
+class LogFile(File, Protocol):
+    """The file of an undo log, which grows as it is written."""
+
+    limit: int  # bytes that the log may take
+
+    def clear(self) -> None:
+        """Free the file's space."""
+        ...
+
+
+class DirectFile:
+    """A block device or raw file. Only one thread at a time may use it."""
+
+    def __init__(self, path: Path, calls: PendingCalls | None = None) -> None:
+        """Open it. `calls` times all I/O.
+
+        Raises OSError; EBUSY means that it is in use: a block device is mounted, part of another
+        device or a guest's, or a file is another secondary's.
+        """
+        self.name = str(path)
+        self.writes = 0  # number of write() calls so far; any thread may read it
+        self._path = path
+        self._calls = calls or PendingCalls()
+        self._direct = geometry.allows_direct_io(path)
+        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_DIRECT if self._direct else 0)
+        if stat.S_ISBLK(path.stat().st_mode):
+            flags |= os.O_EXCL  # so that nobody mounts it, or gives it to a guest by device-mapper, meanwhile
+        try:
+            self._fd = os.open(path, flags)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+            self._direct = False  # the alignment was inferred from the disk, and the file system has no direct access
+            self._fd = os.open(path, flags & ~os.O_DIRECT)
+        if not flags & os.O_EXCL:
+            self._lock(path)
+        self._buffer = mmap.mmap(-1, STEP)  # at the beginning of a page, as direct access needs it
+        self._view = memoryview(self._buffer)
+        try:
+            self._opened = os.fstat(self._fd)
+            self.is_raw_file = stat.S_ISREG(self._opened.st_mode)
+            self.size, self.sector = self._measure()
+            # The file's status after the last sync. None while writes are unsynced: NFS dates them when they arrive.
+            self._synced: os.stat_result | None = self._opened
+            self._foreign_write = False  # the modification time changed while this object had nothing unsynced
+        except BaseException:
+            self.close()
+            raise
+
+    def read(self, offset: int, length: int) -> bytes:
+        found = bytearray()
+        if not self._direct:  # a scrub must read the disk, not a cached copy
+            os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
+        while len(found) < length:
+            step = min(STEP, length - len(found))
+            with self._calls.timing(self.name):
+                got = os.preadv(self._fd, [self._view[:step]], offset + len(found))
+            if not got:
+                raise OSError(errno.EIO, f"ends at byte {offset + len(found)}")
+            found += self._view[:got]
+        return bytes(found)
+
+    def write(self, offset: int, data: Octets) -> None:
+        self._detect_foreign_write()
+        self._synced = None
+        self.writes += 1
+        for at in range(0, len(data), STEP):
+            step = min(STEP, len(data) - at)
+            self._view[:step] = data[at : at + step]
+            done = 0
+            while done < step:  # a disk that gets full takes the first part of a write
+                with self._calls.timing(self.name):
+                    done += os.pwritev(self._fd, [self._view[done:step]], offset + at + done)
+
+    def sync(self) -> None:
+        with self._calls.timing(self.name):
+            os.fdatasync(self._fd)
+            self._synced = self._synced or os.fstat(self._fd)
+
+    def grow(self, size: int) -> None:
+        """Extend a raw file to `size` bytes with a hole, and sync it."""
+        with self._calls.timing(self.name):
+            os.ftruncate(self._fd, size)
+            os.fsync(self._fd)
+        self.size = size
+
+    def is_at_path(self) -> bool | None:
+        """Return whether the path still names the open volume; None: it names nothing. Any thread may call this."""
+        try:
+            with self._calls.timing(self.name):
+                found = self._path.stat()
+        except OSError:
+            return None
+        return os.path.samestat(found, self._opened) if self.is_raw_file else found.st_rdev == self._opened.st_rdev
+
+    def refresh(self) -> bool:
+        """Update `size`, and return whether another program has written to the file since it was opened. That can be
+        detected only for a raw file, and not while this object has unsynced writes.
+        """
+        self.size = self._measure().size
+        self._detect_foreign_write()
+        return self._foreign_write
+
+    def _measure(self) -> geometry.Geometry:
+        with self._calls.timing(self.name):
+            return geometry.measure(Path(f"/proc/self/fd/{self._fd}"))
+
+    def _detect_foreign_write(self) -> None:
+        before = self._synced
+        if before is None or not self.is_raw_file:
+            return
+        with self._calls.timing(self.name):
+            now = self._synced = os.fstat(self._fd)
+        if now.st_size > before.st_size:  # growing a file changes its modification time, too
+            self._foreign_write = False
+        elif now.st_mtime_ns != before.st_mtime_ns:
+            self._foreign_write = True
+
+    def close(self) -> None:
+        """Let go of the file. Idempotent."""
+        if self._fd >= 0:
+            self._view.release()
+            self._buffer.close()
+            os.close(self._fd)
+            self._fd = -1
+
+    def _lock(self, path: Path) -> None:
+        """Keep a raw file from being used twice, as O_EXCL does for a block device. A guest uses the file by a loop
+        device, which heeds no lock.
+        """
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            busy = loop_of(path) is not None
+        except BlockingIOError:
+            busy = True
+        if busy:
+            os.close(self._fd)
+            raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), str(path))
+
+
+class UndoFile(DirectFile):
+    """The undo log beside a journal. It takes space only during a resync, and never fills its file system."""
+
+    def __init__(self, journal: Path, limit: int, calls: PendingCalls | None = None) -> None:
+        """Open the log, and create it if it is missing. Raises StateError."""
+        path = journal.with_suffix(".undo")
+        self.limit = limit
+        try:
+            if not path.exists():
+                path.touch(0o600)
+                fsync_directory(path.parent)
+            super().__init__(path, calls)
+        except OSError as error:
+            raise StateError(
+                f"the undo log {path} cannot be opened ({error.strerror}): check its file system"
+            ) from error
+
+    def write(self, offset: int, data: Octets) -> None:
+        """Write to the log. Raises OSError; ENOSPC if less than RESERVE would remain free."""
+        space = os.fstatvfs(self._fd)
+        if space.f_bavail * space.f_frsize - len(data) < RESERVE:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        super().write(offset, data)
+        self.size = max(self.size, offset + len(data))
+
+    def clear(self) -> None:
+        if self.size:
+            os.ftruncate(self._fd, 0)
+            self.size = 0
+
+
+def make_journal(path: Path, area: int) -> None:
+    """Make a journal with areas of at least `area` bytes, unless there is one. Raises OSError.
+
+    All its room is taken now, so that a full disk shows before there is a replica.
+    """
+    if path.exists():
+        return
+    make_directory(path.parent)
+    temporary = path.with_name(path.name + ".new")
+    fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    try:
+        os.posix_fallocate(fd, 0, AREAS + 2 * -(-area // BLOCK) * BLOCK)
+        os.fsync(fd)
+    except OSError:
+        temporary.unlink()
+        raise
+    finally:
+        os.close(fd)
+    temporary.replace(path)
+    fsync_directory(path.parent)
+
+
+def open_exclusively(path: Path, what: str, calls: PendingCalls | None = None) -> DirectFile:
+    """Open a volume or journal. `what` names its purpose in the error message. `calls`: see DirectFile. Raises
+    StateError.
+    """
+    calls = calls or PendingCalls()
+    try:
+        with calls.timing(str(path)):
+            return DirectFile(path, calls)
+    except OSError as error:
+        if error.errno == errno.EBUSY:
+            why = "somebody else uses it: see that it is not mounted, nor a guest's or another device's (`lsblk`)"
+        elif error.errno == errno.ENOENT:
+            why = "it is missing here: make it, as large as on the other host"
+        else:
+            why = f"it cannot be opened ({error.strerror})"
+        raise StateError(f"{path} is for {what}, and {why}") from error

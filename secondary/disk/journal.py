@@ -1,0 +1,112 @@
+"""The format of a disk journal, and what of it counts after a crash. Pure.
+
+All disks of a guest share one journal, so that they are always of the same epoch:
+
+    0         two slots of 4 KiB for the *mark*, which says what the volumes are (checkpointd/block/superblock.py)
+    8 KiB     two areas of equal size for *batches*, the writes of one or more epochs. They are used in turn
+
+Each mark and each batch has a digest, so one that was half written does not count. The one before it counts then, which
+is in the other slot or area. Marks and batches are numbered in one sequence. Only batches with a higher number than the
+mark count, because what came before the mark must not be written to the volumes again.
+
+A batch is a head, the table of its extents, and their data. Marks and batches have samples (fingerprint.py), by which
+the next process recognizes the volumes. Those of a batch are of sectors to which it does not write.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.block.superblock import BLOCK, Epoch
+from checkpointd.secondary.disk.fingerprint import PACKED, Samples
+from checkpointd.secondary.disk.writes import RUN, Extent, WriteSet
+from checkpointd.wire.domains import DISKS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from checkpointd.wire.frames import Octets
+
+_MAGIC: Final = b"ckptjnl3"  # another one for each format: what has an older one is no batch
+_DIGEST_SIZE: Final = 32
+# Magic, number, term, epoch, time, extents, bytes in all, samples, digest of all the rest.
+_HEAD: Final = struct.Struct(f"<8sQQQdQQ{DISKS_MAX * PACKED}s32s")
+_EXTENT: Final = struct.Struct("<HH4xQQ")  # the disk's place among the sorted names, whether it has data, start, end
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """The writes that take all disks from one whole epoch to a later one."""
+
+    number: int
+    epoch: Epoch
+    writes: WriteSet
+    samples: Samples  # true before, while and after the writes go to the volumes
+    time: float = 0.0  # see Mark.time. A batch without writes only advances this
+
+    def render(self, disks: Iterable[str]) -> Iterator[bytes]:
+        """Yield the batch in pieces that follow each other, in whole blocks. `disks` names all disks of the guest."""
+        places = {disk: place for place, disk in enumerate(sorted(disks))}
+        table = bytearray()
+        data: list[Octets] = []
+        for disk, (start, end, content) in self.writes:
+            table += _EXTENT.pack(places[disk], content is not None, start, end)
+            if content is not None:
+                data.append(content)
+        length = room(self.writes.count, self.writes.size)
+        fields = (_MAGIC, self.number, *self.epoch, self.time, self.writes.count, length, self.samples.pack())
+        pieces = [table, *data, bytes(length - _HEAD.size - len(table) - self.writes.size)]
+        return _in_steps([_HEAD.pack(*fields, digest([_HEAD.pack(*fields, b""), *pieces])), *pieces])
+
+    @classmethod
+    def parse(cls, content: bytes, disks: Iterable[str]) -> Batch | None:
+        """Return the batch that render() made `content` of; None: it is not whole."""
+        *fields, check = _HEAD.unpack_from(content)
+        blank = _HEAD.pack(*fields, b"")
+        if check != digest([blank, memoryview(content)[_HEAD.size :]]):
+            return None
+        _, number, term, epoch, time, count, _, samples = fields
+        names = sorted(disks)
+        writes = WriteSet()
+        at = _HEAD.size + count * _EXTENT.size
+        for place, has_data, start, end in _EXTENT.iter_unpack(memoryview(content)[_HEAD.size : at]):
+            data = None
+            if has_data:
+                data = content[at : at + end - start]
+                at += end - start
+            writes.add(names[place], Extent(start, end, data))
+        return cls(number, Epoch(term, epoch), writes, Samples.unpack(samples, names), time)
+
+
+def room(count: int, size: int) -> int:
+    """Return how many bytes of an area a batch takes that has `count` extents with `size` bytes of data."""
+    return -(-(_HEAD.size + count * _EXTENT.size + size) // BLOCK) * BLOCK
+
+
+def length_of(block: bytes, most: int) -> int:
+    """Return how many bytes of an area its batch takes, by its first block. 0: there is none."""
+    magic, *_, length, _, _ = _HEAD.unpack_from(block)
+    return length if magic == _MAGIC and BLOCK <= length <= most and length % BLOCK == 0 else 0
+
+
+def digest(pieces: Iterable[Octets]) -> bytes:
+    """Return the digest of successive pieces. It finds accidents, and no forgery: whoever can write here can do all."""
+    state = hashlib.blake2b(digest_size=_DIGEST_SIZE)
+    for piece in pieces:
+        state.update(piece)
+    return state.digest()
+
+
+def _in_steps(pieces: Iterable[Octets]) -> Iterator[bytes]:
+    """Join and cut successive pieces, so that all but the last have RUN bytes."""
+    waiting = bytearray()
+    for piece in pieces:
+        waiting += piece
+        while len(waiting) >= RUN:
+            yield bytes(waiting[:RUN])
+            del waiting[:RUN]
+    if waiting:
+        yield bytes(waiting)

@@ -1,0 +1,66 @@
+"""Schedules the checks that a replica's volumes are still the ones that the secondary has written."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.secondary.guest.jobs import nothing
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.secondary.disk.replica import GuestDisks
+    from checkpointd.secondary.guest.jobs import Jobs
+
+INTERVAL_NS: Final = 2_000_000_000  # between two checks, each of which reads up to 18 sectors of a disk
+# s; the check before a fence waits for the batch in progress. After this time the attempt fails, and is repeated.
+FENCE_TIMEOUT: Final = 5.0
+
+
+class VolumeMonitor:
+    """Runs GuestDisks.verify() on the disks thread: periodically, and before the old host is fenced."""
+
+    def __init__(self, disks: GuestDisks, jobs: Jobs, changed: Callable[[str], None]) -> None:
+        """`jobs`: the disks thread. `changed` is called on the acceptor's thread with the result of each periodic check
+        that fails.
+        """
+        self._disks = disks
+        self._jobs = jobs
+        self._changed = changed
+        self._due_ns: int | None = 0  # None: a periodic check is pending
+        self._fence_check = threading.Event()  # set unless a check before a fence is pending
+        self._fence_check.set()
+        self._fence_result = ""
+
+    def tick(self, now_ns: int) -> None:
+        """Start a periodic check if one is due. Call on the acceptor's thread."""
+        if not self._disks.are_open or self._due_ns is None or now_ns < self._due_ns:
+            return
+        self._due_ns = None
+
+        def done(problem: str) -> None:
+            self._due_ns = now_ns + INTERVAL_NS
+            if problem:
+                self._changed(problem)
+
+        self._jobs.do(self._disks.verify, done)
+
+    def before_fence(self) -> str:
+        """Return why the guest could not be started from the volumes now; "": it could. Blocks for FENCE_TIMEOUT at
+        most. Call on the authority thread.
+        """
+        if not self._disks.are_open:
+            return ""
+        if stall := self._disks.stall:
+            return str(stall)
+        if self._fence_check.is_set():
+            self._fence_check.clear()
+            self._jobs.do(self._verify_for_fence, nothing)
+        if not self._fence_check.wait(FENCE_TIMEOUT):
+            return f"the check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s"
+        return self._fence_result
+
+    def _verify_for_fence(self) -> None:
+        self._fence_result = self._disks.verify()
+        self._fence_check.set()

@@ -1,0 +1,54 @@
+"""Makes a replica's volumes bootable without the secondary, for an operator who starts the guest from its disks."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing, contextmanager
+from typing import TYPE_CHECKING, NamedTuple
+
+from checkpointd.block.superblock import DiskState, journal_of
+from checkpointd.secondary.disk.baselines import Baselines
+from checkpointd.secondary.disk.files import UndoFile, open_exclusively
+from checkpointd.secondary.disk.store import DiskStore
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from pathlib import Path
+
+    from checkpointd.block.superblock import Epoch
+
+
+class Recovered(NamedTuple):
+    """What the volumes contain after recover()."""
+
+    epoch: Epoch  # the last consistent epoch; (0, 0): the volumes are as the guest left them on this host
+    time: float | None  # when the data of that epoch was current, in s since 1970; None: unknown
+    consistent: bool  # False: the undo log had overflowed, so the volumes are a mixture of `epoch` and later data
+
+
+@contextmanager
+def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[Recovered]:
+    """Bring the volumes of a guest's replica to their last consistent epoch, and mark them as handed over.
+
+    Replays the journal, or rolls an interrupted resync back.
+
+    `paths`: the volume of each disk, such as xvda. The journal and the volumes stay open exclusively during the `with`
+    block, so that the secondary cannot take them back before the caller has recorded their new owner. The call can be
+    repeated after an error or a crash, as long as no guest has written to the volumes.
+
+    Raises StateError if a file cannot be opened, read or written, if the volumes never held a consistent copy, or if
+    they were exchanged.
+    """
+    path = journal_of(state_dir, uuid)
+    with ExitStack() as files:
+        journal = files.enter_context(closing(open_exclusively(path, "the journal of the guest's disks")))
+        volumes = {
+            disk: files.enter_context(closing(open_exclusively(volume, f"the guest's disk {disk}")))
+            for disk, volume in paths.items()
+        }
+        undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
+        store = DiskStore(journal, volumes, undo_file, untouched=True)
+        consistent = store.state is DiskState.WHOLE or store.roll_back()
+        epoch = store.hand_over()
+        if consistent:
+            Baselines(state_dir, uuid).handed_over(store, paths)
+        yield Recovered(epoch, store.time or None, consistent)

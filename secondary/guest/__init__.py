@@ -1,0 +1,1 @@
+"""Drives the state machine of one guest on the secondary."""

@@ -1,0 +1,131 @@
+"""Checks that a session may overwrite this host's copy of a guest, and keeps the ownership record true meanwhile.
+
+authority.arbiter.may_overwrite() decides. This module inspects the volumes for it, and stores the result.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from checkpointd.ha import arbiter, start_gate
+from checkpointd.ha.arbiter import Reason
+from checkpointd.ha.ownership import REPLICAS, Content, Side, Source, Volume
+from checkpointd.util.domain import identity_of
+from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from checkpointd.ha.arbiter import Probe
+    from checkpointd.ha.ownership import Ownership
+    from checkpointd.ha.store import OwnershipStore
+    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
+    from checkpointd.secondary.disk.replica import GuestDisks
+    from checkpointd.wire.messages import Hello
+
+log = logging.getLogger(__name__)
+
+
+class Consent:
+    """The secondary's permission to keep a replica of one guest. The methods may block on the guest's volumes."""
+
+    def __init__(self, records: OwnershipStore, hypervisor: Hypervisor, uuid: str) -> None:
+        self._records = records
+        self._hypervisor = hypervisor
+        self._uuid = uuid
+
+    def check(self, info: DomainInfo, source: Source, held: Collection[Path]) -> list[Probe]:
+        """Raise SplitBrainError or VolumeError unless the guest's volumes here may be overwritten with the data of
+        `source`. Returns the volumes as they are now, and changes nothing. `held`: those that this process has open.
+        """
+        volumes = self._probe(info, held)
+        self._require(self._records.load(self._uuid), source, volumes)
+        for volume in volumes:
+            if volume.identity and Path(volume.path) not in held:
+                start_gate.require_unused(Path(volume.path))
+        return volumes
+
+    def begin(self, hello: Hello, address: str, disks: GuestDisks) -> None:
+        """Open `disks` for a session whose primary is at `address`, and store that this host is its standby. Until this
+        returns, no data of the session is written. Raises what check() and GuestDisks.begin() raise.
+        """
+        info, source = hello.info, Source(hello.generations, identity_of(hello.info))
+
+        def approve(exchanged: bool) -> None:
+            # A volume may have been created just now, and only the journal shows that one was overwritten in place.
+            now = {each.path: each.identity for each in start_gate.probe_running(disks.paths)}
+            opened = [replace(each, identity=each.identity or now[each.path], modified=exchanged) for each in volumes]
+            self._records.update(self._uuid, lambda record: self._standing_by(record, info, address, source, opened))
+
+        try:
+            with disks.calls.timing("the guest's volumes"):
+                volumes = self.check(info, source, disks.paths.values())
+            before = self._records.load(self._uuid)
+            contents = {_content(before, volume) for volume in volumes}
+            untouched = contents <= set(REPLICAS) and len(volumes) == len(before.replicas)
+            booted = contents == {Content.GUEST}
+            disks.begin(info, hello.term, hello.first_epoch, untouched=untouched, booted=booted, approve=approve)
+        except SplitBrainError:
+            self._remember(info)
+            raise
+
+    def end(self, *, final: bool = False) -> None:
+        """Store that there is no replica of the guest's memory any more. `final`: see Ownership.without_replica(). A
+        failure is logged: the start gate is then stricter than it needs to be.
+        """
+        try:
+            if final or self._records.load(self._uuid).standby is Side.LOCAL:
+                self._records.update(self._uuid, lambda record: record.without_replica(final=final))
+        except StateError as error:
+            log.error("%s: %s", self._uuid, error)
+
+    def _probe(self, info: DomainInfo, held: Collection[Path]) -> list[Probe]:
+        record = self._records.load(self._uuid)
+        paths = self._hypervisor.volume_paths(info)
+        volumes = start_gate.probe_running(paths)
+        # A file that is not assigned to this guest is not even read.
+        readable = [each for each in volumes if self._hypervisor.creates_volumes or record.volume(each.path)]
+        return [
+            start_gate.with_fingerprint(self._records, record, start_gate.probe(each.disk, paths[each.disk]))
+            if each in readable and paths[each.disk] not in held
+            else each
+            for each in volumes
+        ]
+
+    def _require(self, record: Ownership, source: Source, volumes: Sequence[Probe]) -> None:
+        refusal = arbiter.may_overwrite(record, source, volumes, created=self._hypervisor.creates_volumes)
+        if refusal is not None:
+            raise (SplitBrainError if refusal.reason is Reason.SPLIT_BRAIN else VolumeError)(refusal.text)
+
+    def _standing_by(
+        self, record: Ownership, info: DomainInfo, address: str, source: Source, volumes: Sequence[Probe]
+    ) -> Ownership:
+        if record.owner is Side.LOCAL and record.domain == source.domain:
+            return record  # an embedded guest in this secondary's own namespace: its primary keeps the record
+        self._require(record, source, volumes)  # again under the record's lock: the guest may have booted here since
+        replicas = (Volume(each.path, each.identity, Content.REPLICA, each.disk) for each in volumes)
+        return replace(record.standing_by(address, source, replicas), name=info.name)
+
+    def _remember(self, info: DomainInfo) -> None:
+        """List the volumes of a split brain in the record, so that `checkpointd discard` can name them."""
+        volumes = start_gate.probe_running(self._hypervisor.volume_paths(info))
+
+        def listed(record: Ownership) -> Ownership:
+            unknown = [each for each in volumes if not record.volume(each.path) or arbiter.is_changed(record, each)]
+            if not unknown:
+                return record
+            found = (Volume(each.path, each.identity, Content.UNKNOWN, each.disk) for each in unknown if each.identity)
+            return replace(record.with_volumes(found), owner=Side.PEER if record.owner is Side.PEER else None)
+
+        if self._hypervisor.creates_volumes:  # other volumes are listed already, because they were assigned
+            self._records.update(self._uuid, listed)
+
+
+def _content(record: Ownership, volume: Probe) -> Content:
+    """Return what the record has as the content of a volume, if that is still the same one and the same disk."""
+    known = record.volume(volume.path)
+    same = known is not None and (known.identity, known.disk) == (volume.identity, volume.disk)
+    return known.content if known and same else Content.UNKNOWN

@@ -1,0 +1,85 @@
+"""Builds the secondary from its parts, runs it, and shuts it down."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+from checkpointd import native
+from checkpointd.daemon import logs, malloc, systemd
+from checkpointd.daemon.history import Change, History
+from checkpointd.daemon.lifecycle import serve, stop_on_signal
+from checkpointd.ha.store import DaemonLock
+from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.hypervisor.xen.devices import Allowances
+from checkpointd.wire.keys import KeyStore, loopback_pair
+from checkpointd.wire.sockets import is_loopback, new_context, raise_file_limit
+
+if TYPE_CHECKING:
+    from checkpointd.daemon.config import SecondaryOptions
+
+
+STANDBY_ENDS = "this standby ends once no guest depends on it"
+
+
+def run_secondary(options: SecondaryOptions) -> int:
+    """Stand by for any number of guests until SIGTERM or SIGINT. Return the exit code."""
+    from checkpointd.daemon.metrics import SecondaryMetrics
+    from checkpointd.ha.failover_log import Activations
+    from checkpointd.secondary.machine import State
+    from checkpointd.secondary.service import SecondaryService
+
+    with ExitStack() as stack:
+        writer = stack.enter_context(logs.started(options.log_level, options.log_format, warnings=options.warnings))
+        native.self_test()
+        malloc.keep()
+        raise_file_limit()
+        allow = Allowances(
+            disk=False, output=False, untested=options.unsafe_untested_xen, settings=options.allow_guest_settings or ()
+        )
+        hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
+        # With an unfinished failover a guest may run nowhere until this secondary starts it.
+        if not Activations(hypervisor.records(options.state_dir)).left():
+            hypervisor.require_standby()
+        stack.enter_context(DaemonLock(options.state_dir))
+        context = new_context()
+        stack.callback(context.term)
+        metrics = SecondaryMetrics(list(State))
+        metrics.follow_logs(lambda: writer.lost)
+        service = SecondaryService(options, hypervisor, keys=_acceptor_keys(options), context=context, metrics=metrics)
+        stack.callback(service.close)  # before context.term(), which waits for every socket
+        serve(
+            stack,
+            options,
+            str(options.control_port),
+            (options.metrics.host, options.metrics.port or 0),
+            role="secondary",
+            domid=None,
+            metrics=metrics.text,
+            ready=service.not_ready,
+            orders={
+                "status": service.status,
+                "failover": service.failover,
+                "release": service.release,
+                **service.disk_orders(),
+            },
+        )
+        stack.enter_context(stop_on_signal(STANDBY_ENDS)).serving(service.stop)
+        service.on_ready = lambda: systemd.notify(systemd.READY)
+        history = stack.enter_context(History(options.state_dir))
+
+        def tell(change: Change) -> None:
+            history.add(change)
+            systemd.notify(systemd.status(f"{change.uuid} {change.state}"))
+
+        service.on_state = tell
+        try:
+            service.run()
+        finally:
+            systemd.notify(systemd.STOPPING)
+        return 0
+
+
+def _acceptor_keys(options: SecondaryOptions) -> KeyStore:
+    directory = options.state_dir / "keys"
+    return loopback_pair(directory)[1] if is_loopback(options.listen) else KeyStore(directory / "secondary")

@@ -1,0 +1,61 @@
+"""Makes pages of reduced frames again, before their part is acked (docs/wire-protocol.md, section 6).
+
+A page's changes are laid over the page as the replica has it. Because a domain's jobs run in order, that is the epoch
+before, whole. If the primary assumed another page, the digest of the result is wrong, and the primary sends the part
+once more, not reduced.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from checkpointd import native
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.wire.compression import Codec
+from checkpointd.wire.frames import FrameError
+
+if TYPE_CHECKING:
+    from checkpointd.secondary.receive.content import ReducedPages
+    from checkpointd.wire.compression import Reduced
+    from checkpointd.wire.frames import Digester, Octets
+
+Pages = tuple[int, native.Bitmap]  # address of pfn 0, and which pages are there
+
+
+class NotHeldError(CheckpointdError):
+    """A reduced frame does not fit the pages that the replica has: the primary has to send the part without reducing
+    it.
+    """
+
+
+class Expander:
+    """Makes PAGE_DATA records of the reduced frames for one replica. Used by the replica's thread."""
+
+    def __init__(self) -> None:
+        self._codec = Codec()
+
+    def expand(self, pages: ReducedPages, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None) -> Octets:
+        """Return the PAGE_DATA record that a reduced frame stands for. Raises NotHeldError."""
+        if pages.record is None:
+            assert pages.reduced is not None, "there is one of the two"
+            pages.record = self._record(pages.reduced, key, nr_pfns, image, overlay)
+            pages.reduced = None  # the part's reservation is for one of the two
+        return pages.record
+
+    def _record(self, reduced: Reduced, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None) -> Octets:
+        try:
+            body = self._codec.body(reduced)
+        except FrameError as error:
+            raise NotHeldError(str(error)) from error
+        record: Octets
+        if reduced.changes:
+            record = bytearray(reduced.length)
+            fault = native.expand(body, record, nr_pfns, image, overlay)
+        else:
+            record = body
+            fault = native.check_record(record, nr_pfns)
+        if fault is not None:
+            raise NotHeldError(f"a reduced frame: {fault}")
+        if key.digest(record) != reduced.digest:
+            raise NotHeldError("pages of a reduced frame differ from what the primary staged")
+        return record

@@ -1,0 +1,148 @@
+"""Measures the processor time of the leg, which records what a guest writes to its mirrored disk (csrc/nbd_server.h).
+
+One process plays the kernel's NBD driver, which sends the head of a write and its data one after the other. The time of
+both ends counts, and so does that of waking each other. Beside it an echo takes the same bytes, and does nothing else.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import random
+import signal
+import socket
+import time
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
+from checkpointd.bench.lib import lib as bench
+from checkpointd.bench.scenarios import Size
+from checkpointd.block.nbd_device import MARGIN
+from checkpointd.hypervisor.xen.disks.nbd_server import start_leg
+from checkpointd.native.library import ffi, lib
+from checkpointd.native.write_log import Recorder, format_memory
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from checkpointd._native import CData
+    from checkpointd.bench.machine import Machine
+
+TEXT = "the processor time by which a guest's writes to a disk are recorded"
+
+SIZES = {Size.SMALL: (20, 2), Size.FULL: (400, 40)}  # (writes in a round, rounds)
+GOALS = {4 << 10: Goal(25.0), 64 << 10: Goal(40.0)}  # µs, by bytes of a write
+DISK, RING = 1 << 30, 64 << 20  # bytes
+PATIENCE = 10**9  # ns; nothing here waits for room
+
+
+def run(size: Size, machine: Machine) -> Iterator[Figure]:
+    writes, rounds = SIZES[size]
+    for bytes_each, goal in GOALS.items():
+        with _leg() as (leg, recorder), _echo(bytes_each) as echo:
+            ways = {"leg": partial(_cost, leg, writes, bytes_each), "echo": partial(_cost, echo, writes, bytes_each)}
+            taken = in_turns(ways, rounds, between=partial(_settle, recorder))
+        what = f"a write of {bytes_each >> 10} KiB"
+        yield Figure(what, "µs", Spread.of(taken["leg"]), goal=goal)
+        yield compare(f"{what}, to an echo", "µs", taken["leg"], "an echo", taken["echo"])
+        with _memory() as (writer, recorder), mmap.mmap(-1, RING) as plain:
+            for _ in range(3):  # once round, so that the kernel has mapped all pages
+                _put(writer, RING // 2 // bytes_each, bytes_each)
+                _settle(recorder)
+            plain.write(bytes(RING))
+            ways = {"put": partial(_put, writer, writes, bytes_each), "copy": partial(_copy, plain, writes, bytes_each)}
+            taken = in_turns(ways, rounds, between=partial(_settle, recorder))
+        yield compare(f"recording {bytes_each >> 10} KiB alone", "µs", taken["put"], "a copy", taken["copy"])
+
+
+def _cost(server: tuple[socket.socket, int], writes: int, size: int) -> float:
+    """Return the microseconds of processor time of both ends for one write."""
+    end, pid = server
+    begun = _used(pid) + time.process_time_ns()
+    assert bench.bench_write(end.fileno(), writes, size, MARGIN, DISK) == 0
+    return (_used(pid) + time.process_time_ns() - begun) / writes / 1000
+
+
+def _put(writer: CData, writes: int, size: int) -> float:
+    """Return the microseconds that the recorder takes for one write."""
+    data = random.randbytes(size)
+    offsets = [random.randrange(DISK // size) * size for _ in range(writes)]
+    begun = time.process_time_ns()
+    for offset in offsets:
+        lib.ck_recorder_put(writer, 0, offset, size, data, PATIENCE)
+    return (time.process_time_ns() - begun) / writes / 1000
+
+
+def _copy(plain: mmap.mmap, writes: int, size: int) -> float:
+    """Return the microseconds that copying as much takes, into memory as large as the ring."""
+    data = random.randbytes(size)
+    first = random.randrange(RING // size)
+    begun = time.process_time_ns()
+    for number in range(first, first + writes):
+        plain.seek(number * size % RING)
+        plain.write(data)
+    return (time.process_time_ns() - begun) / writes / 1000
+
+
+def _settle(recorder: Recorder) -> None:
+    """Take all records, and free the ring."""
+    _, mark = recorder.take(recorder.close_epoch())
+    recorder.settle(mark)
+
+
+def _used(pid: int) -> int:
+    """Return the nanoseconds of processor time that a process has had."""
+    return time.clock_gettime_ns(~pid << 3 | 2)  # clock_getcpuclockid(3)
+
+
+@contextmanager
+def _memory() -> Iterator[tuple[CData, Recorder]]:
+    """Make a recorder for one disk. Yields the writer's end and the engine's."""
+    memory = os.memfd_create("recorder")
+    format_memory(memory, [DISK], RING)
+    out = ffi.new("struct ck_recorder **")
+    assert lib.ck_recorder_map(memory, -1, out) == 0
+    recorder = Recorder(memory)
+    os.close(memory)
+    recorder.begin()
+    try:
+        yield out[0], recorder
+    finally:
+        recorder.close()
+        lib.ck_recorder_free(out[0])
+
+
+@contextmanager
+def _leg() -> Iterator[tuple[tuple[socket.socket, int], Recorder]]:
+    """Start a leg for one disk. Yields the kernel's end with the leg's pid, and the engine's end."""
+    kernels, legs = socket.socketpair()
+    parent, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with kernels, legs, parent, child, _memory() as (writer, recorder):
+        pid = start_leg(writer, child)
+        socket.send_fds(parent, [b"\0"], [legs.fileno()])
+        try:
+            yield (kernels, pid), recorder
+        finally:
+            _end(pid)
+
+
+@contextmanager
+def _echo(size: int) -> Iterator[tuple[socket.socket, int]]:
+    """Start a process that answers each write and keeps nothing."""
+    theirs, ours = socket.socketpair()
+    with theirs, ours:
+        pid = os.fork()
+        if pid == 0:
+            bench.bench_echo(ours.fileno(), size)
+            os._exit(0)
+        try:
+            yield theirs, pid
+        finally:
+            _end(pid)
+
+
+def _end(pid: int) -> None:
+    os.kill(pid, signal.SIGKILL)
+    os.waitpid(pid, 0)

@@ -1,0 +1,77 @@
+"""A guest that goes on elsewhere again and again, with its disk: each standby in turn becomes its host."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from contextlib import closing
+from pathlib import Path
+
+from checkpointd.demo.ports import free_port
+from checkpointd.demo.rig import Daemon, Rig
+from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.wire.keys import loopback_pair
+from tests.support.oracles.leaks import nothing_leaks
+from tests.support.processes import until
+
+PATIENCE = 60.0  # s; for an answer that a failure, and nothing else, keeps away
+DOMID = 4
+DISK = 8 << 20  # bytes, as are all sizes here
+KEYS = 100  # saved on most stretches of the disk
+
+
+def protect(host: Rig, other: Rig, namespace: str) -> Daemon:
+    """The guest that lives on `host`, by the standby on `other`."""
+    to = f"127.0.0.1:{other.ports['control']}:{other.ports['bulk']}"
+    return host.start(
+        f"primary-to-{other.directory.name}",
+        *("primary", "--domid", str(DOMID), "--namespace", namespace, "--secondary", to, "--interval", "20ms"),
+        *("--metrics", f"127.0.0.1:{free_port()}"),
+    )
+
+
+def lives(host: Rig, namespace: str) -> DomainInfo:
+    return EmbeddedHypervisor(namespace, host.run_dir).find(domid=DOMID)
+
+
+def test_a_guest_wanders_between_two_hosts_and_loses_no_answer(tmp_path: Path) -> None:
+    loopback_pair(tmp_path / "keys")
+    for name in ("a", "b"):
+        shutil.copytree(tmp_path / "keys", tmp_path / name / "state" / "keys")
+    with nothing_leaks(), Rig(tmp_path / "a") as a, Rig(tmp_path / "b") as b:
+        address = f"127.0.0.1:{Rig.udp_port()}"
+        a.guest_is_up(a.guest(DOMID, "--listen", address, "--disk", f"{DISK >> 20}MiB"))
+        standby = {host: host.secondary("--engine-restart", "0s").ready() for host in (a, b)}
+        host, other, namespace = a, b, "primary"
+        with closing(UdpTransport(address)) as transport:
+            client = KvClient(transport, "c", patience=PATIENCE)
+            for key in map(str, range(KEYS)):
+                client.set(key, "first")
+                client.save(key)
+            sent = []  # bytes of the disk, by each engine
+            for turn in range(1, 5):
+                since = standby[other].catch_up()
+                engine = protect(host, other, namespace)
+                engine.state("protected")
+                standby[other].state("standby", since=since)
+                sent.append(host.status("primary")["disks"]["sent_bytes"])
+                assert client.incr("n").value == str(turn)
+                assert client.save("n").value == str(turn)
+                os.kill(lives(host, namespace).host.pid, signal.SIGKILL)
+                engine.kill()
+                standby[other].state("active", since=since)
+                host, other, namespace = other, host, "secondary"
+                assert client.incr("m").value == str(turn)
+                assert lives(host, namespace).activated_in == turn + 1
+            # A standby has its disks in a namespace of its own, so that the first two copies are to new files.
+            assert min(sent[:2]) > DISK // 2
+            assert max(sent[2:]) < DISK // 4, "a host's disk lacks only what was written since the guest left it"
+            guest = lives(host, namespace)
+            client.request("poweroff")
+            until(lambda: not EmbeddedHypervisor(namespace, host.run_dir).domains(), "the guest's end")
+            options = ("--uuid", guest.uuid, "--namespace", namespace, "--disk", f"{DISK >> 20}MiB")
+            host.guest_is_up(host.guest(DOMID, "--listen", address, *options))
+            assert client.get("n").value == "4", "saved by the guest on the other host"

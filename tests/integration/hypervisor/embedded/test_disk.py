@@ -1,0 +1,189 @@
+"""The disk of an embedded guest outlives its hosts, and goes with its memory to another side."""
+
+from __future__ import annotations
+
+import os
+import resource
+import select
+import shutil
+import signal
+import time
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.block.tracking.baseline import SyncPoints
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.embedded.replay import moment, replay
+from checkpointd.util import failpoints
+from checkpointd.util.errors import HypervisorError
+from tests.support.oracles.shadow_disk import Shadow
+from tests.support.processes import until
+from tests.support.rigs.adapters import Table
+from tests.support.rigs.embedded_guests import capture, client_of
+from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from checkpointd.hypervisor.base import Disks, Domain
+    from checkpointd.hypervisor.embedded.kv import UdpTransport
+    from tests.support.rigs.embedded_guests import Side
+
+POINTS = SyncPoints("5" * 32, 7, 9)
+SIZE = 8 << 20  # bytes
+LOAD = "disk:2000@1"
+
+
+def copied(domain: Domain, path: Path) -> tuple[Disks, Shadow, int]:
+    """Record the guest's writes from now on, and copy its disk. Returns the last epoch that the copy has."""
+    disks, shadow = domain.disks, Shadow(path, SIZE)
+    assert disks is not None
+    disks.recorder.begin()
+    disks.watch()
+    disks.copy(0, range(disks.recorder.regions(0)))
+    while disks.recorder.copy_left:
+        shadow.take(disks.recorder, disks.recorder.close_epoch())
+    closed = disks.recorder.close_epoch()
+    shadow.take(disks.recorder, closed)
+    return disks, shadow, closed
+
+
+def test_a_reboot_finds_what_was_saved_and_engines_go_on_where_they_were(
+    primary: Side, transports: list[UdpTransport], tmp_path: Path
+) -> None:
+    info = primary.guest(disk=SIZE)
+    client = client_of(info, transports)
+    for key in ("saved", "lost"):
+        client.request("set", key, key)
+    assert client.request("save", "saved").value == "saved"
+    with closing(primary.hypervisor.attach(info.domid)) as domain:
+        disks, _, _ = copied(domain, tmp_path / "shadow")
+        tracker = disks.trackers[0]
+        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), SIZE, [])
+    client.request("reboot")
+    after = client_of(info, transports, "after")
+    assert (after.request("get", "saved").value, after.request("get", "lost").version) == ("saved", 0)
+    after.request("save", "saved")
+    until(primary.hypervisor.domains, "its next domain, which answers before it is listed")
+    again = primary.hypervisor.find(uuid=info.uuid)
+    assert (again.domid != info.domid, again.disks) == (True, {"disk": SIZE})
+    with closing(primary.hypervisor.attach(again.domid)) as domain:
+        assert domain.disks is not None
+        tracker = domain.disks.trackers[0]
+        baseline = tracker.log.baseline(tracker.era_file, tracker.read)
+        assert baseline is not None
+        assert (baseline.points, sum(baseline.dirty)) == ((POINTS,), 1)
+
+
+def test_volume_on_new_host_with_the_primarys_namespace_is_created(primary: Side) -> None:
+    """Two hosts have the same paths. Removing the directory turns this one into a standby that never had a guest."""
+    info = primary.guest(disk=SIZE)
+    wait_exit(info.host.pid, signal.SIGKILL)
+    shutil.rmtree(primary.hypervisor.namespace)
+    assert primary.hypervisor.volumes(info)["disk"].stat().st_size == SIZE
+
+
+def test_a_guest_boots_from_the_disk_of_a_host_that_was_killed(
+    primary: Side, transports: list[UdpTransport], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody knows then which writes have reached the file, so an engine has to copy all."""
+    monkeypatch.setenv(failpoints.ENVIRONMENT, "disk.recorded@3=kill")
+    info = primary.guest(disk=SIZE)
+    monkeypatch.delenv(failpoints.ENVIRONMENT)
+    client = client_of(info, transports)
+    for _ in range(2):
+        client.request("incr", "n")
+        client.request("save", "n")
+    client.request("incr", "n")
+    transports[0].send(b"c 6 save n")
+    wait_exit(info.host.pid)
+    volume = primary.hypervisor.volumes(info)["disk"]
+    log = primary.log(info)
+    assert moment([log], volume) > 4
+    with replay([log], moment([log], volume)) as memory:
+        assert memory.diff_disk(volume) == []
+    again = primary.guest(disk=SIZE, uuid=info.uuid)
+    assert client_of(again, transports, "d").request("get", "n").value == "2"
+    with closing(primary.hypervisor.attach(again.domid)) as domain:
+        assert domain.disks is not None
+        assert len(domain.disks.recorder.written_after(0, 1 << 40)) == 0
+        assert len(domain.disks.recorder.written_after(0, 0)) == 8
+
+
+def test_an_activated_guest_issues_again_what_was_in_flight(primary: Side, secondary: Side, tmp_path: Path) -> None:
+    info = primary.guest(LOAD, disk=SIZE)
+    wait_step(info, 200)
+    with closing(primary.hypervisor.attach(info.domid)) as domain:
+        disks, shadow, _ = copied(domain, tmp_path / "shadow")
+        table, deadline = Table(domain), time.monotonic() + PATIENCE
+        in_flight: list[tuple[int, bytes]] = []
+        while not in_flight:
+            assert time.monotonic() < deadline, "no write is ever in flight"
+            image = capture(domain, resume=False)
+            closed = disks.recorder.close_epoch()
+            assert table.resume() == 0
+            shadow.take(disks.recorder, closed)
+            with replay([primary.log(info)], image.step) as memory:
+                in_flight = memory.in_flight()
+                assert memory.diff_disk(shadow.path) == []
+        wait_exit(info.host.pid, signal.SIGKILL)
+    volume = secondary.hypervisor.volumes(info)["disk"]
+    fd = image.memfd()
+    shutil.copy(shadow.path, volume)
+    started = secondary.hypervisor.prepare(info, fd).start(image.context, image.devices, image.populated)
+    os.close(fd)
+    assert started.disks == info.disks
+    wait_step(started, image.step + 500)
+    wait_exit(started.host.pid, signal.SIGKILL)
+    logs = [primary.log(info), secondary.log(started)]
+    with replay(logs, moment(logs, volume)) as memory:
+        assert memory.step > image.step
+        assert memory.diff_disk(volume) == []
+        assert not {*in_flight} & {*memory.in_flight()}, "they are done"
+
+
+def test_at_a_guests_end_all_that_it_has_written_is_recorded(
+    primary: Side, transports: list[UdpTransport], tmp_path: Path
+) -> None:
+    info = primary.guest(LOAD, disk=SIZE)
+    with closing(primary.hypervisor.attach(info.domid)) as domain:
+        disks, shadow, _ = copied(domain, tmp_path / "shadow")
+        client_of(info, transports).request("poweroff")
+        assert select.select([domain], [], [], PATIENCE)[0]
+        assert domain.ended() is EndReason.POWEROFF
+        shadow.take(disks.recorder, disks.recorder.close_epoch())
+    assert shadow.path.read_bytes() == primary.hypervisor.volumes(info)["disk"].read_bytes()
+
+
+def test_a_host_that_cannot_write_to_the_disk_is_lost(primary: Side) -> None:
+    info = primary.guest(LOAD, disk=SIZE)
+    with closing(primary.hypervisor.attach(info.domid)) as domain:
+        resource.prlimit(info.host.pid, resource.RLIMIT_FSIZE, (SIZE // 2, SIZE // 2))  # larger than its input log
+        assert select.select([domain], [], [], PATIENCE)[0]
+        assert domain.ended() is EndReason.HOST_LOST
+    wait_exit(info.host.pid)
+
+
+def test_a_disk_that_does_not_fit_is_refused(primary: Side, secondary: Side) -> None:
+    stopped = primary.guest(disk=SIZE)
+    primary.processes[-1].kill()
+    primary.processes[-1].wait()
+    info = primary.guest(disk=SIZE)
+    for options, what in (
+        ({"uuid": info.uuid, "disk": SIZE}, "is in use by process"),
+        ({"uuid": stopped.uuid, "disk": SIZE // 2}, f"has {SIZE} bytes, not {SIZE // 2}"),
+        ({"program": "disk:3000", "disk": SIZE}, "does not fit"),
+        ({"program": "disk:30"}, "does not fit"),
+        ({"pages": 300, "disk": SIZE}, "does not fit"),
+        ({"disk": 5000}, "multiple of 4KiB"),
+    ):
+        with pytest.raises(HypervisorError, match=what):
+            primary.guest(**options)
+    with closing(primary.hypervisor.attach(info.domid)) as domain:
+        image = capture(domain)
+    fd = image.memfd()
+    with pytest.raises(HypervisorError, match="disk is not here"):
+        secondary.hypervisor.prepare(info, fd).start(image.context, image.devices, image.populated)
+    os.close(fd)

@@ -1,0 +1,165 @@
+"""Every adapter of the hypervisor port records what a guest writes to its disks, for the engine and the next one."""
+
+from __future__ import annotations
+
+import os
+import select
+import time
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.records import Context
+from checkpointd.hypervisor.embedded.replay import replay
+from checkpointd.native.write_log import REGION_BYTES, RecordsLostError
+from tests.support.oracles.shadow_disk import Shadow
+from tests.support.rigs.adapters import dying_engine
+from tests.support.rigs.host_processes import PATIENCE, wait_step
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from checkpointd.hypervisor.base import Disks, Domain, DomainInfo
+    from tests.support.rigs.adapters import Adapter, Table
+
+SIZE = 8 << 20  # bytes
+LOAD = "disk:500@2"  # 1000 writes a second, all over the disk
+
+pytestmark = pytest.mark.embedded_only("compares the disk with a replay of the guest's input")
+
+
+def disks_of(domain: Domain) -> Disks:
+    assert domain.disks is not None
+    return domain.disks
+
+
+def epoch(table: Table, disks: Disks) -> tuple[int, int]:
+    """End an epoch as a pause does. Returns its number in the recorder's count, and the guest's step."""
+    assert table.suspend() == 0
+    closed = disks.recorder.close_epoch()
+    step = Context.parse(table.context()).step
+    assert table.resume() == 0
+    return closed, step
+
+
+def copy(table: Table, disks: Disks, shadow: Shadow, since: int = 0) -> tuple[int, int]:
+    """Copy the disk while the guest writes. Returns how many bytes were recorded meanwhile, and the last epoch."""
+    disks.recorder.begin()
+    disks.watch()
+    disks.copy(0, disks.recorder.written_after(0, since))
+    recorded, deadline = 0, time.monotonic() + PATIENCE
+    while disks.recorder.copy_left:
+        assert time.monotonic() < deadline, f"{disks.recorder.copy_left} bytes are still not copied"
+        recorded += shadow.take(disks.recorder, disks.recorder.close_epoch())
+    closed, _ = epoch(table, disks)
+    return recorded + shadow.take(disks.recorder, closed), closed
+
+
+def assert_equal(adapter: Adapter, info: DomainInfo, step: int, volume: Path) -> None:
+    with replay([adapter.hypervisor.namespace / str(info.domid) / "input.log"], step) as memory:
+        assert memory.diff_disk(volume) == []
+        assert len(memory.disk) > 10
+
+
+def test_each_epoch_has_what_the_guest_knows_to_be_written_and_nothing_later(adapter: Adapter, tmp_path: Path) -> None:
+    info = adapter.guest(LOAD, disk=SIZE)
+    assert info.disks == {"disk": SIZE}
+    domain, table = adapter.attach(info)
+    disks, shadow = disks_of(domain), Shadow(tmp_path / "shadow", SIZE)
+    wait_step(info, 300)
+    recorded, _ = copy(table, disks, shadow)
+    assert recorded >= SIZE
+    for _ in range(10):
+        wait_step(info, toolstack.look(info).step + 50)
+        closed, step = epoch(table, disks)
+        wait_step(info, step + 50)  # what it writes now is of the next epoch
+        assert shadow.take(disks.recorder, closed) < SIZE // 4
+        assert_equal(adapter, info, step, shadow.path)
+
+
+def test_a_new_engine_copies_only_what_was_written_since(adapter: Adapter, tmp_path: Path) -> None:
+    info = adapter.guest(disk=SIZE)
+    domain, table = adapter.attach(info)
+    shadow = Shadow(tmp_path / "shadow", SIZE)
+    _, closed = copy(table, disks_of(domain), shadow)
+    domain.close()
+    adapter.ask(info, "a 1 set k v")
+    adapter.ask(info, "a 2 save k")
+    domain, table = adapter.attach(info)
+    recorded, _ = copy(table, disks_of(domain), shadow, since=closed)
+    assert recorded == REGION_BYTES
+    volume = adapter.hypervisor.volumes(info)["disk"]
+    assert volume.read_bytes() == shadow.path.read_bytes()
+
+
+def test_a_copy_rests_where_the_engine_says(adapter: Adapter, tmp_path: Path) -> None:
+    info = adapter.guest(disk=SIZE)
+    domain, table = adapter.attach(info)
+    disks, shadow = disks_of(domain), Shadow(tmp_path / "shadow", SIZE)
+    disks.recorder.begin()
+    disks.recorder.rest_at(SIZE // 2)
+    disks.watch()
+    disks.copy(0, range(disks.recorder.regions(0)))
+    deadline = time.monotonic() + PATIENCE
+    while disks.recorder.copy_left > SIZE // 2:
+        assert time.monotonic() < deadline
+        shadow.take(disks.recorder, disks.recorder.close_epoch())
+    time.sleep(0.05)  # it would go on within 1 ms
+    assert disks.recorder.copy_left == SIZE // 2
+    disks.recorder.rest_at(0)
+    copy(table, disks, shadow)
+    assert shadow.path.read_bytes() == adapter.hypervisor.volumes(info)["disk"].read_bytes()
+
+
+ENGINE = """
+import sys
+from pathlib import Path
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+disks = EmbeddedHypervisor("primary", Path(sys.argv[1])).attach(int(sys.argv[2])).disks
+disks.recorder.begin()
+disks.watch()
+disks.copy(0, disks.recorder.written_after(0, 0))
+print("ready", flush=True)
+sys.stdin.read()
+"""
+
+
+def test_the_death_of_an_engine_ends_recording_and_the_guest_writes_on(adapter: Adapter, tmp_path: Path) -> None:
+    info = adapter.guest(LOAD, disk=SIZE)
+    with dying_engine(ENGINE, tmp_path, info):
+        pass
+    wait_step(info, toolstack.look(info).step + 1000)
+    domain, table = adapter.attach(info)
+    disks, shadow = disks_of(domain), Shadow(tmp_path / "shadow", SIZE)
+    assert (disks.recorder.lost, disks.recorder.copy_left) == (False, 0)
+    copy(table, disks, shadow)
+    closed, step = epoch(table, disks)
+    shadow.take(disks.recorder, closed)
+    assert_equal(adapter, info, step, shadow.path)
+
+
+def test_a_record_that_is_half_full_is_told_and_a_full_one_does_not_stop_the_guest(
+    adapter: Adapter, tmp_path: Path
+) -> None:
+    info = adapter.guest("disk:2000@1", disk=SIZE)
+    domain, table = adapter.attach(info)
+    disks, shadow = disks_of(domain), Shadow(tmp_path / "shadow", SIZE)
+    copy(table, disks, shadow)
+    if select.select([disks], [], [], 0)[0]:
+        os.eventfd_read(disks.fileno())  # the copy has filled it, too
+    shadow.take(disks.recorder, epoch(table, disks)[0])  # each epoch tells once
+    assert select.select([disks], [], [], PATIENCE)[0]
+    assert not disks.recorder.lost
+    os.eventfd_read(disks.fileno())
+    deadline = time.monotonic() + PATIENCE
+    while not disks.recorder.lost:
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    with pytest.raises(RecordsLostError):
+        disks.recorder.take(disks.recorder.close_epoch())
+    wait_step(info, toolstack.look(info).step + 1000)
+    copy(table, disks, shadow)
+    closed, step = epoch(table, disks)
+    shadow.take(disks.recorder, closed)
+    assert_equal(adapter, info, step, shadow.path)

@@ -1,0 +1,453 @@
+"""What a guest sends by real interfaces leaves in order, once its epoch is released, and never before."""
+
+from __future__ import annotations
+
+import random
+import socket
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.native.library import lib
+from checkpointd.net import state, tc
+from checkpointd.net.buffer import NetworkOutput
+from checkpointd.util.errors import HypervisorError
+from tests.support.processes import until
+from tests.support.rigs.network import CLIENT, CLIENT6, CLIENT_MAC, GUEST_MAC, Network, frame, next_text
+
+LIMIT = 1 << 20  # bytes
+
+
+@pytest.fixture
+def guest(net: Network) -> Iterator[socket.socket]:
+    """The guest's side, which sends nothing but what the test does."""
+    net.guest.silence()
+    with net.guest.wire() as packets:
+        yield packets
+
+
+@pytest.fixture
+def client(net: Network) -> Iterator[socket.socket]:
+    with net.client.wire() as packets:
+        packets.settimeout(60)
+        yield packets
+
+
+@pytest.fixture
+def protect(net: Network, tmp_path: Path) -> Iterator[Callable[..., NetworkOutput]]:
+    """Makes the output buffer of an engine, and ends its threads after the test."""
+    made = []
+
+    def make(*names: str) -> NetworkOutput:
+        output = NetworkOutput(names or ["vif1.0"], path(tmp_path), LIMIT, uuid="8a5e", domid=1, name="web")
+        made.append(output)
+        return output
+
+    yield make
+    for output in made:
+        output.close()
+
+
+def path(directory: Path) -> Path:
+    return state.path_of(directory, 1)
+
+
+def has(output: NetworkOutput, held: int) -> bool:
+    return output.stats().held_packets == held
+
+
+def end_epoch(output: NetworkOutput, held: int) -> int:
+    """Do what a pause does, by the table of csrc/output.h, once so many frames are held. Returns the epoch's number."""
+    until(lambda: has(output, held), f"{held} frames")
+    return int(lib.ck_hold_close(output._attached().state))
+
+
+def as_before(net: Network, name: str = "vif1.0") -> bool:
+    """Whether nothing of ours is left in dom0."""
+    index = tc.index_of(name)
+    assert index is not None
+    return not tc.has_qdisc(index) and "ck" not in net.dom0.ip("-brief link show type tun")
+
+
+def test_frames_pass_at_once_until_the_first_epoch(
+    net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
+) -> None:
+    output = protect()
+    guest.send(frame(b"before"))
+    assert next_text(client) == b"before"
+    output.hold()
+    guest.send(frame(b"held"))
+    closed = end_epoch(output, held=1)
+    assert output.stats().shut
+    output.release(closed)
+    assert next_text(client) == b"held"
+    output.open()
+    output.close()
+    output.close()
+    assert as_before(net)
+    guest.send(frame(b"after"))
+    assert next_text(client) == b"after"
+
+
+def test_ten_epochs_are_open_at_once_and_released_in_bunches(
+    protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
+) -> None:
+    output = protect()
+    output.hold()
+    closed = []
+    for epoch in range(10):
+        for number in range(3):
+            guest.send(frame(b"%d.%d" % (epoch, number)))
+        closed.append(end_epoch(output, held=3 * (epoch + 1)))
+    expected = [b"%d.%d" % (epoch, number) for epoch in range(10) for number in range(3)]
+    seen: list[bytes] = []
+    for acked in (0, 3, 4, 9):
+        output.release(closed[acked])
+        seen += [next_text(client) for _ in range(3 * (acked + 1) - len(seen))]
+        until(partial(has, output, 3 * (9 - acked)), "all that was released has left")
+    assert seen == expected
+
+
+def next_of_guest(client: socket.socket) -> bytes:
+    """Return the next frame from the guest that the client gets."""
+    while True:
+        received = client.recv(70_000)
+        if received[6:12] == bytes.fromhex(GUEST_MAC.replace(":", "")):
+            return received
+
+
+def passed(net: Network, client: socket.socket) -> list[bytes]:
+    """Return the guest's frames that the client has got by now. Dom0 sends a last one, which comes behind them."""
+    with net.dom0.wire("uplink") as packets:
+        packets.send(frame(b"the last"))
+    return list(iter(lambda: next_of_guest(client), frame(b"the last")))
+
+
+def test_every_protocol_is_held_and_leaves_in_order(
+    net: Network, protect: Callable[..., NetworkOutput], client: socket.socket
+) -> None:
+    for address in (CLIENT, CLIENT6):
+        net.guest.ip(f"neighbour add {address} lladdr {CLIENT_MAC} dev eth0")
+    net.guest.ip("route add default dev eth0")  # for the group
+    output = protect()
+    output.hold()
+    assert output._attached().flush(60)  # what the guest's kernel has sent before
+    passed(net, client)
+    expected: list[bytes] = []
+
+    def send(by: socket.socket, to: str, text: bytes) -> None:
+        """Send a packet and wait until it is held, so that its place is certain."""
+        before = output.stats().held_packets
+        by.sendto(text, (to, 7)) if to else by.send(text)
+        until(lambda: output.stats().held_packets > before, f"{text!r} is held")
+
+    with (
+        net.guest.socket_of(socket.AF_INET, socket.SOCK_DGRAM) as four,
+        net.guest.socket_of(socket.AF_INET6, socket.SOCK_DGRAM) as six,
+        net.guest.wire() as raw,
+    ):
+        for packets, to in ((four, CLIENT), (six, CLIENT6), (four, "224.0.0.251"), (six, "ff05::fb")):
+            send(packets, to, to.encode())
+            expected.append(to.encode())
+        # The guest asks who has these addresses: by ARP, and by neighbour discovery.
+        for packets, to in ((four, "10.0.0.9"), (six, "fd00::9")):
+            send(packets, to, b"")
+            expected.append(socket.inet_pton(packets.family, to))
+        for text, vlan in ((b"a kind of its own", None), (b"in a VLAN", 7)):
+            send(raw, "", frame(text, vlan))
+            expected.append(text)
+    assert passed(net, client) == []
+    output.release(lib.ck_hold_close(output._attached().state))
+    seen: list[bytes] = []
+    while expected[-1] not in seen:
+        received = next_of_guest(client)
+        seen += [text for text in expected if text in received]
+    assert seen == expected
+
+
+@pytest.mark.parametrize("interface", ["eth0", "eth0.7"])
+def test_tcp_leaves_whole_and_in_large_frames(
+    net: Network, protect: Callable[..., NetworkOutput], client: socket.socket, interface: str
+) -> None:
+    if interface != "eth0":
+        for host, number in ((net.guest, 1), (net.client, 2)):
+            try:
+                host.ip(f"link add link eth0 name {interface} type vlan id 7")
+            except subprocess.CalledProcessError:
+                pytest.skip("this kernel has no interfaces for VLANs")
+            host.ip(f"link set {interface} up")
+            host.ip(f"address add 10.0.7.{number}/24 dev {interface}")
+    address = CLIENT if interface == "eth0" else "10.0.7.2"
+    data = random.Random(7).randbytes(4 << 20)
+    output = protect()
+    output.hold()
+    done = threading.Event()
+
+    def take_epochs() -> None:
+        while not done.wait(0.002):
+            output.release(lib.ck_hold_close(output._attached().state))
+
+    def send() -> None:
+        with net.guest.socket_of(socket.AF_INET, socket.SOCK_STREAM) as sender:
+            sender.connect((address, 7))
+            sender.sendall(data)
+
+    with net.client.socket_of(socket.AF_INET, socket.SOCK_STREAM) as listener, ThreadPoolExecutor() as threads:
+        listener.bind((address, 7))
+        listener.listen()
+        listener.settimeout(60)
+        engine, sender = threads.submit(take_epochs), threads.submit(send)
+        try:
+            with listener.accept()[0] as receiver, receiver.makefile("rb") as stream:
+                received = stream.read()
+        finally:
+            done.set()
+        sender.result()
+        engine.result()
+    assert received == data
+    client.settimeout(0)
+    assert largest(client) > 10_000  # bytes; the wire takes 1514
+
+
+def largest(packets: socket.socket) -> int:
+    """The size of the largest frame that a packet socket has received."""
+    sizes = [0]
+    with suppress(BlockingIOError):
+        while True:
+            sizes.append(packets.recv_into(bytearray(1), 0, socket.MSG_TRUNC))
+    return max(sizes)
+
+
+def test_under_load_no_frame_comes_before_the_release_of_its_epoch(
+    protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
+) -> None:
+    """Each frame has a number. So it is known at the end of an epoch which frames belong to later ones."""
+    last = 5_000
+    output = protect()
+    output.hold()
+    sent = released = 0  # the highest number that the guest may have sent, and that may leave
+    done = threading.Event()
+
+    def send() -> None:
+        nonlocal sent
+        for number in range(last):
+            sent = number
+            guest.send(frame(b"%d" % number))
+        sent = last
+        while not done.wait(0.001):  # frames may be lost, as on any network
+            guest.send(frame(b"%d" % last))
+
+    def take_epochs() -> None:
+        nonlocal released
+        on_their_way: list[tuple[int, int]] = []
+        while not done.wait(0.001):
+            closed = lib.ck_hold_close(output._attached().state)
+            on_their_way.append((closed, sent))
+            if len(on_their_way) > 3:
+                closed, released = on_their_way.pop(0)
+                output.release(closed)
+
+    seen: list[int] = []
+    early: list[int] = []
+    with ThreadPoolExecutor() as threads:
+        engine, sender = threads.submit(take_epochs), threads.submit(send)
+        try:
+            while last not in seen[-1:]:
+                seen.append(int(next_text(client)))
+                if seen[-1] > released:
+                    early.append(seen[-1])
+        finally:
+            done.set()
+        sender.result()
+        engine.result()
+    assert early == []
+    assert seen == sorted(seen)
+
+
+def test_frames_may_be_larger_than_usual(
+    net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
+) -> None:
+    for host, name in ((net.guest, "eth0"), (net.dom0, "vif1.0"), (net.dom0, "uplink"), (net.client, "eth0")):
+        host.ip(f"link set {name} mtu 9000")
+    protect()
+    guest.send(frame(b"x" * 9000))
+    assert next_text(client) == b"x" * 9000
+
+
+def test_the_hold_outlasts_what_happens_to_the_interface(
+    net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
+) -> None:
+    output = protect()
+    output.hold()
+    guest.send(frame(b"first"))
+    end_epoch(output, held=1)
+    for change in ("link set vif1.0 nomaster", "link set vif1.0 master br0", "link set vif1.0 down"):
+        net.dom0.ip(change)
+    net.dom0.ip("link set vif1.0 name web0")
+    net.dom0.ip("link set web0 up")
+    until(lambda: "UP" in net.guest.ip("-brief link show eth0").split(), "the guest's carrier")
+    guest.send(frame(b"second"))
+    closed = end_epoch(output, held=2)
+    assert passed(net, client) == []
+    output.release(closed)
+    assert [next_text(client), next_text(client)] == [b"first", b"second"]
+    assert output.dropped() == {"web0": 0}
+    output.open()
+    output.close()
+    assert as_before(net, "web0")
+
+
+def test_the_order_is_kept_across_interfaces(
+    net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
+) -> None:
+    net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
+    output = protect("vif1.0", "vif1.1")
+    output.hold()
+    net.guest.silence()
+    said = output.stats().held_packets  # by the new interface, before it was silenced
+    with net.guest.wire("eth1") as other:
+        for number in range(6):
+            (guest, other)[number % 2].send(frame(b"%d" % number))
+            closed = end_epoch(output, held=said + number + 1)
+    output.release(closed)
+    assert [next_text(client) for _ in range(6)] == [b"%d" % number for number in range(6)]
+
+
+def test_a_new_interface_is_shut_before_it_is_led_to_the_gate(
+    net: Network, protect: Callable[..., NetworkOutput], client: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    output = protect()
+    output.hold()
+    net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
+    net.guest.silence()
+    passed(net, client)
+    with net.guest.wire("eth1") as packets:
+        made = tc.make_tap
+
+        def make_tap(index: int) -> tc.Tap:
+            packets.send(frame(b"too early"))
+            return made(index)
+
+        monkeypatch.setattr(tc, "make_tap", make_tap)
+        output.follow(["vif1.0", "vif1.1"])
+        held = output.stats().held_packets
+        packets.send(frame(b"held"))
+        closed = end_epoch(output, held=held + 1)
+        output.follow(["vif1.0"])  # not named any more, and still there
+        output.release(closed)
+        assert next_text(client) == b"held"
+    net.dom0.ip("link del vif1.1")
+    output.follow(["vif1.0"])
+    assert output.dropped() == {"vif1.0": 0}
+    assert output.stats().shut
+
+
+@pytest.mark.parametrize(
+    "removed",
+    [
+        "tc qdisc delete dev vif1.0 clsact",
+        "tc filter delete dev vif1.0 ingress pref 1",
+        "ip link delete ck0",
+        "ip link set ck0 down",
+        "tc qdisc delete dev ck0 clsact",
+        "tc filter delete dev ck0 ingress pref 1",
+        "tc filter delete dev ck0 egress pref 1",
+    ],
+)
+def test_what_others_remove_is_put_back(
+    net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket, removed: str
+) -> None:
+    output = protect()
+    output.hold()
+    net.dom0.run(*removed.split())
+    assert output.dropped() == {"vif1.0": 0}
+    output.follow(["vif1.0"])
+    output.follow(["vif1.0"])
+    assert output.stats().repairs == 1
+    guest.send(frame(b"held"))
+    output.release(end_epoch(output, held=1))
+    assert next_text(client) == b"held"
+    output.open()
+    output.close()
+    assert as_before(net)
+
+
+def test_a_new_interface_is_shut_even_if_the_note_cannot_be_written(
+    net: Network, protect: Callable[..., NetworkOutput], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
+    net.plug(net.guest, "vif1.2", "eth2", "00:16:3e:00:00:04")
+    output = protect("vif1.0", "vif1.1")
+    output.hold()
+    net.dom0.ip("link delete vif1.1")
+    with monkeypatch.context() as full:
+        full.setattr(state, "store", Mock(side_effect=HypervisorError("no space left")))
+        with pytest.raises(HypervisorError, match="no space left"):
+            output.follow(["vif1.0", "vif1.2"])
+    index = tc.index_of("vif1.2")
+    assert index is not None
+    assert tc.is_held(index)
+
+
+def test_the_next_engine_holds_an_interface_that_was_renamed(
+    net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
+) -> None:
+    first = protect()
+    first.hold()
+    first.close()
+    for change in ("vif1.0 down", "vif1.0 name web0", "web0 up"):
+        net.dom0.ip(f"link set {change}")
+    until(lambda: "UP" in net.guest.ip("-brief link show eth0").split(), "the guest's carrier")
+    output = protect("vif1.0")
+    guest.send(frame(b"held"))
+    output.release(end_epoch(output, held=1))
+    assert next_text(client) == b"held"
+
+
+def test_a_guest_may_have_no_interface_at_first(
+    net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
+) -> None:
+    output = protect("vif7.0")
+    output.hold()
+    assert output.dropped() == {}
+    output.follow(["vif7.0", "vif1.0"])
+    guest.send(frame(b"held"))
+    output.release(end_epoch(output, held=1))
+    assert next_text(client) == b"held"
+
+
+def test_a_routed_interface_is_held_like_a_bridged_one(net: Network, protect: Callable[..., NetworkOutput]) -> None:
+    """Dom0 is the guest's router, and takes only frames for its own MAC address."""
+    net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03", bridged=False)
+    net.dom0.ip("address add 10.1.0.254/24 dev vif1.1")
+    net.guest.ip("address add 10.1.0.1/24 dev eth1")
+    output = protect("vif1.1")
+    output.hold()
+    with (
+        net.dom0.socket_of(socket.AF_INET, socket.SOCK_DGRAM) as dom0,
+        net.guest.socket_of(socket.AF_INET, socket.SOCK_DGRAM) as guest,
+    ):
+        dom0.bind(("10.1.0.254", 7))
+        guest.sendto(b"routed", ("10.1.0.254", 7))
+        until(lambda: output.stats().held_packets, "the guest's question for the address")
+        assert "10.1.0.1 " not in net.dom0.ip("neighbour")  # dom0 has not heard it
+        output.open()
+        dom0.settimeout(60)
+        assert dom0.recv(9) == b"routed"
+
+
+def test_what_does_not_fit_is_dropped_and_counted_by_interface(
+    protect: Callable[..., NetworkOutput], guest: socket.socket
+) -> None:
+    output = protect()
+    output.hold()
+    while not output.dropped()["vif1.0"]:
+        guest.send(frame(bytes(1000)))
+    assert output.stats().held_bytes <= LIMIT

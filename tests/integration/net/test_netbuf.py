@@ -1,0 +1,180 @@
+"""Frames of real interfaces are held in the gate, and leave whole and in order once they are released."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from checkpointd.native.library import ffi
+from checkpointd.native.netbuf import Gate
+from checkpointd.net import tc
+from checkpointd.net.base import OutputStats
+from tests.support.processes import PATIENCE, until
+from tests.support.rigs.network import CLIENT, CLIENT_MAC, GUEST_MAC, Network, network
+
+KIND = b"\x88\xb5"  # an ethertype for experiments (IEEE 802), which nobody else here uses
+LIMIT = 1 << 20  # bytes
+SO_RCVBUFFORCE = 33  # <asm-generic/socket.h>
+
+
+class Guest:
+    """A guest whose interfaces are led through a gate, a client beside it, and the engine's part in the pause."""
+
+    def __init__(self, net: Network, gate: Gate) -> None:
+        self.net, self.gate = net, gate
+        with net.guest.entered():  # by itself it then sends nothing, and frames can be counted
+            Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1", encoding="ascii")
+        self.take_in("vif1.0")
+        self.card, self.client = net.guest.wire(), net.client.wire()
+        self.client.settimeout(PATIENCE)
+        self.client.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 64 << 20)  # whatever is released at once
+
+    def take_in(self, name: str) -> tc.Tap:
+        index = tc.index_of(name)
+        assert index is not None
+        tap = tc.make_tap(index)
+        self.gate.add(name, tap.fd)
+        tc.lead(index, tap.index)
+        return tap
+
+    def send(self, text: str, card: socket.socket | None = None) -> None:
+        addresses = bytes.fromhex((CLIENT_MAC + GUEST_MAC).replace(":", ""))
+        (card or self.card).send(addresses + KIND + text.encode().ljust(46, b"\0"))
+
+    def received(self, count: int) -> list[str]:
+        texts: list[str] = []
+        while len(texts) < count:
+            frame = self.client.recv(2048)
+            if frame[12:14] == KIND:
+                texts.append(frame[14:].rstrip(b"\0").decode())
+        return texts
+
+    def pause(self) -> int:
+        closed = ffi.new("uint64_t *")
+        output = ffi.cast("struct ck_output *", self.gate.table)
+        assert output.close(output.self, closed) == 0
+        return int(closed[0])
+
+    @property
+    def stats(self) -> OutputStats:
+        return OutputStats.of(self.gate.state)
+
+    def wait_held(self, frames: int) -> None:
+        until(lambda: self.stats.held_packets == frames, f"{frames} frames held")
+
+
+@pytest.fixture
+def guest() -> Iterator[Guest]:
+    gate = Gate(LIMIT)
+    with network() as net, net.dom0.entered():
+        made = Guest(net, gate)
+        yield made
+        gate.close()
+        made.card.close()
+        made.client.close()
+
+
+def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(guest: Guest) -> None:
+    guest.send("open")
+    assert guest.received(1) == ["open"]
+    guest.gate.hold()
+    for epoch in range(1, 11):
+        for i in range(3):
+            guest.send(f"{epoch} {i}")
+        guest.wait_held(3 * epoch)
+        assert guest.pause() == epoch
+    for first, last in ((1, 1), (2, 5), (6, 6), (7, 10)):
+        guest.gate.release(last)
+        assert guest.received(3 * (last - first + 1)) == [f"{n} {i}" for n in range(first, last + 1) for i in range(3)]
+        assert guest.gate.flush(PATIENCE)
+        assert guest.stats.held_packets == 3 * (10 - last)
+    assert guest.stats.released_packets == 31
+
+
+def test_the_first_frame_of_an_epoch_tells_that_output_waits(guest: Guest) -> None:
+    guest.gate.hold()
+    for _ in range(2):
+        guest.send("waits")
+        assert select.select([guest.gate], [], [], PATIENCE)[0]
+        os.read(guest.gate.fileno(), 8)
+        guest.pause()
+
+
+def test_frames_of_64_kib_stay_whole(guest: Guest) -> None:
+    """A guest leaves it to its card to cut TCP's data into segments, and to fill in checksums."""
+    data = os.urandom(8 << 20)
+    listener = guest.net.client.socket_of(socket.AF_INET, socket.SOCK_STREAM)
+    sender = guest.net.guest.socket_of(socket.AF_INET, socket.SOCK_STREAM)
+    with listener, sender:
+        listener.bind((CLIENT, 0))
+        listener.listen()
+        sender.connect(listener.getsockname())
+        receiver, _ = listener.accept()
+        sending = threading.Thread(target=sender.sendall, args=(data,))
+        sending.start()
+        with receiver:
+            assert receiver.recv(len(data), socket.MSG_WAITALL) == data
+        sending.join()
+    assert guest.stats.released_packets < len(data) / 10_000  # so most were far larger than the 1500 of the wire
+
+
+def test_what_does_not_fit_is_dropped_and_counted_by_interface(guest: Guest) -> None:
+    guest.gate.hold()
+    sent = LIMIT // 50
+    for i in range(sent):
+        guest.send(str(i))
+    until(lambda: guest.stats.held_packets + guest.stats.dropped_packets == sent, "every frame held or counted")
+    held = guest.stats.held_packets
+    assert guest.stats.held_bytes <= LIMIT
+    assert guest.gate.dropped() == {"vif1.0": sent - held}
+    assert held < sent
+    guest.gate.open()
+    assert guest.received(held) == [str(i) for i in range(held)]
+    guest.send("goes on")
+    assert guest.received(1) == ["goes on"]
+
+
+def test_interfaces_come_and_go_while_others_send(guest: Guest) -> None:
+    guest.net.plug(guest.net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
+    with guest.net.guest.wire("eth1") as second:
+        for how in ("removed", "deleted"):
+            tap = guest.take_in("vif1.1")
+            guest.gate.hold()
+            guest.send("first")
+            guest.wait_held(1)
+            guest.send("second", second)
+            guest.wait_held(2)
+            guest.send("third")
+            guest.wait_held(3)
+            if how == "removed":
+                guest.gate.remove("vif1.1")
+            else:
+                guest.net.dom0.ip(f"link delete {tc.name_of(tap.index)}")
+            guest.gate.open()
+            assert guest.received(2) == ["first", "third"]
+            assert guest.gate.flush(PATIENCE)
+            if how == "deleted":
+                assert guest.gate.dropped() == {"vif1.0": 0, "vif1.1": 1}
+                guest.gate.remove("vif1.1")
+    assert guest.stats.dropped_packets == 2
+    assert guest.gate.dropped() == {"vif1.0": 0}
+
+
+def test_a_tap_that_was_down_carries_frames_again(guest: Guest) -> None:
+    (tap,) = (name for _, name in socket.if_nameindex() if name.startswith("ck"))
+    guest.gate.hold()
+    guest.send("lost")
+    guest.wait_held(1)
+    guest.net.dom0.ip(f"link set {tap} down")
+    guest.gate.open()
+    assert guest.gate.flush(PATIENCE)
+    assert guest.gate.dropped() == {"vif1.0": 1}
+    guest.net.dom0.ip(f"link set {tap} up")
+    guest.send("carried")
+    assert guest.received(1) == ["carried"]

@@ -1,0 +1,178 @@
+"""The kernel leads a guest's frames to a tap, and fails closed."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.native import redirect
+from checkpointd.net import tc
+from checkpointd.net.rtnetlink import EGRESS, INGRESS, Netlink
+from checkpointd.net.tc import Filter
+from tests.support.processes import until
+from tests.support.rigs.network import KIND, Network, frame, network, next_text
+
+
+def next_of(tap: tc.Tap) -> bytes:
+    """The next of our frames in the tap, with its header."""
+    while True:
+        read = os.read(tap.fd, 70_000)
+        if read[tc.HEADER + 12 : tc.HEADER + 14] == KIND:
+            return read
+
+
+@pytest.fixture
+def guest(net: Network) -> Iterator[socket.socket]:
+    with net.guest.wire() as packets:
+        yield packets
+
+
+@pytest.fixture
+def client(net: Network) -> Iterator[socket.socket]:
+    with net.client.wire() as packets:
+        packets.settimeout(60)
+        yield packets
+
+
+@contextmanager
+def tap_of(index: int) -> Iterator[tc.Tap]:
+    tap = tc.make_tap(index)
+    try:
+        yield tap
+    finally:
+        os.close(tap.fd)
+
+
+def vif() -> int:
+    index = tc.index_of("vif1.0")
+    assert index is not None
+    return index
+
+
+def test_frames_go_to_the_tap_and_on_only_from_there(guest: socket.socket, client: socket.socket) -> None:
+    with tap_of(vif()) as tap:
+        tc.lead(vif(), tap.index)
+        guest.send(frame(b"one"))
+        guest.send(frame(b"two"))
+        first, second = next_of(tap), next_of(tap)
+        os.write(tap.fd, second)
+        assert next_text(client) == b"two"
+        os.write(tap.fd, first)
+        assert next_text(client) == b"one"
+
+
+def test_a_tap_that_has_gone_lets_nothing_out_for_ever(guest: socket.socket, client: socket.socket) -> None:
+    with tap_of(vif()) as tap:
+        tc.lead(vif(), tap.index)
+    guest.send(frame(b"nobody there"))
+    with tap_of(vif()):  # another tap does not take its place
+        guest.send(frame(b"nobody there either"))
+        tc.lead(vif(), None)
+        guest.send(frame(b"shut"))
+        tc.let_pass(vif())
+        guest.send(frame(b"passes"))
+        assert next_text(client) == b"passes"
+
+
+def test_a_new_tap_takes_the_place_of_the_old_one(guest: socket.socket) -> None:
+    with tap_of(vif()) as old, tap_of(vif()) as new:
+        tc.lead(vif(), old.index)
+        guest.send(frame(b"old"))
+        tc.lead(vif(), new.index)
+        guest.send(frame(b"new"))
+        assert b"old" in next_of(old)
+        assert b"new" in next_of(new)
+
+
+def test_what_the_host_itself_sends_is_not_taken_for_the_guests(net: Network, guest: socket.socket) -> None:
+    """Some programs, such as those for LLDP, send by every interface that they find."""
+    with tap_of(vif()) as tap:
+        tc.lead(vif(), tap.index)
+        name = tc.name_of(tap.index)
+        assert name is not None
+        with net.dom0.wire(name) as packets:
+            packets.send(frame(b"the host's"))
+        guest.send(frame(b"the guest's"))
+        assert b"the guest's" in next_of(tap)
+
+
+def test_a_tap_needs_no_write_to_the_kernels_settings(
+    guest: socket.socket, client: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """systemd makes /proc/sys read-only for the primary's unit (ProtectKernelTunables)."""
+    monkeypatch.setattr(Path, "write_text", Mock(side_effect=OSError(errno.EROFS, "Read-only file system")))
+    with tap_of(vif()) as tap:
+        tc.lead(vif(), tap.index)
+        guest.send(frame(b"one"))
+        os.write(tap.fd, next_of(tap))
+        assert next_text(client) == b"one"
+
+
+def test_our_filter_is_known_by_what_it_does(net: Network) -> None:
+    assert (tc.filters(vif()), tc.has_qdisc(vif()), tc.is_held(vif())) == ([], False, False)
+    tc.lead(vif(), None)
+    assert tc.filters(vif()) == [Filter(1, "bpf", "checkpointd:shut")]
+    assert tc.is_held(vif())
+    with tap_of(vif()) as tap:
+        tc.lead(vif(), tap.index)
+        assert tc.filters(vif()) == [Filter(1, "bpf", f"checkpointd:{tap.index}")]
+    assert tc.is_held(vif())
+    tc.let_pass(vif())
+    assert not tc.is_held(vif())
+    tc.clear(vif(), clsact=True)
+    assert not tc.has_qdisc(vif())
+    tc.clear(vif(), clsact=True)  # nothing is left, and nothing happens
+
+
+@pytest.mark.parametrize(("qdisc", "side"), [("clsact", "ingress"), ("clsact", "egress"), ("ingress", "ingress")])
+def test_filters_of_others_stay_as_they_were(net: Network, qdisc: str, side: str) -> None:
+    net.dom0.tc(f"qdisc add dev vif1.0 {qdisc}")
+    with Netlink() as netlink:
+        program = redirect.pass_program()
+        netlink.put_program(vif(), {"ingress": INGRESS, "egress": EGRESS}[side], 7, program, "theirs")
+        os.close(program)
+    before = net.dom0.tc(f"filter show dev vif1.0 {side}")
+    assert "theirs" in before
+    tc.lead(vif(), None)
+    assert tc.filters(vif())[0].ours
+    tc.clear(vif(), clsact=True)
+    assert net.dom0.tc(f"filter show dev vif1.0 {side}") == before
+
+
+def test_an_interface_that_is_gone_is_an_error_with_a_name(net: Network) -> None:
+    index = vif()
+    net.dom0.ip("link del vif1.0")
+    assert (tc.index_of("vif1.0"), tc.name_of(index)) == (None, None)
+    with pytest.raises(OSError, match="No such device") as raised:
+        tc.lead(index, None)
+    assert raised.value.errno == errno.ENODEV
+
+
+def test_a_program_that_the_kernel_refuses_is_told_in_its_words(monkeypatch: pytest.MonkeyPatch) -> None:
+    network().close()  # skips without root
+
+    class Full:
+        @staticmethod
+        def ck_redirect_pass(log: object, size: int) -> int:
+            return -errno.EACCES
+
+    monkeypatch.setattr(redirect, "lib", Full)
+    with pytest.raises(PermissionError, match="no eBPF program: Permission denied"):
+        redirect.pass_program()
+
+
+def test_what_a_tap_has_no_room_for_is_counted(net: Network, guest: socket.socket) -> None:
+    net.guest.silence()
+    with tap_of(vif()) as tap:
+        net.dom0.ip(f"link set {tc.name_of(tap.index)} txqueuelen 2")
+        tc.lead(vif(), tap.index)
+        for _ in range(5):
+            guest.send(frame(b"too many"))
+        until(lambda: tc.overflow(tap.index) == 3, "three frames too many")

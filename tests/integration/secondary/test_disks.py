@@ -1,0 +1,185 @@
+"""A guest's disks on a whole secondary: they go from epoch to epoch with its memory, and to whoever runs it next."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.admin import overrides
+from checkpointd.secondary.disk import DirectFile
+from checkpointd.secondary.machine import State
+from checkpointd.util.domain import EndReason
+from checkpointd.util.errors import FenceError, OwnershipError
+from checkpointd.wire import messages as m
+from tests.support.fakes.disk_writes import written, zeroed
+from tests.support.processes import until
+from tests.support.rigs.secondary import INFO, Engine, Lab, lab_in
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+MIB = 1 << 20
+SIZE = 4 * MIB
+GUEST = replace(INFO, disks={"xvda": SIZE})
+X, Y = b"x" * 512, b"y" * 512
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Lab]:
+    (tmp_path / "xvda").write_bytes(bytes(SIZE))
+    with lab_in(tmp_path) as lab:
+        yield lab
+
+
+def volume(lab: Lab) -> bytes:
+    return (lab.directory / "xvda").read_bytes()[:512]
+
+
+def protected(lab: Lab) -> Engine:
+    """An engine whose second epoch, with X at the disk's beginning, is acked."""
+    engine = lab.engine(info=GUEST)
+    assert engine.wait(m.Welcome).disks.epoch == 0, "all has to be copied"
+    engine.send(engine.frames(1, {}, final=False, writes=zeroed(0, 0, SIZE)))
+    engine.wait(m.Ack)
+    engine.send(engine.frames(1, {1: 1}, part=1))
+    engine.wait(m.Committed)
+    engine.send(engine.frames(2, {1: 2}, writes=written(0, 0, X, 2)))
+    engine.wait(m.Committed, 2)
+    return engine
+
+
+def test_a_guest_goes_on_with_its_disks_as_they_were_at_its_last_epoch(lab: Lab) -> None:
+    engine = protected(lab)
+    engine.send(engine.frames(3, {1: 3}, final=False, writes=written(0, 0, Y, 3)))
+    engine.wait(m.Ack, 4)
+    engine.close()
+    lab.secondary.wait_state(State.ACTIVE)
+    ((_, memory, _),) = lab.secondary.hypervisor.started
+    assert (memory[4096], volume(lab)) == (2, X)
+
+
+def test_the_primary_learns_which_epoch_is_on_stable_storage(lab: Lab) -> None:
+    engine = protected(lab)
+    until(lambda: any(isinstance(got, m.Echo) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
+    assert volume(lab) == X
+    engine.close()
+    lab.restart_secondary(silence=60 * 10**9)
+    until(lambda: (lab.secondary.domain()["disks"] or {}).get("epoch") == 2, "what is left")
+    assert lab.secondary.domain()["state"] == State.WAITING
+    again = lab.engine(session=8, info=GUEST, first_epoch=3)
+    disks = again.wait(m.Welcome).disks
+    assert disks.epoch == 2
+    assert disks.baselines[0].points == ((engine.wait(m.Welcome).disks.session, 2, 2),)
+    assert disks.session != disks.baselines[0].points[0].session
+
+
+def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_overwritten_only_after_discard(lab: Lab) -> None:
+    engine = protected(lab)
+    until(lambda: any(isinstance(got, m.Echo) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
+    engine.close()
+    lab.secondary.close()
+    (lab.directory / "xvda").write_bytes(b"?" * SIZE)
+    lab.restart_secondary(silence=60 * 10**9)
+    until(lambda: (lab.secondary.domain()["disks"] or {}).get("state") == "unknown", "a look at what is left")
+    refused = lab.engine(session=8, info=GUEST)
+    assert refused.wait(m.Refused).code == "split-brain"
+    assert volume(lab) == b"?" * 512
+    refused.close()
+    overrides.discard(overrides.find(lab.directory, GUEST.uuid, None, lambda _: True))
+    again = lab.engine(session=9, info=GUEST)
+    assert again.wait(m.Welcome).disks.epoch == 0, "all has to be compared"
+
+
+def test_session_volume_that_a_process_writes_to_is_refused(lab: Lab) -> None:
+    with (lab.directory / "xvda").open("r+b"):  # without a lock, as a loop device has it
+        assert "is in use by process" in lab.engine(info=GUEST).wait(m.Refused).text
+
+
+@pytest.mark.parametrize("all_written", [True, False])
+def test_what_a_guest_wrote_before_it_powered_off_is_here_once_that_is_answered(lab: Lab, all_written: bool) -> None:
+    engine = protected(lab)
+    engine.send(engine.frames(3, {}, final=False, writes=written(0, 0, Y, 3)))
+    engine.wait(m.Ack, 4)
+    engine.control.send(m.End(EndReason.POWEROFF, all_written))
+    engine.wait(m.Retired)
+    if all_written:
+        assert volume(lab) == Y
+    else:
+        until(lambda: volume(lab) == X, "the last whole epoch")
+
+
+def test_a_guest_without_a_volume_here_is_refused_with_its_output_open(lab: Lab) -> None:
+    (lab.directory / "xvda").unlink()
+    engine = lab.engine(info=GUEST)
+    refused = engine.wait(m.Refused)
+    assert refused.code == "disks"
+    assert "xvda is for the guest's disk xvda, and it is missing here" in refused.text
+    assert engine.wait(m.Welcome).replica_epoch is None
+    lab.secondary.wait_state(State.RETIRED)
+
+
+def test_a_copy_that_does_not_fit_the_journal_costs_the_old_epoch(lab: Lab) -> None:
+    lab.restart_secondary(disk_journal=MIB)
+    protected(lab).close()
+    engine = lab.engine(session=8, info=GUEST)
+    assert engine.wait(m.Welcome).disks.epoch > 0
+    for part in range(3):
+        data = b"".join(written(0, (2 * part + half) * MIB // 2, Y * 1000, 5) for half in (0, 1))
+        engine.send(engine.frames(5, {}, part=part, final=False, writes=data))
+        engine.wait(m.Ack, part + 1)
+    assert "more to its disks than the journal" in lab.secondary.wait_state(State.SYNCING)["reason"]
+    engine.send(engine.frames(5, {1: 5}, part=3))
+    engine.wait(m.Committed)
+    lab.secondary.wait_state(State.STANDBY)
+    assert volume(lab) == Y
+
+
+@pytest.mark.parametrize("copying", [True, False])
+def test_a_guest_lost_with_its_host_while_its_memory_is_copied_anew_starts_from_its_disks(
+    lab: Lab, copying: bool
+) -> None:
+    """Its users had waited for --hold-limit, so the replica of its memory was dropped."""
+    engine = protected(lab)
+    engine.control.send(m.Retire("its users waited for too long", keep_pages=True))
+    engine.wait(m.Retired)
+    if copying:
+        engine = lab.engine(session=8, info=GUEST)
+        engine.wait(m.Welcome)
+        engine.send(engine.frames(5, {1: 5}, final=False))
+        engine.wait(m.Ack)
+    service = lab.secondary.service
+
+    def released() -> bool:
+        try:
+            service.release(GUEST.uuid, "an operator starts the guest from its disks", replica=False)
+        except OwnershipError:
+            return False
+        return True
+
+    with pytest.raises(FenceError):
+        service.failover(GUEST.uuid)
+    if copying:
+        assert not released(), "its primary is connected"
+    for each in lab.engines:
+        each.close()
+    until(released, "the release of its volumes")
+    report = overrides.promote_disks(overrides.find(lab.directory, GUEST.uuid, None, lambda _: True))
+    assert "the disks of epoch 2," in report.data
+    assert volume(lab) == X
+
+
+def test_volumes_that_fail_in_a_copy_end_protection_with_a_reason(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = lab.engine(info=GUEST)
+    engine.wait(m.Welcome)
+
+    def fail(file: DirectFile, *_: object) -> None:
+        raise OSError(5, "Input/output error")
+
+    monkeypatch.setattr(DirectFile, "write", fail)
+    engine.send(engine.frames(1, {}, final=False, writes=zeroed(0, 0, SIZE)))
+    assert "Input/output error" in engine.wait(m.FullCopyWanted).reason
+    again = lab.engine(session=8, info=GUEST)
+    assert "Input/output error" in again.wait(m.Refused).text

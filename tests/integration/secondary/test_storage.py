@@ -1,0 +1,282 @@
+"""Storage administration on a running secondary: replaced volumes, hanging storage, backups and growth."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from checkpointd.block import stall
+from checkpointd.secondary.disk import freeze, monitor
+from checkpointd.secondary.disk.recovery import recover
+from checkpointd.secondary.machine import State
+from checkpointd.util.errors import StateError, VolumeError
+from checkpointd.wire import messages as m
+from tests.support.fakes.disk_writes import written, zeroed
+from tests.support.processes import until
+from tests.support.rigs.secondary import INFO, Engine, Lab, lab_in
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+MIB = 1 << 20
+SIZE = 4 * MIB
+GUEST = replace(INFO, disks={"xvda": SIZE})
+X, Y = b"x" * 512, b"y" * 512
+NEVER_NS = 10**15
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Path:
+    (tmp_path / "xvda").write_bytes(bytes(SIZE))
+    return tmp_path / "xvda"
+
+
+@pytest.fixture
+def lab(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
+    monkeypatch.setattr(monitor, "INTERVAL_NS", 10_000_000)
+    monkeypatch.setattr(freeze, "LEASE_NS", NEVER_NS)
+    monkeypatch.setattr(freeze, "START_TIMEOUT", 600)
+    with lab_in(volume.parent) as lab:
+        yield lab
+
+
+def commit(engine: Engine, epoch: int, writes: bytes) -> None:
+    engine.send(engine.frames(epoch, {1: epoch}, writes=writes))
+    engine.wait(m.Committed, epoch)
+
+
+def await_echo(engine: Engine, wanted: Callable[[m.Echo], bool]) -> None:
+    until(lambda: any(isinstance(got, m.Echo) and wanted(got) for got in list(engine.got)), "such an ECHO")
+
+
+def protect(lab: Lab) -> Engine:
+    """Return an engine whose epoch 2, with X at the start of the disk, is on the secondary's volume."""
+    engine = lab.engine(info=GUEST)
+    engine.wait(m.Welcome)
+    commit(engine, 1, zeroed(0, 0, SIZE))
+    commit(engine, 2, written(0, 0, X, 2))
+    await_echo(engine, lambda echo: echo.synced_epoch == 2)
+    return engine
+
+
+# ---------------------------------------------------------------- identity
+
+
+def replace_by_copy(volume: Path) -> None:
+    os.replace(shutil.copy(volume, f"{volume}.new"), volume)
+
+
+def modify(volume: Path) -> None:
+    """Change a sector that no sample covers."""
+    before = volume.stat().st_mtime_ns
+    with volume.open("r+b", buffering=0) as file:
+        until(lambda: os.pwrite(file.fileno(), Y, 3 * MIB) and volume.stat().st_mtime_ns != before, "a new mtime")
+
+
+CHANGES: dict[str, Callable[[Path], object]] = {
+    "replaced": replace_by_copy,
+    "removed": lambda volume: volume.unlink(),
+    "shrunk": lambda volume: os.truncate(volume, SIZE - MIB),
+    "modified": modify,
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_volume_changed_during_session_drops_the_replica(lab: Lab, volume: Path, change: str) -> None:
+    engine = protect(lab)
+    CHANGES[change](volume)
+    assert str(volume) in engine.wait(m.FullCopyWanted).reason
+    assert str(volume) in lab.secondary.domain()["not_ready"]
+    engine.close()
+    lab.secondary.close()
+    assert not lab.secondary.hypervisor.started
+    with (
+        pytest.raises(StateError, match=r"missing|replaced, shrunk or modified"),
+        recover(lab.directory, INFO.uuid, {"xvda": volume}),
+    ):
+        pass
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_volume_changed_just_before_failover_fences_nothing(
+    lab: Lab, volume: Path, change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor.VolumeMonitor, "tick", lambda *_: None)
+    engine = protect(lab)
+    CHANGES[change](volume)
+    engine.close()
+    until(lambda: "not fenced" in (reason := lab.secondary.domain()["reason"]) and str(volume) in reason, "a refusal")
+    assert not lab.secondary.hypervisor.started
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_forced_failover_from_changed_volume_is_refused(
+    lab: Lab, volume: Path, change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor.VolumeMonitor, "tick", lambda *_: None)
+    engine = protect(lab)
+    CHANGES[change](volume)
+    engine.close()
+    until(lambda: str(volume) in lab.secondary.domain()["reason"], "a refusal")
+    with pytest.raises(VolumeError, match=f"{volume}.*checkpointd discard {INFO.uuid}"):
+        lab.secondary.service.failover(INFO.uuid)
+
+
+def test_volume_replaced_after_fence_starts_only_once_it_is_back(
+    lab: Lab, volume: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor.VolumeMonitor, "tick", lambda *_: None)
+    monkeypatch.setattr(monitor.VolumeMonitor, "before_fence", lambda _: "")
+    engine = protect(lab)
+    original = volume.rename(f"{volume}.original")
+    shutil.copy(original, volume)
+    engine.close()
+    until(lambda: "was replaced" in lab.secondary.domain()["reason"], "a refusal")
+    assert not lab.secondary.hypervisor.started
+    original.replace(volume)
+    lab.secondary.wait_state(State.ACTIVE)
+
+
+# ---------------------------------------------------------------- growth
+
+
+def test_volume_grown_during_session_keeps_the_replica(lab: Lab, volume: Path) -> None:
+    engine = protect(lab)
+    os.truncate(volume, 2 * SIZE)
+    await_echo(engine, lambda echo: echo.capacities == (2 * SIZE,))
+    commit(engine, 3, written(0, 0, Y, 3))
+    engine.close()
+    lab.secondary.wait_state(State.ACTIVE)
+    assert volume.read_bytes()[:512] == Y
+
+
+@pytest.mark.parametrize("secondary_first", [False, True])
+def test_disk_grown_between_sessions_keeps_its_epoch(lab: Lab, volume: Path, secondary_first: bool) -> None:
+    engine = protect(lab)
+    engine.control.send(m.Retire("resize"))
+    engine.wait(m.Retired)
+    engine.close()
+    if secondary_first:
+        os.truncate(volume, 3 * SIZE)
+    grown = lab.engine(session=8, info=replace(GUEST, disks={"xvda": 2 * SIZE}))
+    assert grown.wait(m.Welcome).disks.epoch == 2
+    grown.send(grown.frames(3, {1: 3}, writes=written(0, 2 * SIZE - 512, Y, 3)))
+    await_echo(grown, lambda echo: echo.synced_epoch == 3)
+    content = volume.read_bytes()
+    assert (content[:512], content[2 * SIZE - 512 : 2 * SIZE]) == (X, Y)
+
+
+# ---------------------------------------------------------------- hanging storage
+
+
+@contextmanager
+def hanging(monkeypatch: pytest.MonkeyPatch, volume: Path) -> Iterator[None]:
+    """Block each write to the volume during a `with` block, and have it count as a stall once it has begun."""
+    resumed, pwritev = threading.Event(), os.pwritev
+
+    def blocked(fd: int, *more: Any) -> int:
+        if os.path.samestat(os.fstat(fd), volume.stat()) and not resumed.is_set():
+            monkeypatch.setattr(stall, "LIMIT", 0)
+            resumed.wait()
+        return pwritev(fd, *more)
+
+    monkeypatch.setattr(os, "pwritev", blocked)
+    try:
+        yield
+    finally:
+        monkeypatch.setattr(stall, "LIMIT", NEVER_NS)
+        resumed.set()
+
+
+def test_storage_hangs_is_reported_and_delays_the_fence(
+    lab: Lab, volume: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = protect(lab)
+    with hanging(monkeypatch, volume):
+        commit(engine, 3, written(0, 0, Y, 3))
+        await_echo(engine, lambda echo: echo.stalled)
+        assert f"I/O to {volume} has hung" in lab.secondary.domain()["not_ready"]
+        commit(engine, 4, written(0, 512, Y, 4))
+        engine.close()
+        until(lambda: "not fenced" in lab.secondary.domain()["reason"], "a postponed fence")
+    lab.secondary.wait_state(State.ACTIVE)
+    assert volume.read_bytes()[:1024] == 2 * Y
+
+
+def test_storage_hangs_with_full_journal_releases_the_primary(
+    lab: Lab, volume: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab.restart_secondary(disk_journal=MIB, silence=NEVER_NS // 10**4)
+    engine = protect(lab)
+    with hanging(monkeypatch, volume):
+        commit(engine, 3, written(0, 0, Y, 3))
+        await_echo(engine, lambda echo: echo.stalled)
+        commit(engine, 4, written(0, MIB, Y * 1024, 4))
+        engine.send(engine.frames(5, {1: 5}, writes=written(0, 2 * MIB, Y * 1024, 5)))
+        assert engine.wait(m.Refused).code == "storage"
+        engine.close()
+        retry = lab.engine(session=8, info=GUEST)
+        assert retry.wait(m.Refused).code == "storage"
+        retry.close()
+    assert lab.engine(session=9, info=GUEST).wait(m.Welcome).disks.epoch == 4
+
+
+# ---------------------------------------------------------------- backups
+
+
+class Backup:
+    """A client of `disk freeze`."""
+
+    def __init__(self, lab: Lab, timeout_ns: int = freeze.MAX_TIMEOUT_NS) -> None:
+        self._orders = lab.secondary.service.disk_orders()
+        self.frozen = self._orders["freeze"](INFO.uuid, timeout_ns)
+
+    def thaw(self) -> None:
+        self._orders["thaw"](INFO.uuid, self.frozen["token"])
+
+
+def test_freeze_epochs_continue_and_the_volume_is_unchanged(lab: Lab, volume: Path) -> None:
+    engine = protect(lab)
+    backup = Backup(lab)
+    assert backup.frozen["epoch"] == 2
+    with pytest.raises(StateError, match="already frozen"):
+        Backup(lab)
+    commit(engine, 3, written(0, 0, Y, 3))
+    os.truncate(volume, 2 * SIZE)  # the check that notices this runs after any sync of epoch 3
+    await_echo(engine, lambda echo: echo.capacities == (2 * SIZE,))
+    assert volume.read_bytes()[:512] == X
+    backup.thaw()
+    await_echo(engine, lambda echo: echo.synced_epoch == 3)
+
+
+@pytest.mark.parametrize("cause", ["timeout", "renew", "journal", "failover"])
+def test_freeze_ended_early_is_reported_as_inconsistent(
+    lab: Lab, volume: Path, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab.restart_secondary(disk_journal=MIB)
+    engine = protect(lab)
+    if cause == "renew":
+        monkeypatch.setattr(freeze, "LEASE_NS", 0)
+    backup = Backup(lab, 1 if cause == "timeout" else freeze.MAX_TIMEOUT_NS)
+    commit(engine, 3, written(0, 0, Y * 1024, 3))
+    if cause == "journal":
+        commit(engine, 4, written(0, MIB, Y * 1024, 4))
+    if cause == "failover":
+        engine.close()
+        lab.secondary.wait_state(State.ACTIVE)
+    until(lambda: volume.read_bytes()[:512] == Y, "epoch 3 on the volume")
+    with pytest.raises(StateError, match=f"{cause}.*may be inconsistent"):
+        backup.thaw()
+
+
+def test_freeze_during_first_copy_is_refused(lab: Lab) -> None:
+    lab.engine(info=GUEST).wait(m.Welcome)
+    with pytest.raises(StateError, match="no consistent replica"):
+        Backup(lab)

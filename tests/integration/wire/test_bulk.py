@@ -1,0 +1,244 @@
+"""The bulk link: credit, lost connections, and fairness to heartbeats."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.util.errors import WireError
+from checkpointd.wire.bulk_client import CREDIT, BulkLink
+from checkpointd.wire.frames import HEADER_BYTES, FrameError, Header, Kind
+from checkpointd.wire.peers import Peer, Sent
+from checkpointd.wire.server import _BULK_TURN
+from checkpointd.wire.sockets import Endpoint
+from tests.support.processes import until
+from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, pages, wire_rig
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+
+@pytest.fixture
+def rig(tmp_path: Path) -> Iterator[Rig]:
+    with wire_rig(tmp_path) as rig:
+        yield rig
+
+
+def end(sequence: int, epoch: int = 1) -> Header:
+    return Header(Kind.PART_END, SESSION, TERM, epoch, 0, sequence, length=16)
+
+
+def finish(rig: Rig, link: BulkLink, sequence: int, epoch: int = 1) -> None:
+    """End the part, and wait until the secondary has all of it."""
+    assert link.send(end(sequence, epoch), bytes(16), timeout_s=LIMIT_S)
+    assert link.flush(LIMIT_S)
+    rig.secondary.on_its_thread(lambda: None)  # the acceptor confirms a frame before it hands it over
+
+
+def test_memory_may_be_written_as_soon_as_it_is_sent(rig: Rig) -> None:
+    link = rig.bulk()
+    memory = bytearray(MIB)
+    for number in range(32):
+        memory[:] = bytes([number + 1]) * MIB
+        assert link.send(pages(number), memory, timeout_s=LIMIT_S)
+    finish(rig, link, 32)
+    arrived = [
+        (header.sequence, bytes(payload[:1]), len(set(payload))) for _, header, payload in rig.secondary.bulk[:-1]
+    ]
+    assert arrived == [(n, bytes([n + 1]), 1) for n in range(32)]
+
+
+def stalled(rig: Rig) -> threading.Event:
+    """The secondary takes one frame, and no other before this is set."""
+    go = threading.Event()
+    rig.secondary.before_bulk = lambda: assert_true(go.wait(LIMIT_S))
+    return go
+
+
+def assert_true(value: bool) -> None:
+    assert value
+
+
+def send_until_full(link: BulkLink) -> int:
+    """How many frames were taken."""
+    memory, sent = bytes(MIB), 0
+    while sent < 500 and link.send(pages(sent), memory, timeout_s=0.5):
+        sent += 1
+    return sent
+
+
+def test_no_more_is_on_its_way_than_the_credit(rig: Rig) -> None:
+    go = stalled(rig)
+    link = rig.bulk()
+    sent = send_until_full(link)
+    # The first one was confirmed before the secondary stood still.
+    assert sent == 1 + CREDIT // (MIB + HEADER_BYTES)
+    assert link._unconfirmed <= CREDIT
+    assert link.confirmed == MIB + HEADER_BYTES
+    assert not link.trouble
+    go.set()
+    finish(rig, link, sent)
+    assert link.confirmed == sent * (MIB + HEADER_BYTES) + 16 + HEADER_BYTES
+
+
+def test_a_confirmation_waits_for_room_and_confirms_all_before_it(rig: Rig) -> None:
+    secondary = rig.secondary
+    link = rig.bulk()
+    finish(rig, link, 0)
+    peer = secondary.bulk[0][0]
+    digests = Header(Kind.DIGESTS, SESSION, TERM, length=8 + MIB)
+
+    def is_full() -> bool:
+        return secondary.acceptor.send_bulk(peer, digests, bytes(8 + MIB)) is Sent.FULL
+
+    until(lambda: all(secondary.on_its_thread(is_full) for _ in range(3)), "no room for an answer")
+    assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S)
+    assert link.send(end(1, epoch=2), bytes(16), timeout_s=LIMIT_S)
+    until(lambda: len(secondary.bulk) == 3, "all frames")
+    assert link.flush(LIMIT_S)
+    assert link.confirmed == MIB + 2 * 16 + 3 * HEADER_BYTES
+
+
+def test_each_large_frame_is_confirmed_by_itself(rig: Rig) -> None:
+    """A slow link takes seconds for one, and the shipper gives up what is not confirmed for so long."""
+    link = rig.bulk()
+    size = MIB // 2  # a frame that was reduced
+    for sequence in range(4):
+        assert link.send(pages(sequence, length=size), bytes(size), timeout_s=LIMIT_S)
+    finish(rig, link, 4)
+    assert [bool(header.flags) for _, header, _ in rig.secondary.bulk] == [True] * 5
+
+
+def test_many_small_frames_are_confirmed_together(rig: Rig) -> None:
+    link = rig.bulk()
+    for sequence in range(50):
+        assert link.send(pages(sequence, length=4096), bytes(4096), timeout_s=LIMIT_S)
+    finish(rig, link, 50)
+    assert [header.sequence for _, header, _ in rig.secondary.bulk if header.flags] == [50]
+
+
+def test_what_was_given_up_does_not_come_later(rig: Rig) -> None:
+    go = stalled(rig)
+    link = rig.bulk()
+    sent = send_until_full(link)
+    link.close()
+    assert link.flush(0.0), "nothing is under way any more"
+    assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S)
+    go.set()
+    finish(rig, link, 1, epoch=2)
+    finish(rig, link, 0, epoch=3)
+    # Frames of the old connection may be taken after those of the new one; their epochs tell them apart.
+    for epoch, most in ((1, sent), (2, 2)):
+        taken = [header.sequence for _, header, _ in rig.secondary.bulk if header.epoch == epoch]
+        assert taken == list(range(len(taken))), "whole frames in order"
+        assert len(taken) <= most
+    assert not rig.secondary.errors
+    assert not rig.secondary.fatal
+
+
+def test_a_connection_that_is_lost_ends_what_was_under_way_and_nothing_else(rig: Rig) -> None:
+    endpoint, _, proxy = rig.proxied()
+    link = rig.bulk(endpoint)
+    assert link.send(pages(0), bytes(MIB), timeout_s=LIMIT_S)
+    finish(rig, link, 1)
+    proxy.cut()
+    proxy.heal()
+    assert link._monitor is not None
+    assert link._monitor.poll(int(LIMIT_S * 1000)), "the end of the connection"
+    assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S), "nobody waited for anything"
+    finish(rig, link, 1, epoch=2)
+    proxy.freeze()
+    assert link.send(pages(0, epoch=3), bytes(MIB), timeout_s=LIMIT_S)
+    proxy.cut()
+    proxy.heal()
+    with pytest.raises(WireError, match="lost the connection"):
+        link.flush(LIMIT_S)
+    assert link.send(pages(0, epoch=3), bytes(MIB), timeout_s=LIMIT_S)
+    finish(rig, link, 1, epoch=3)
+
+
+def test_the_secondary_is_found_where_the_control_connection_is(rig: Rig) -> None:
+    """No name server is asked: one that hangs would hold up all that is sent."""
+    control = rig.link()
+    control.hello(HELLO)
+    until(lambda: rig.delivered, "welcome")
+    assert control.peer_address == "127.0.0.1"
+    elsewhere = replace(rig.endpoint, host="nobody.invalid")
+    link = BulkLink(rig.peers, elsewhere, rig.primary_keys.own(), lambda: control.peer_address)
+    rig.stack.callback(link.close)
+    assert link.connect(LIMIT_S), link.trouble
+
+
+def test_what_is_asked_for_is_given_up_with_its_connection(rig: Rig) -> None:
+    endpoint, _, proxy = rig.proxied()
+    link = rig.bulk(endpoint)
+    assert link.send(Header(Kind.DIGESTS_WANTED, SESSION, TERM), timeout_s=LIMIT_S)
+    assert link.flush(LIMIT_S)
+    proxy.cut()
+    with pytest.raises(WireError, match="lost the connection"):
+        link.receive(LIMIT_S)
+
+
+def test_a_bulk_frame_is_checked_before_it_is_sent(rig: Rig) -> None:
+    link = rig.bulk()
+    with pytest.raises(FrameError, match="length"):
+        link.send(pages(0), bytes(16), timeout_s=LIMIT_S)
+
+
+def test_a_port_where_nobody_listens_is_named(rig: Rig) -> None:
+    link = rig.bulk(Endpoint("127.0.0.1", rig.endpoint.key, rig.endpoint.control_port, 2))
+    assert not link.send(pages(0, length=16), bytes(16), timeout_s=0.1)
+    assert "no connection to 127.0.0.1:2" in link.trouble
+
+
+def test_digests_come_back_to_who_asked(rig: Rig) -> None:
+    link = rig.bulk()
+    assert link.send(Header(Kind.DIGESTS_WANTED, SESSION, TERM), timeout_s=LIMIT_S)
+    until(lambda: rig.secondary.bulk, "the question")
+    peer, header, payload = rig.secondary.bulk[0]
+    assert (header.kind, payload.nbytes) == (Kind.DIGESTS_WANTED, 0)
+    answer = bytes(8) + bytes(range(32))
+    digests = Header(Kind.DIGESTS, SESSION, TERM, flags=1, length=len(answer))
+    acceptor = rig.secondary.acceptor
+    assert rig.secondary.on_its_thread(lambda: acceptor.send_bulk(peer, digests, answer)) is Sent.YES
+    assert link.receive(LIMIT_S) == (digests, answer)
+    assert link.receive(0.0) is None
+
+    def flood() -> Sent:
+        own = Header(Kind.DIGESTS, SESSION, TERM, length=8 + MIB)
+        for _ in range(300):
+            if (sent := acceptor.send_bulk(peer, own, bytes(8 + MIB))) is not Sent.YES:
+                break
+        return sent
+
+    assert rig.secondary.on_its_thread(flood) is Sent.FULL
+    gone = Peer(peer.key, b"nobody")
+    assert rig.secondary.on_its_thread(lambda: acceptor.send_bulk(gone, digests, answer)) is Sent.GONE
+
+
+def test_a_heartbeat_waits_for_no_more_than_one_turn_of_bulk(rig: Rig) -> None:
+    secondary = rig.secondary
+    waited = threading.Event()
+
+    def hold() -> None:  # on the acceptor's thread: until a heartbeat lies there and bulk, too
+        if not waited.is_set():
+            for socket in (secondary.acceptor._control, secondary.acceptor._bulk):
+                assert socket.poll(int(LIMIT_S * 1000))
+            waited.set()
+            secondary.order.clear()
+
+    bulk = rig.bulk()
+    assert bulk.send(pages(0, length=16), bytes(16), timeout_s=LIMIT_S)
+    until(lambda: secondary.bulk, "a first frame")
+    secondary.before_bulk = hold
+    link = rig.link()
+    for sequence in range(1, 15):
+        assert bulk.send(pages(sequence), bytes(MIB), timeout_s=LIMIT_S)
+    link.hello(HELLO)
+    until(lambda: len(secondary.bulk) == 15, "all frames")
+    assert "control" in secondary.order
+    assert secondary.order.index("control") <= _BULK_TURN

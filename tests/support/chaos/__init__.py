@@ -1,0 +1,1 @@
+"""Fault injection: kills, power cuts, partitions and random operators."""

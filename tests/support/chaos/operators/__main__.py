@@ -1,0 +1,48 @@
+"""Play one seed, in namespaces of its own, and print what came of it as one JSON object."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+from tests.support import ROOT
+from tests.support.chaos.operators.campaign import Campaign
+from tests.support.chaos.operators.machines import BOX
+from tests.support.chaos.operators.storage import StorageCampaign
+
+INSIDE = "--inside"
+
+
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.operators", description=__doc__)
+    parser.add_argument("directory", type=Path, help="new, with a short path: sockets are made there")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--minutes", type=float, default=1.0)
+    parser.add_argument("--bursts", type=int, help="most of them")
+    parser.add_argument("--storage", type=int, metavar="N", help="run the storage operator instead, for N operations")
+    parser.add_argument("--plant", action="store_true", help="with --storage: ignore ancestry, until a write is lost")
+    parser.add_argument(INSIDE, action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_args(arguments)
+    if not options.inside:
+        command = [*BOX, sys.executable, "-m", "tests.support.chaos.operators", INSIDE, *arguments]
+        path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
+        return subprocess.run(command, check=False, env={**os.environ, "PYTHONPATH": path}).returncode
+    options.directory.mkdir(parents=True)
+    with (options.directory / "story").open("w", buffering=1) as story:
+        log = partial(print, file=story)
+        if options.storage:
+            result = StorageCampaign(options.directory, options.seed, log, plant=options.plant).run(options.storage)
+        else:
+            campaign = Campaign(options.directory, options.seed, log)
+            result = campaign.play(options.minutes * 60, options.bursts).document()
+    sys.stdout.write(json.dumps(result) + "\n")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

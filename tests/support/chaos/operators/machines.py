@@ -1,0 +1,366 @@
+"""Hosts as namespaces: a network, processes, and directories of its own each, two cables, and a power switch.
+
+Call this in namespaces that are nobody else's (box() in this package): the cables' other ends are made there.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import uuid
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from checkpointd.daemon import control
+from checkpointd.daemon.registry import Entry
+from checkpointd.demo.rig import Daemon
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import CheckpointdError
+from tests.support.lab import requirements
+from tests.support.processes import PATIENCE, state_of, until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+PROGRAM = Path(sys.executable).with_name("checkpointd")
+# Starts a command with a network, mounts and processes of its own, which all end with it.
+BOX = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
+# Sizes of a host's disk and of the one with its guests' volumes, as mount has them. The first has keys, ownership
+# records, the host's history, and a journal and an undo log for each guest with a disk.
+DISK, VOLUMES = "32m", "256m"
+JOURNAL = "1MiB"  # for the writes of one guest, twice: a copy of a whole disk is larger
+BRIDGE = "hosts"  # between them; nobody else is on it
+# What a host does once it has power. Its first process lives as long as the pipe to its maker, and collects orphans.
+BOOT = """
+mount -t tmpfs run /run && mkdir -p /var/lib/checkpointd && mount --bind "$1" /var/lib/checkpointd || exit
+find "$5" -mindepth 2 -maxdepth 2 ! -name '*.disk' ! -name '*.disk.*' -exec rm -r {} + || exit
+install -d -m 700 /run/checkpointd /run/checkpointd/embedded && mount --bind "$5" /run/checkpointd/embedded || exit
+mount --bind "$2" /proc/sys/kernel/random/boot_id && echo mounted && read -r _ || exit
+ip link set lo up && ip addr add "$3" dev link && ip link set dev link up || exit
+ip addr add "$4" dev users && ip link set dev users up && echo up && read -r _
+"""
+# A token bucket that no packet fits in: the cable is cut in one direction only.
+DEAF = "rate 8bit burst 1 latency 1ms"
+
+
+def run(*words: str) -> None:
+    subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
+
+
+def impossible() -> str:
+    """Why no hosts can be made on this machine; "": they can. The one program that may be missing is installed."""
+    if os.geteuid():
+        return "hosts are namespaces with networks and mounts of their own, which only root can make"
+    if subprocess.run([*BOX, "true"], check=False, capture_output=True).returncode:
+        return "this machine, a container perhaps, lets root make no namespaces"
+    if not shutil.which("ip", path=requirements.PATH):
+        requirements.install(["iproute2"])
+    return ""
+
+
+def _try(*words: str) -> None:
+    """Run a command that may fail, because a cable can go with its host at any moment."""
+    subprocess.run(words, check=False, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+
+def is_gone(pid: int) -> bool:
+    """Whether the process has ended, collected by its parent or not."""
+    return state_of(pid) in ("", "Z", "X")
+
+
+def children(pid: int) -> list[int]:
+    with suppress(OSError):
+        return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    return []
+
+
+class Program:
+    """A command that runs on a host: what it says, and its process as seen from outside."""
+
+    def __init__(self, name: str, daemon: Daemon, host: Machine) -> None:
+        self.name = name
+        self.daemon = daemon
+        self.host = host
+        self._outer = daemon.process.pid  # of nsenter, which waits for the command
+        until(lambda: children(self._outer) or daemon.process.poll() is not None, f"{daemon.name} to start")
+        self.pid = next(iter(children(self._outer)), 0)
+
+    @property
+    def code(self) -> int | None:
+        """The process's exit code, once it has ended."""
+        return self.daemon.process.poll()
+
+    def signal(self, number: int) -> None:
+        """Signal the command, if it still runs."""
+        if self.code is None and self.pid:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+                if number == signal.SIGCONT:
+                    self.collect()
+
+    def collect(self) -> None:
+        """Let nsenter go on, which stops with its command, and has to collect it if that is dead."""
+        if self.code is None:
+            with suppress(ProcessLookupError):
+                os.kill(self._outer, signal.SIGCONT)
+
+    def state(self) -> str:
+        """The last that a primary told."""
+        if self.daemon.notify.fileno() >= 0:
+            self.daemon.catch_up()
+        states = [word for word in self.daemon.said if word.startswith("STATUS=")]
+        return states[-1].removeprefix("STATUS=") if states else ""
+
+    def is_ready(self) -> bool:
+        """Return whether the daemon has reported that it serves."""
+        self.state()
+        return "READY=1" in self.daemon.said
+
+    def text(self) -> str:
+        return self.daemon.log.read_text(errors="replace")
+
+
+class Machine(Closing):
+    """A host. When its power goes it keeps its disk (`directory`/state) and its guests' (`directory`/volumes), and
+    nothing else.
+    """
+
+    def __init__(self, name: str, number: int, directory: Path) -> None:
+        self.name = name
+        self.number = number
+        self.directory = directory / name
+        self.link = f"10.77.0.{number}"  # its address for the other hosts
+        self.users = f"10.78.{number}.2"  # and for the users of its guests
+        self.boot_id = ""
+        self.boots = 0
+        self.programs: list[Program] = []
+        self.executable = PROGRAM  # replaced to plant a bug
+        self._started = 0
+        self._power: subprocess.Popen[bytes] | None = None
+        self._init = 0
+        self.state_dir, self.volumes = self.directory / "state", self.directory / "volumes"
+        for path, size in ((self.state_dir, DISK), (self.volumes, VOLUMES)):
+            path.mkdir(mode=0o700, parents=True)
+            run("mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "disk", str(path))
+        (self.directory / "logs").mkdir()
+
+    # ------------------------------------------------------------ power
+
+    @property
+    def on(self) -> bool:
+        return bool(self._init) and not is_gone(self._init)
+
+    @property
+    def life(self) -> str:
+        """Names this boot of it."""
+        return f"{self.name}.{self.boots}"
+
+    def boot(self) -> None:
+        """Switch the host on. It must be off."""
+        assert not self.on, f"{self.name} is on"
+        self._clean_up()
+        self.boots += 1
+        self.boot_id = str(uuid.uuid4())
+        identity = self.directory / "boot_id"
+        identity.write_text(self.boot_id + "\n")
+        self._power = subprocess.Popen(
+            [
+                *BOX,
+                *("bash", "-c", BOOT, "init", str(self.state_dir), str(identity)),
+                *(f"{self.link}/24", f"{self.users}/24", str(self.volumes)),
+            ],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+        )
+        self._hear("mounted")
+        (self._init,) = children(self._power.pid)
+        for port, inside in enumerate(("link", "users")):
+            cable = self.cable(inside)
+            mac = f"02:00:00:00:{self.number:02x}:{port:02x}"  # it keeps its network cards, so that others find it
+            peer = ("peer", "name", inside, "address", mac, "netns", str(self._init))
+            run("ip", "link", "add", cable, "type", "veth", *peer)
+            run("ip", "link", "set", cable, "up")
+        run("ip", "link", "set", self.cable("link"), "master", BRIDGE)
+        run("ip", "addr", "add", f"10.78.{self.number}.1/24", "dev", self.cable("users"))
+        assert self._power.stdin is not None
+        self._power.stdin.write(b"\n")
+        self._power.stdin.flush()
+        self._hear("up")
+
+    def _hear(self, word: str) -> None:
+        assert self._power is not None
+        assert self._power.stdout is not None
+        said = self._power.stdout.readline().decode().strip()
+        assert said == word, f"{self.name} does not boot: {said!r} instead of {word!r}"
+
+    def cut_power(self) -> None:
+        """Cut the host's power: all that ran there is gone when this returns. Idempotent, and for any thread."""
+        if self._init:
+            with suppress(ProcessLookupError):
+                os.kill(self._init, signal.SIGKILL)
+            until(self._is_off, f"the end of {self.name}")
+
+    def _is_off(self) -> bool:
+        """Whether its first process has ended, which is the last to do so."""
+        for program in list(self.programs):
+            program.collect()
+        return is_gone(self._init)
+
+    def _clean_up(self) -> None:
+        power, self._power, self._init = self._power, None, 0
+        if power is None:
+            return
+        power.communicate()
+        for program in self.programs:
+            program.daemon.process.wait(PATIENCE)
+            program.daemon.notify.close()
+        self.programs.clear()
+        for kind in ("link", "users"):
+            _try("ip", "link", "del", self.cable(kind))
+
+    def close(self) -> None:
+        self.cut_power()
+        self._clean_up()
+        run("umount", str(self.state_dir), str(self.volumes))
+
+    # ------------------------------------------------------------ processes
+
+    def start(self, name: str, *arguments: str, faults: str = "") -> Program:
+        """Run `checkpointd ARGUMENTS` there, with its default directories. `faults`: see checkpointd.util.failpoints.
+
+        On a host that is off it has ended at once.
+        """
+        self._started += 1
+        log = self.directory / "logs" / f"{self._started:04}-{name}.log"
+        address = self.directory / f"n{self._started}"
+        notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        notify.bind(str(address))
+        mine = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINTD_")}
+        mine["CHECKPOINTD_DISK_JOURNAL"] = JOURNAL
+        if faults:
+            mine["CHECKPOINTD_FAULTS"] = faults
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                ["nsenter", "-t", str(self._init), "-n", "-m", "-p", str(self.executable), *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                env={**mine, "NOTIFY_SOCKET": str(address), "PYTHONUNBUFFERED": "1"},
+            )
+        program = Program(name, Daemon(f"{name}@{self.name}", process, log, notify), self)
+        self.programs.append(program)
+        return program
+
+    def running(self, name: str) -> Program | None:
+        """The oldest program of this name that lives."""
+        return next((p for p in self.programs if p.name == name and p.code is None), None)
+
+    def call(self, name: str, *arguments: str, timeout: float = PATIENCE) -> tuple[int, str]:
+        """Run such a command to its end: its exit code, and what it said."""
+        program = self.start(name, *arguments)
+        try:
+            code = program.daemon.wait(timeout)
+        finally:
+            program.signal(signal.SIGKILL)
+        text = program.text()
+        self.programs.remove(program)
+        program.daemon.notify.close()
+        return code, text
+
+    def tracebacks(self) -> list[str]:
+        """The last line of each that was ever printed there, with the log that has it."""
+        found = []
+        for log in sorted((self.directory / "logs").iterdir()):
+            for text in log.read_text(errors="replace").split("Traceback (most recent call last)")[1:]:
+                error = next((line for line in text.splitlines()[1:] if line and line[0] != " "), "")
+                found.append(f"{self.name}: {log.name}: {error}")
+        return found
+
+    def pids(self) -> Iterator[tuple[int, int]]:
+        """(here, there): the numbers of each process that runs there, except its first."""
+        try:
+            space = os.stat(f"/proc/{self._init}/ns/pid").st_ino
+        except OSError:
+            return  # it is off
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if os.stat(path / "ns" / "pid").st_ino == space and int(path.name) != self._init:
+                    text = (path / "status").read_text()
+                    inner = next(line for line in text.splitlines() if line.startswith("NSpid:")).split()[-1]
+                    yield int(path.name), int(inner)
+
+    def signal(self, pid: int, number: int) -> None:
+        """Signal any process of this host, by its number here."""
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+        for program in self.programs:
+            if program.pid == pid:
+                program.signal(number)
+
+    def signal_all(self, number: int) -> None:
+        for pid, _ in list(self.pids()):
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+        if number == signal.SIGCONT:
+            for program in self.programs:
+                program.signal(number)
+
+    def standing_by(self) -> dict[str, str]:
+        """Ask the secondary for the state of each of its guests, by UUID. {}: none answers."""
+        for path in self.files("run/checkpointd/daemons/secondary-*.json"):
+            with suppress(OSError, ValueError, CheckpointdError):
+                fields = json.loads(path.read_text())
+                del fields["schema"]
+                seen_from_here = str(path.with_name(Path(fields["orders"]).name))
+                status = control.ask(Entry(**{**fields, "orders": seen_from_here}), "status")
+                return {domain["uuid"]: domain["state"] for domain in status["domains"]}
+        return {}
+
+    def files(self, pattern: str) -> list[Path]:
+        """Files there, seen from here; none if it goes off meanwhile."""
+        with suppress(OSError):
+            return list(Path(f"/proc/{self._init}/root").glob(pattern))
+        return []
+
+    def forget_disk(self, uuid: str) -> None:
+        """Remove all that the host has of the disk of a guest that is lost."""
+        for path in (*self.volumes.glob(f"*/{uuid}.*"), *self.state_dir.glob(f"embedded/*/disks/{uuid}.*")):
+            path.unlink(missing_ok=True)
+
+    def fill_disk(self, *, full: bool) -> None:
+        ballast = self.state_dir / "ballast"
+        ballast.unlink(missing_ok=True)
+        if full:
+            with suppress(OSError), ballast.open("wb", buffering=0) as file:
+                while file.write(bytes(4096)):
+                    pass
+
+    # ------------------------------------------------------------ cables
+
+    def cable(self, kind: str) -> str:
+        """Name the outer end of one of its two cables, `link` and `users`."""
+        return f"{kind}{self.number}"
+
+    def plug(self, kind: str, *, up: bool) -> None:
+        _try("ip", "link", "set", self.cable(kind), "up" if up else "down")
+
+    def shape(self, kind: str, bucket: str) -> None:
+        """Send all packets for this host through a token bucket; "": send them freely."""
+        where = ("dev", self.cable(kind), "root")
+        _try("tc", "qdisc", "del", *where)
+        if bucket:
+            _try("tc", "qdisc", "add", *where, "tbf", *bucket.split())
+
+
+def lay_cables() -> None:
+    """Lay the bridge that connects all hosts."""
+    run("ip", "link", "set", "lo", "up")
+    run("ip", "link", "add", BRIDGE, "type", "bridge")
+    run("ip", "link", "set", BRIDGE, "up")

@@ -1,0 +1,86 @@
+"""Writes the documents that are made from others or from the code (`deploy/docs`).
+
+The runbook as a web page lies beside the dashboard, so that the Prometheus that raises an alert also says what to do.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable
+from itertools import pairwise
+from pathlib import Path
+
+from markdown_it import MarkdownIt
+
+from tests.support import ROOT
+
+PAGE = """\
+<!DOCTYPE html>
+<!-- Made from docs/runbook.md by deploy/docs. -->
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width">
+<title>checkpointd: runbook</title>
+<style>
+:root {{ color-scheme: light dark }}
+body {{ max-width: 50em; margin: 0 auto; padding: 1em; font: 16px/1.45 system-ui, sans-serif }}
+h3 {{ margin-top: 3em }}
+td {{ padding: 2px 12px 2px 0; vertical-align: top }}
+:target {{ background: #fc04 }}
+</style>
+</head>
+<body>
+{}</body>
+</html>
+"""
+
+
+def anchor(heading: str) -> str:
+    """Return the name that GitHub gives to a heading."""
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+
+
+def runbook_page() -> str:
+    markdown = MarkdownIt().enable("table")
+    tokens = markdown.parse((ROOT / "docs" / "runbook.md").read_text(encoding="utf-8"))
+    for token, content in pairwise(tokens):
+        if token.type == "heading_open":
+            token.attrSet("id", anchor(content.content))
+    html = markdown.renderer.render(tokens, markdown.options, {})
+    # Other documents are not served there: their links become text.
+    return PAGE.format(re.sub(r'<a href="[^#][^"]*">(.*?)</a>', r"\1", html))
+
+
+def of_reference(what: str) -> Callable[[], str]:
+    def make() -> str:
+        from tests.support.docs import reference  # only now: it sets the defaults of root's daemons for this process
+
+        return str(getattr(reference, what)())
+
+    return make
+
+
+MADE: dict[str, Callable[[], str]] = {
+    "deploy/prometheus/consoles/checkpointd-runbook.html": runbook_page,
+    "docs/reference.md": of_reference("page"),
+    "deploy/checkpointd.toml": of_reference("example"),
+}
+
+
+def main(check: bool) -> int:
+    old = [path for path, make in MADE.items() if _read(ROOT / path) != make()]
+    for path in old:
+        print(f"{path}: {'is old, run deploy/docs' if check else 'written'}")
+        if not check:
+            (ROOT / path).write_text(MADE[path](), encoding="utf-8")
+    return int(check and bool(old))
+
+
+def _read(path: Path) -> str:
+    return path.read_text(encoding="utf-8") if path.exists() else ""
+
+
+if __name__ == "__main__":
+    sys.exit(main("--check" in sys.argv[1:]))

@@ -1,0 +1,1 @@
+"""Test doubles for Xen, xl, disks and the kernel."""

@@ -1,0 +1,37 @@
+"""Makes WRITES payloads as a primary sends them, and stands in for the disks of a guest that has none."""
+
+from __future__ import annotations
+
+import struct
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.guest.consent import Consent
+from checkpointd.secondary.receive.budget import Budget
+
+
+def written(disk: int, offset: int, data: bytes, epoch: int = 1) -> bytes:
+    """One record of a WRITES payload. `epoch`: in the recorder's count."""
+    return struct.pack("<IIQQQ", disk, 0, offset, len(data), epoch) + data
+
+
+def zeroed(disk: int, offset: int, length: int, epoch: int = 1) -> bytes:
+    """One record of a write of zeros."""
+    return struct.pack("<IIQQQ", disk, 1, offset, length, epoch)
+
+
+def no_disks() -> GuestDisks:
+    return GuestDisks("", Path("/nowhere"), 0, Budget(0), lambda _: {}, undo_limit=0)
+
+
+def no_record() -> Consent:
+    """Return a Consent that permits every session, and stores nothing."""
+    return cast(
+        "Consent",
+        SimpleNamespace(
+            begin=lambda hello, _address, disks: disks.begin(hello.info, hello.term, hello.first_epoch),
+            end=lambda **_: None,
+        ),
+    )

@@ -1,0 +1,160 @@
+"""A guest's disks in memory, whose writes are recorded as whoever serves them does it (csrc/write_log.h)."""
+
+from __future__ import annotations
+
+import os
+import struct
+from typing import TYPE_CHECKING
+
+from checkpointd.native.library import ffi, lib
+from checkpointd.native.write_log import REGION_BYTES, Recorder, format_memory
+from checkpointd.primary.disk.checksums import Comparison
+from checkpointd.wire.messages import IN_MEMORY, Regions, RegionsWanted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from checkpointd.block.tracking.tracker import Tracker
+    from checkpointd.hypervisor.base import Disks
+    from checkpointd.native import DigestKey
+    from checkpointd.primary.disk.checksums import Read
+
+HEAD = struct.Struct("<IIQQQ")
+
+
+class Writer:
+    """The process that serves the disks, as far as the recorder knows it."""
+
+    def __init__(self, fd: int, wanted: int = -1) -> None:
+        out = ffi.new("struct ck_recorder **")
+        assert lib.ck_recorder_map(fd, wanted, out) == 0
+        self._recorder = ffi.gc(out[0], lib.ck_recorder_free)
+        self.state = lib.ck_recorder_state(self._recorder)
+
+    def write(self, disk: int, offset: int, data: bytes | int, patience_ns: int = 0) -> None:
+        """Write `data`, or as many zeros as it says."""
+        zeros = isinstance(data, int)
+        size = data if isinstance(data, int) else len(data)
+        lib.ck_recorder_put(self._recorder, disk, offset, size, ffi.NULL if zeros else data, patience_ns)
+
+
+def records(pieces: Iterable[memoryview]) -> list[tuple[int, int, bytes | int]]:
+    """Return disk, offset, and data or number of zeros of each record."""
+    found: list[tuple[int, int, bytes | int]] = []
+    for piece in pieces:
+        at = 0
+        while at < len(piece):
+            disk, flags, offset, size, _ = HEAD.unpack_from(piece, at)
+            at += HEAD.size
+            found.append((disk, offset, size if flags else bytes(piece[at : at + size])))
+            at += 0 if flags else -(-size // HEAD.size) * HEAD.size
+    return found
+
+
+class FakeDisks:
+    """The disks of one guest. A copy goes on only by copy_some()."""
+
+    def __init__(self, sizes: Iterable[int], ring_bytes: int = 2 << 20) -> None:
+        self.content = [bytearray(size) for size in sizes]
+        self._memory, self._wanted = os.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
+        format_memory(self._memory, [len(disk) for disk in self.content], ring_bytes)
+        self._writer = Writer(self._memory, self._wanted)
+        self.recorder = Recorder(self._memory)
+        self.trackers: dict[int, Tracker] = {}
+        self.late: list[tuple[int, int, bytes]] = []  # writes that are recorded, and still on their way to the disk
+        self.regions: list[tuple[int, int]] = []  # disk and region that are still to be copied
+
+    def write(self, disk: int, offset: int, data: bytes, *, late: bool = False) -> None:
+        """Write as the guest does. `late`: the write comes to the disk only with the next one, or with watch()."""
+        self._writer.write(disk, offset, data)
+        self.late.append((disk, offset, data))
+        if not late:
+            self.settle()
+
+    def settle(self) -> None:
+        """Let all writes that are on their way come to the disk."""
+        for disk, offset, data in self.late:
+            self.content[disk][offset : offset + len(data)] = data
+        self.late.clear()
+
+    def detach(self) -> None:
+        """The engine has gone, and its copy with it."""
+        self.regions = []
+        self._tell()
+
+    def watch(self) -> None:
+        self.settle()
+
+    def copy(self, disk: int, regions: Iterable[int]) -> None:
+        self.regions = sorted({(disk, region) for region in regions}.union(self.regions))
+        self._tell()
+
+    def read(self, disk: int, region: int) -> bytes:
+        return bytes(self.content[disk][region * REGION_BYTES : (region + 1) * REGION_BYTES])
+
+    def copy_some(self, regions: int = 1) -> None:
+        self.settle()
+        for disk, region in self.regions[:regions]:
+            self._writer.write(disk, region * REGION_BYTES, self.read(disk, region))
+        del self.regions[:regions]
+        self._tell()
+
+    def stall(self) -> None:
+        return None
+
+    def fileno(self) -> int:
+        return self._wanted
+
+    def close(self) -> None:
+        self.recorder.close()
+        os.close(self._memory)
+        os.close(self._wanted)
+
+    def _tell(self) -> None:
+        if self.regions:
+            self.recorder.copying(*self.regions[0])
+        self._writer.state.copy_left = len(self.regions) * REGION_BYTES
+
+
+class FakeReader:
+    """Reads disks for a comparison when a test wants it: read_some()."""
+
+    def __init__(self) -> None:
+        self.calls: list[Callable[[], Read | None]] = []
+
+    def do(self, call: Callable[[], Read | None]) -> None:
+        self.calls.append(call)
+
+    def close(self) -> None:
+        pass
+
+
+class FakeComparison(Comparison):
+    """Compares a guest's disks with a standby's, which answers when a test wants it."""
+
+    def __init__(self, disks: Disks, key: DigestKey) -> None:
+        self.asked: list[RegionsWanted] = []
+        self.reader = FakeReader()
+        self._key = key
+        super().__init__(disks, self.asked.append, self.reader)
+
+    def answer(
+        self, volumes: Sequence[bytes | bytearray], epoch: int = 0, waiting: Iterable[tuple[int, int]] = ()
+    ) -> None:
+        """Let the standby, which has these volumes, answer one question. `waiting`: disk and region of writes that it
+        has in memory.
+        """
+        if not self.asked:
+            return
+        wanted = self.asked.pop(0)
+        digests = []
+        for region in range(wanted.first, wanted.first + wanted.count):
+            there = volumes[wanted.disk][region * REGION_BYTES : (region + 1) * REGION_BYTES]
+            late = (wanted.disk, region) in waiting
+            digests.append(IN_MEMORY if late else self._key.digest(there))
+        self.heard(Regions(wanted.number, epoch, b"".join(digests)), self._key)
+
+    def read_some(self) -> None:
+        """Let the engine read the regions of one answer."""
+        if self.reader.calls and (read := self.reader.calls.pop(0)()):
+            self.read(read)

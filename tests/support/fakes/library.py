@@ -1,0 +1,46 @@
+"""Compiles what stands in for Xen or its libraries in tests, with the sources of the real thing beside it."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import runpy
+import shutil
+import subprocess
+import sysconfig
+from collections.abc import Iterable
+from pathlib import Path
+
+from tests.support import ROOT
+
+_PACKAGE = ROOT / "checkpointd"
+COMPILED = _PACKAGE.parent / ".state" / "fakes"
+CSRC = _PACKAGE / "csrc"
+XEN = _PACKAGE / "hypervisor" / "xen" / "csrc"
+declared = runpy.run_path(str(CSRC / "declared.py"))
+# struct ck_hypervisor and what it speaks of, as cffi takes them.
+TABLE: str = declared["table"]()
+FLAGS = ["-shared", "-fPIC", "-O2", "-g", "-std=gnu11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-pthread"]
+
+
+def compile_library(library: Path, sources: Iterable[Path], *includes: Path) -> Path:
+    """Make `library` of these C sources, which find headers in `includes` and where the real ones are.
+
+    The compiler works once for each content of the sources, for all processes of all runs.
+    """
+    sources, places = list(sources), (*includes, CSRC, XEN)
+    compiler = sysconfig.get_config_var("CC").split()[0]
+    command = [compiler, *FLAGS, *(f"-I{place}" for place in places), *map(str, sources)]
+    digest = hashlib.sha256("\0".join(command).encode())
+    for path in sorted({*sources, *(found for place in places for found in place.glob("*.[ch]"))}):
+        digest.update(path.read_bytes())
+    COMPILED.mkdir(parents=True, exist_ok=True)
+    kept = COMPILED / f"{library.stem}-{digest.hexdigest()}.so"
+    with (COMPILED / f"{library.stem}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not kept.exists():
+            fresh = kept.with_suffix(".new")
+            subprocess.run([*command, "-o", fresh], check=True)
+            fresh.rename(kept)
+    shutil.copy(kept, library)
+    return library

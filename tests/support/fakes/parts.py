@@ -1,0 +1,12 @@
+"""Whole parts of epochs as the assembler hands them over, without a budget that they count in."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.content import Part, Section
+
+
+def part(epoch: int, number: int = 0, content: dict[Section[Any], Any] | None = None, *, final: bool = True) -> Part:
+    return Part(epoch, number, final, Reservation(Budget(0)), content or {})

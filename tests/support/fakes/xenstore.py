@@ -1,0 +1,51 @@
+"""A xenstore that is a folder: `xenstore-read` and `xenstore-write`, as programs for PATH."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tests.support.fakes.scripts import script
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+READ = """
+for node; do
+    [ -f "$folder/$node" ] || { echo "xenstore-read: couldn't read path $node" >&2; exit 1; }
+    cat "$folder/$node"
+    echo
+done"""
+WRITE = """
+while [ $# -gt 1 ]; do
+    mkdir -p "$(dirname "$folder/$1")"
+    printf %s "$2" >"$folder/$1"
+    shift 2
+done"""
+
+
+class FakeXenstore:
+    """The programs are in `folder`/bin; put that first in PATH."""
+
+    def __init__(self, folder: Path) -> None:
+        self.programs = folder / "bin"
+        self._nodes = folder / "nodes"
+        self.programs.mkdir(parents=True)
+        for name, body in (("xenstore-read", READ), ("xenstore-write", WRITE)):
+            script(self.programs / name, f"folder='{self._nodes}'{body}")
+
+    def put(self, **nodes: str) -> None:
+        """Write nodes below the one of a disk, which libxl names BACKEND."""
+        for name, value in nodes.items():
+            self.write(f"{BACKEND}/{name}", value)
+
+    def write(self, node: str, value: str) -> None:
+        path = self._nodes / node.lstrip("/")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(value)
+
+    def read(self, node: str) -> str | None:
+        path = self._nodes / BACKEND / node
+        return path.read_text() if path.exists() else None
+
+
+BACKEND = "backend/vbd/4/51712"

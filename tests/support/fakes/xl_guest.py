@@ -1,0 +1,163 @@
+"""A guest whose epochs are made here and committed to a replica, for tests of the xl restorer on a fake host.
+
+Run as a program it is a life of the secondary that tests kill: `xl_guest.py FOLDER` (see live_and_die()).
+"""
+
+from __future__ import annotations
+
+import random
+import struct
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from checkpointd.ha.failover_log import Activations
+from checkpointd.ha.ownership import Activation, Phase
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.xen.restore.receiver import Limits
+from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
+from checkpointd.native import DigestKey
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.content import CONTEXT, DEVICES, GONE, PAGES, ZERO
+from checkpointd.secondary.replica import Replica
+from checkpointd.stream.bodies import TscInfo
+from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
+from checkpointd.stream.records import DomainType, RecordType
+from checkpointd.stream.writer import headers, record
+from checkpointd.util.proc import boot_id
+from tests.support.fakes.parts import part
+from tests.support.fakes.xl import FakeDomains
+from tests.support.processes import until
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+NR_PFNS = 1200  # a first feed of four records, with 800 of them populated
+KEY = DigestKey(bytes(range(32)))
+XTAB = 0xF << 60
+STATIC = headers(DomainType.HVM) + record(RecordType.STATIC_DATA_END)
+CONFIG = f'{{"c_info":{{"name":"guest","uuid":"{UUID}"}}}}'
+INFO = DomainInfo(UUID, 7, "guest", NR_PFNS, NR_PFNS, "xen", HostIdentity("boot", 0, 0), {"xl": CONFIG})
+# In the place of a Claim: nothing is in the way.
+CLAIM: Any = SimpleNamespace(
+    make_way=lambda: None, started=lambda builder, domid=None: None, name=lambda wanted: wanted, made=True
+)
+# PATIENT is for tests in which nothing hangs: no limit is reached. HASTY is for those in which something does: each
+# limit is waited for, so all are short except a program's start, which may take long on a busy machine.
+PATIENT = Limits(20.0, 20.0, 20.0, 20.0, 20.0)
+HASTY = Limits(banner=20.0, domain=2.0, stall=2.0, exit=2.0, destroy=2.0)
+PATIENCE = 20.0  # s; for what happens within milliseconds
+
+Pages = dict[int, bytes]
+
+
+def tail(epoch: int) -> bytes:
+    tsc = TscInfo(0, 2_000_000, epoch * 1_000_000, 0).pack()
+    return record(RecordType.X86_TSC_INFO, tsc) + record(RecordType.HVM_CONTEXT, b"registers" * 8)
+
+
+def devices(epoch: int) -> bytes:
+    """The state of a device model as large as QEMU's with many devices: 220 KB."""
+    return record(LibxlType.EMULATOR_CONTEXT, Emulator(EmulatorId.QEMU_UPSTREAM, 0, b"%10d" % epoch * 22_000).pack())
+
+
+class Guest:
+    """Makes epochs of a guest, keeps the oracle of its memory, and commits them to a replica."""
+
+    def __init__(self, replica: Replica, seed: int = 1) -> None:
+        self.replica = replica
+        self.random = random.Random(seed)
+        self.memory: Pages = {}
+        self.history: dict[int, Pages] = {}  # by epoch
+        self.epoch = 0
+
+    def page(self) -> bytes:
+        return struct.pack("<Q", self.random.getrandbits(64)) * 512
+
+    def run(self, pages: int = 40, *, live: int = 0) -> int:
+        """Make and commit one more epoch: `pages` written, a tenth as many zeroed or gone; `live` in a part before."""
+        self.epoch += 1
+        for number, count in enumerate((live, pages) if live else (pages,)):
+            data = {self.random.randrange(NR_PFNS): self.page() for _ in range(count)}
+            zero = {self.random.randrange(NR_PFNS) for _ in range(count // 10)} - data.keys()
+            gone = {self.random.randrange(NR_PFNS) for _ in range(count // 10)} - data.keys() - zero
+            final = not live or number == 1
+            made = part(self.epoch, number, final=final)
+            if final:
+                made.content[CONTEXT] = tail(self.epoch)
+                made.content[DEVICES] = devices(self.epoch)
+            if data:
+                body = struct.pack(f"<II{len(data)}Q", len(data), 0, *data) + b"".join(data.values())
+                made[PAGES].append(record(RecordType.PAGE_DATA, body))
+            made[ZERO].append(struct.pack(f"<{len(zero)}Q", *zero))
+            made[GONE].append(struct.pack(f"<{len(gone)}Q", *(XTAB | pfn for pfn in gone)))
+            for pfn in gone:
+                self.memory.pop(pfn, None)
+            self.memory |= dict.fromkeys(zero, bytes(4096)) | data
+            self.replica.admit(made)
+        self.history[self.epoch] = dict(self.memory)
+        assert self.replica.commit(made, KEY) == (0, ())
+        return self.epoch
+
+
+class Clock:
+    def __init__(self) -> None:
+        self.now = 1000.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+def warm_up(restorer: XlRestorer, guest: Guest) -> None:
+    """Commit one more epoch, and wait until the domain that is kept ready has it."""
+    guest.run()
+    restorer.committed(guest.replica)
+    until(lambda: restorer.status()["applied_epoch"] == guest.epoch, "not warm")
+
+
+def same(xen: FakeDomains, guest: Guest) -> None:
+    """Check that the domain has each page of the guest, and no other, and its device model the state of that epoch."""
+    assert xen.pages(UUID) == guest.memory
+    assert xen.devices(UUID) == devices(guest.epoch)
+
+
+def runs(xen: FakeDomains) -> bool:
+    domain = xen.get(UUID)
+    return domain is not None and domain["pauses"] == 0
+
+
+def activations_in(folder: Path) -> Activations:
+    return Activations(OwnershipStore(folder))
+
+
+def fenced(epoch: int, *, phase: Phase = Phase.FEEDING) -> Activation:
+    """An activation of `epoch` in term 2, as it is noted once the old guest is stopped."""
+    return Activation(UUID, "guest", "192.0.2.1", 2, epoch, phase, boot_id())
+
+
+def live_and_die(folder: Path) -> None:
+    """Two epochs, each applied, and an activation of a third, if none is noted yet; else that one is resumed."""
+    domains, activations = FakeDomains(folder), activations_in(folder)
+    restorer = XlRestorer(domains, folder / "notes", activations, limits=PATIENT)
+    left = activations.load(UUID)
+    if left is not None:
+        restorer.resume(left)
+        return
+    guest = dying_guest()
+    restorer.begin(INFO, STATIC)
+    guest.run(NR_PFNS)
+    for _ in range(2):
+        restorer.committed(guest.replica)
+        until(lambda: restorer.status()["applied_epoch"] == guest.epoch, "not applied")
+        guest.run(30)
+    activations.begin(fenced(guest.epoch))
+    restorer.start(INFO, guest.replica, paused=(folder / "paused").exists())
+
+
+def dying_guest() -> Guest:
+    """The guest of the life that dies, as it begins: what is made of it can be made again."""
+    return Guest(Replica(UUID, NR_PFNS, Budget(1 << 24)), seed=2)
+
+
+if __name__ == "__main__":
+    live_and_die(Path(sys.argv[1]))

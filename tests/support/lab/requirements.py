@@ -1,0 +1,80 @@
+"""Checks whether this machine can hold a lab."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tests.support.lab.paths import LabError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+# A program that shows that a Debian package is there.
+PROGRAMS = {
+    "qemu-system-x86_64": "qemu-system-x86",
+    "qemu-img": "qemu-utils",
+    "mmdebstrap": "mmdebstrap",
+    "mke2fs": "e2fsprogs",
+    "cpio": "cpio",
+    "syslinux": "syslinux",
+    "mcopy": "mtools",
+    "ssh": "openssh-client",
+    "gcc": "gcc",
+    "xz": "xz-utils",
+}
+EFI_LOADER = Path("/usr/lib/systemd/boot/efi/systemd-bootx64.efi")  # what a guest with UEFI boots by
+# A file that shows the same. The guest's program is linked statically against libc.
+FILES = {Path("/usr/include/stdio.h"): "libc6-dev", EFI_LOADER: "systemd-boot-efi"}
+MEMORY_MIB = 5120  # two hosts, each with the memory of its suite and QEMU itself, and a little
+# Programs of system administrators are not on everybody's path.
+PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
+
+
+def missing() -> list[str]:
+    """Debian packages that a lab needs and the machine has not."""
+    packages = [package for program, package in PROGRAMS.items() if not shutil.which(program, path=PATH)]
+    return packages + [package for file, package in FILES.items() if not file.exists()]
+
+
+def install(packages: Sequence[str] | None = None) -> None:
+    """Install these, or what the lab misses, as root; else say what it is."""
+    packages = missing() if packages is None else packages
+    if not packages:
+        return
+    if os.geteuid() or not shutil.which("apt-get"):
+        raise LabError(f"these Debian packages are needed: apt-get install {' '.join(packages)}")
+    environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
+    for command in (["update"], ["install", "-y", "--no-install-recommends", *packages]):
+        done = subprocess.run(["apt-get", "-q", *command], env=environment, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise LabError(f"apt-get {' '.join(command)} failed:\n{done.stdout}{done.stderr}")
+
+
+def impossible() -> str | None:
+    """Why no QEMU can run here at all; None if it can. All else that is missing is an error, not a reason to skip."""
+    if os.uname().machine != "x86_64":
+        return f"this machine is {os.uname().machine}: the lab's hosts and guests are x86_64"
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 20
+    if memory < MEMORY_MIB:
+        return f"this machine has {memory} MiB of memory: two Xen hosts need {MEMORY_MIB} MiB"
+    return None
+
+
+def run(*command: str | Path, cwd: Path | None = None) -> str:
+    done = subprocess.run(
+        [str(word) for word in command],
+        cwd=cwd,
+        env={**os.environ, "PATH": PATH, "LC_ALL": "C.UTF-8"},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    if done.returncode:
+        raise LabError(f"{' '.join(map(str, command))} failed ({done.returncode}):\n{done.stdout[-4000:]}")
+    return done.stdout

@@ -1,0 +1,188 @@
+"""The network outside the hosts: a switch that records what comes from them, and a client.
+
+The third card of each host is a port of its bridge `guests`, and leads here. Without a Wire, what the hosts send there
+is lost.
+
+The switch learns behind which host a hardware address is, as every switch does. So the client reaches a guest that has
+moved only after a frame from that guest's address came from its new host. The two hosts do not hear each other: their
+dom0s have the same address on `guests`.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import re
+import select
+import socket
+import struct
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Self
+
+from tests.support.lab.paths import GUEST_NET, HOSTS, LabError
+from tests.support.lab.requirements import run
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from tests.support.lab.paths import Place
+
+CLIENT = f"{GUEST_NET}.3"
+CARD = "client"
+LONGEST = 65536  # bytes; more than any frame
+CLONE_NEWNET = 0x40000000  # linux/sched.h
+TUNSETIFF = 0x400454CA  # linux/if_tun.h, as the next two
+IFF_TAP, IFF_NO_PI = 0x0002, 0x1000
+RARP = b"\x80\x35"  # the type of a frame that announces a hardware address
+_BEACON = re.compile(rb"beacon(.{4})", re.DOTALL)  # tests/system/xen/guest/serve.c
+
+
+@dataclass(frozen=True, slots=True)
+class Frame:
+    at: float  # s, time.monotonic()
+    host: str  # that it came from
+    data: bytes
+
+    @property
+    def source(self) -> str:
+        """The sender's hardware address."""
+        return self.data[6:12].hex(":")
+
+    @property
+    def type(self) -> bytes:
+        return self.data[12:14]
+
+    @property
+    def number(self) -> int | None:
+        """The number that a guest with a service has put into this frame; None if this is another frame."""
+        found = _BEACON.search(self.data)
+        return int.from_bytes(found[1], "big") if found else None
+
+
+def port(run_dir: Path, host: str) -> tuple[Path, Path]:
+    """The sockets of a host's third card: the host's end, and the switch's."""
+    return run_dir / f"{host}.wire", run_dir / f"{host}.switch"
+
+
+class Wire:
+    """Needs root, for a network namespace of its own. Only one can be there at a time."""
+
+    def __init__(self, place: Place) -> None:
+        self.frames: list[Frame] = []  # from the hosts, in the order of arrival
+        self._changed = threading.Condition()
+        self._behind: dict[bytes, str] = {}  # hardware address: host
+        self._open = ExitStack()
+        # The namespace is that of this thread. It goes with the thread and the sockets that were made there.
+        self._inside = self._open.enter_context(ThreadPoolExecutor(1, "client"))
+        self._client = self._inside.submit(_enter).result()
+        self._open.callback(os.close, self._client)
+        self._ports = {}
+        self._hosts = {}
+        for name in HOSTS:
+            self._hosts[name], ours = port(place.run, name)
+            ours.unlink(missing_ok=True)
+            self._ports[name] = self._open.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+            self._ports[name].bind(str(ours))
+            self._open.callback(ours.unlink, missing_ok=True)
+        self._end = os.eventfd(0)
+        self._open.callback(os.close, self._end)
+        thread = threading.Thread(target=self._switch, name="wire", daemon=True)
+        thread.start()
+        self._open.callback(thread.join)
+        self._open.callback(os.eventfd_write, self._end, 1)
+
+    def _switch(self) -> None:
+        names = {port.fileno(): name for name, port in self._ports.items()}
+        while self._end not in (ready := select.select([self._end, self._client, *names], [], [])[0]):
+            for fd in ready:
+                if fd == self._client:
+                    self._to_hosts(os.read(fd, LONGEST))
+                else:
+                    self._from_host(names[fd], self._ports[names[fd]].recv(LONGEST))
+
+    def _from_host(self, name: str, data: bytes) -> None:
+        with self._changed:
+            self.frames.append(Frame(time.monotonic(), name, data))
+            self._changed.notify_all()
+        self._behind[data[6:12]] = name
+        os.write(self._client, data)
+
+    def _to_hosts(self, data: bytes) -> None:
+        known = self._behind.get(data[:6])
+        for name in [known] if known else self._hosts:
+            with suppress(OSError):  # the host is off
+                self._ports[name].sendto(data, str(self._hosts[name]))
+
+    def connect(self, address: str, port: int, limit: float) -> socket.socket:
+        """Open a TCP connection from the client. `limit`: s, also for each answer."""
+        return self._inside.submit(socket.create_connection, (address, port), limit).result()
+
+    def run(self, *command: str) -> str:
+        """Run a command where the client is; its output."""
+        return self._inside.submit(run, *command).result()
+
+    def start(self, *command: str) -> subprocess.Popen[str]:
+        """Start a program where the client is. Two pipes lead to it: for what it reads, and for all that it says."""
+        pipe = subprocess.PIPE
+        begin = partial(subprocess.Popen, command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
+        return self._inside.submit(begin).result()
+
+    def seen(self, wanted: Callable[[Frame], bool]) -> list[Frame]:
+        with self._changed:
+            return [frame for frame in self.frames if wanted(frame)]
+
+    def forget(self) -> None:
+        """Forget all frames until now."""
+        with self._changed:
+            self.frames.clear()
+
+    def wait(self, wanted: Callable[[Frame], bool], limit: float, what: str) -> Frame:
+        """Wait for such a frame, and return the first; LabError after `limit` s. One that is there already counts."""
+        found: list[Frame] = []
+        with self._changed:
+            begin = 0
+
+            def come() -> bool:
+                nonlocal begin
+                found.extend(frame for frame in self.frames[begin:] if wanted(frame))
+                begin = len(self.frames)
+                return bool(found)
+
+            if not self._changed.wait_for(come, limit):
+                raise LabError(f"{what}: not on the wire within {limit:.0f} s")
+        return found[0]
+
+    def last_frames(self) -> str:
+        """Describe the last frames for the report of a failure: the last beacon, and some of the others."""
+        now, beacons = time.monotonic(), self.seen(lambda frame: frame.number is not None)
+        last = [*beacons[-1:], *self.seen(lambda frame: frame.number is None)[-8:]]
+        return "\n".join(f"{now - frame.at:.1f} s ago from {frame.host}: {frame.data[:54].hex()}" for frame in last)
+
+    def close(self) -> None:
+        self._open.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _enter() -> int:
+    """Move this thread into a new network namespace, and give that a card. Return the card's other end."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.unshare(CLONE_NEWNET):
+        raise LabError(f"a network namespace: {os.strerror(ctypes.get_errno())}; this needs root")
+    tap = os.open("/dev/net/tun", os.O_RDWR)
+    fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", CARD.encode(), IFF_TAP | IFF_NO_PI))
+    run("ip", "address", "add", f"{CLIENT}/24", "dev", CARD)
+    run("ip", "link", "set", CARD, "up")
+    return tap

@@ -1,0 +1,1 @@
+"""Test rigs: real daemons and guests, set up for a test."""

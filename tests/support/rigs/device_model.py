@@ -1,0 +1,105 @@
+"""Starts the device model of HVM guests, as Debian ships it for Xen, without a guest: it needs no Xen then."""
+
+from __future__ import annotations
+
+import json
+import signal
+import socket
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from tests.support.fakes.libxen import DOMID
+from tests.support.processes import until
+
+PROGRAM = Path("/usr/libexec/xen-qemu-system-i386")  # of the package qemu-system-xen
+# What a guest has who is installed from a CD: 200 KB of state.
+DEVICES = (
+    *("-device", "VGA", "-device", "ahci,id=ahci"),
+    *("-blockdev", "null-co,node-name=disk,size=1048576", "-device", "ide-hd,bus=ahci.0,drive=disk"),
+    *("-device", "e1000", "-device", "piix3-usb-uhci", "-device", "usb-tablet"),
+)
+WITHOUT_STATE = ("-blockdev", "null-co,node-name=new,size=1048576", "-device", "nvme,drive=new,serial=1")
+SECTOR = 512  # bytes
+# The ports of the first IDE disk, its command WRITE SECTORS, and two bits of its status (ATA-6, sections 7 and 8.62).
+DATA, COUNT, LBA, DEVICE, COMMAND = 0x1F0, 0x1F2, 0x1F3, 0x1F6, 0x1F7
+BY_LBA, WRITE, BUSY, ERROR = 0xE0, 0x30, 0x80, 0x01
+
+
+def ide_disk(volume: str) -> tuple[str, ...]:
+    """Return the words by which libxl gives a guest an IDE disk."""
+    return ("-drive", f"file={volume},if=ide,index=0,media=disk,format=raw,cache=writeback")
+
+
+def missing() -> str:
+    """Say why this machine cannot run one; "": it can."""
+    return "" if PROGRAM.exists() else "no device model here: apt install qemu-system-xen"
+
+
+class DeviceModel:
+    """One device model, running, with both sockets in `directory` that libxl gives it."""
+
+    def __init__(self, directory: Path, devices: Sequence[str] = DEVICES) -> None:
+        self.directory = directory
+        self._socket = directory / f"qmp-libxl-{DOMID}"
+        ours = directory / f"qmp-libxenstat-{DOMID}"
+        self._ports = directory / "ports"
+        self.process = subprocess.Popen(
+            [
+                *(str(PROGRAM), "-accel", "qtest", "-machine", "pc", "-S", "-nodefaults", "-display", "none", *devices),
+                *(word for path in (self._socket, ours) for word in ("-qmp", f"unix:{path},server=on,wait=off")),
+                *("-qtest", f"unix:{self._ports},server=on,wait=off", "-qtest-log", "none"),
+            ],
+            stdin=subprocess.DEVNULL,
+        )
+        until(lambda: (self._socket.exists() and ours.exists()) or self.process.poll(), "the device model's sockets")
+        assert self.process.poll() is None, "it says above why it did not start"
+        self.ask("cont")
+
+    def ask(self, command: str, **arguments: Any) -> Any:
+        """Give an order as libxl does: by a connection of its own. Returns the answer."""
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(str(self._socket))
+            lines = connection.makefile("rb")
+            lines.readline()  # the greeting
+            answer = {}
+            for order in ({"execute": "qmp_capabilities"}, {"execute": command, "arguments": arguments}):
+                connection.sendall(json.dumps(order).encode())
+                while not {"return", "error"} & (answer := json.loads(lines.readline())).keys():
+                    pass  # an event
+        return answer["return"]
+
+    def write_first_sector(self, content: bytes) -> None:
+        """Write to the IDE disk by its ports, as a guest without drivers for Xen does. Returns once the disk has told
+        the guest that the write has ended.
+        """
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("r") as answers:
+            connection.connect(str(self._ports))
+
+            def port(*words: object) -> int:
+                connection.sendall(f"{' '.join(map(str, words))}\n".encode())
+                ok, *value = answers.readline().split()
+                assert ok == "OK"
+                return int(value[0], 0) if value else 0
+
+            for number, value in ((DEVICE, BY_LBA), (COUNT, 1), (LBA, 0), (LBA + 1, 0), (LBA + 2, 0), (COMMAND, WRITE)):
+                port("outb", number, value)
+            for word in memoryview(content).cast("H"):
+                port("outw", DATA, word)
+            until(lambda: not port("inb", COMMAND) & BUSY, "the end of the write")
+            assert not port("inb", COMMAND) & ERROR
+
+    @property
+    def runs(self) -> bool:
+        return bool(self.ask("query-status")["running"])
+
+    def hang(self) -> None:
+        self.process.send_signal(signal.SIGSTOP)
+
+    def go_on(self) -> None:
+        self.process.send_signal(signal.SIGCONT)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()

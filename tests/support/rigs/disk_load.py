@@ -1,0 +1,101 @@
+"""A guest that writes all over its disks, and what an engine makes of its records."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING
+
+from checkpointd.native.write_log import RecordsLostError
+from checkpointd.util.errors import NativeError
+from tests.support.fakes.disks import records
+from tests.support.processes import LOOK_EVERY, command
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from checkpointd.native.write_log import Recorder
+
+BLOCK = 4096  # bytes
+MOST = 40  # blocks of one write: more than a socket buffer takes
+
+
+def leg_of(word: str) -> tuple[int, int] | None:
+    """Return the pids of the keeper with this word in its command line, and of its leg. None: one is not there."""
+    parents = {}
+    for path in Path("/proc").glob("[0-9]*/task/[0-9]*/children"):
+        with suppress(OSError):  # it has ended
+            if word in command(int(path.parts[2])):
+                parents.update(dict.fromkeys(map(int, path.read_text(encoding="ascii").split()), int(path.parts[2])))
+    # The keeper has a parent of the same program, and the leg has no child.
+    return next(((keeper, leg) for leg, keeper in parents.items() if keeper in parents), None)
+
+
+class Load:
+    """Threads that write to disks of these sizes, two to each disk, and know what they have written."""
+
+    def __init__(
+        self, sizes: Sequence[int], write: Callable[[int, int, bytes], object], limit: int = sys.maxsize
+    ) -> None:
+        """`write` gets disk, offset and data. It returns once all is written, and raises OSError."""
+        self.content = [bytearray(size) for size in sizes]
+        self.failed: list[OSError] = []
+        self.writes = 0  # that have ended
+        self.limit = limit  # writes; the threads wait when they have made so many
+        self._write = write
+        self._ended = threading.Event()
+        self._threads = [threading.Thread(target=self._run, args=(number,)) for number in range(2 * len(sizes))]
+        for thread in self._threads:
+            thread.start()
+
+    def _run(self, number: int) -> None:
+        """Write to one half of one disk."""
+        random, disk = Random(number), number // 2
+        half = len(self.content[disk]) // 2
+        while not self._ended.is_set():
+            if self.writes >= self.limit:
+                self._ended.wait(LOOK_EVERY)
+                continue
+            count = random.randrange(1, MOST)
+            at = number % 2 * half + random.randrange(half // BLOCK - count) * BLOCK
+            data = random.randbytes(BLOCK) * count
+            try:
+                self._write(disk, at, data)
+            except OSError as error:
+                self.failed.append(error)
+                return
+            self.content[disk][at : at + len(data)] = data
+            self.writes += 1
+
+    def end(self) -> None:
+        """Let each thread end its last write."""
+        self._ended.set()
+        for thread in self._threads:
+            thread.join()
+        assert self.failed == []
+
+
+class Replica:
+    """Disks made from records alone."""
+
+    def __init__(self, sizes: Sequence[int], recorder: Recorder) -> None:
+        self.content = [bytearray(size) for size in sizes]
+        self._recorder = recorder
+        recorder.begin()
+
+    def take(self) -> bool:
+        """Take one epoch, and return True. False: whoever records has died in the midst of a write, so try again."""
+        try:
+            pieces, mark = self._recorder.take(self._recorder.close_epoch())
+        except RecordsLostError:
+            raise
+        except NativeError:
+            return False
+        for disk, offset, data in records(pieces):
+            written = bytes(data) if isinstance(data, int) else data
+            self.content[disk][offset : offset + len(written)] = written
+        self._recorder.settle(mark)
+        return True

@@ -1,0 +1,139 @@
+"""Two hosts of one embedded guest. Each has its own state and run directories, and is operated by the command line."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import subprocess
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from checkpointd.demo.rig import PATIENCE, Rig
+from checkpointd.hypervisor.embedded import volume
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.spawn import run_module
+from tests.support.processes import until
+from tests.support.rigs.installation import boots
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from checkpointd.demo.rig import Daemon
+
+NAME = "web"
+UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
+_clients = itertools.count()  # the guest answers a repeated request of one client from its cache
+
+
+class Host(Rig):
+    """One of the two hosts. Its guest and its secondary use the same namespace, as they share one hypervisor on Xen."""
+
+    def __init__(self, directory: Path, namespace: str, keys: Path, address: str) -> None:
+        """`keys`: the key directory of both hosts. `address`: the guest's, wherever it runs."""
+        directory.mkdir()
+        super().__init__(directory)
+        self.namespace, self.address = namespace, address
+        (directory / "state/keys").symlink_to(keys)
+        self.hypervisor = EmbeddedHypervisor(namespace, self.run_dir)
+        self.state = self.hypervisor.records(directory / "state").host_dir
+        self.volume = volume.path_of(self.hypervisor.namespace, UUID)
+
+    def patch(self, code: str) -> None:
+        """Run `code` at the start of each later process of this host."""
+        folder = self.directory / "patches"
+        folder.mkdir(exist_ok=True)
+        with (folder / "sitecustomize.py").open("a") as file:
+            file.write(f"{code}\n")
+        self.environment["PYTHONPATH"] = str(folder)
+
+    def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run a command to its end. Its standard error is merged into `stdout`."""
+        return subprocess.run(
+            run_module("checkpointd.cli.main", *arguments),
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=PATIENCE,
+            check=False,
+        )
+
+    def do(self, *arguments: str) -> str:
+        """Run a command that has to succeed, and return its output."""
+        done = self.run(*arguments)
+        assert done.returncode == 0, done.stdout
+        return done.stdout
+
+    def try_boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
+        """Boot the guest, and return its process once it runs or has exited."""
+        words = ("--namespace", self.namespace, "--name", NAME, "--uuid", UUID, "--memory", "2MiB", "--disk", disk)
+        guest = self.guest(4, *words, "--listen", self.address, *arguments)
+        boots(guest)
+        return guest
+
+    def boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
+        return self.guest_is_up(self.try_boot(*arguments, disk=disk))
+
+    def stand_by(self, silence: str = "1h") -> Daemon:
+        """Start the secondary. By default it never fails over because of a heartbeat timeout."""
+        timeouts = "--silence", silence, "--engine-restart", "0s"
+        return self.secondary("--namespace", self.namespace, *timeouts).ready()
+
+    def primary_arguments(self, standby: Host) -> tuple[str, ...]:
+        domid = self.hypervisor.find(uuid=UUID).domid
+        address = f"127.0.0.1:{standby.ports['control']}:{standby.ports['bulk']}"
+        return "--domid", str(domid), "--namespace", self.namespace, "--secondary", address
+
+    def try_protect(self, standby: Host) -> Daemon:
+        """Start a primary, and return it once it protects the guest or has exited."""
+        primary = self.start("primary", "primary", *self.primary_arguments(standby), "--no-metrics", "--interval=20ms")
+
+        def decided() -> bool:
+            primary.catch_up()
+            return "STATUS=protected" in primary.said or primary.process.poll() is not None
+
+        until(decided, "protection or its refusal", PATIENCE)
+        return primary
+
+    def protect(self, standby: Host) -> Daemon:
+        primary = self.try_protect(standby)
+        primary.state("protected")
+        return primary
+
+    def write(self, value: str) -> None:
+        """Have the guest store a value and flush it to its disk."""
+        with closing(UdpTransport(self.address)) as transport:
+            client = KvClient(transport, f"client{next(_clients)}", patience=PATIENCE)
+            client.set("key", value)
+            client.save("key")
+
+    def read(self) -> str:
+        with closing(UdpTransport(self.address)) as transport:
+            return KvClient(transport, f"client{next(_clients)}", patience=PATIENCE).get("key").value
+
+    def order(self, verb: str) -> None:
+        """Send the guest `poweroff` or `reboot`."""
+        with closing(UdpTransport(self.address)) as transport:
+            transport.send(f"client{next(_clients)} 1 {verb}".encode())
+
+    def shut_down(self, *ending: Daemon) -> None:
+        """Power the guest off, and wait until it and these processes have exited."""
+        self.order("poweroff")
+        for daemon in ending:
+            assert daemon.wait() == 0, daemon.tail()
+        until(lambda: not self.hypervisor.domains(), "the guest's end")
+
+    def has(self, value: str) -> bool:
+        """Return whether this host's volume contains a value."""
+        return value.encode() in self.volume.read_bytes()
+
+    def back_up_state(self) -> Path:
+        return shutil.copytree(self.state, self.directory / "backup")
+
+    def lose_state(self, backup: Path | None = None) -> None:
+        """Remove the ownership records and journals, and put a backup in their place if there is one."""
+        shutil.rmtree(self.state)
+        if backup:
+            shutil.copytree(backup, self.state)

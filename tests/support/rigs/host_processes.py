@@ -1,0 +1,52 @@
+"""Hosts of embedded guests as processes: their ports, their steps, their stops and ends."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from checkpointd.demo.rig import Rig
+from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.embedded import toolstack
+
+PATIENCE = 20.0  # s; generous, and only ever waited out by a failing test
+SECOND = 1_000_000_000  # ns
+
+
+def free_port() -> int:
+    """A UDP port for a guest's address."""
+    return Rig.udp_port()
+
+
+def wait_exit(pid: int, kill: int | None = None) -> None:
+    """Wait until the process `pid` has exited, reaped or not."""
+    try:
+        pidfd = os.pidfd_open(pid)
+    except ProcessLookupError:
+        return
+    try:
+        if kill is not None:
+            with suppress(ProcessLookupError):
+                signal.pidfd_send_signal(pidfd, kill)
+        assert select.select([pidfd], [], [], PATIENCE)[0]
+    finally:
+        os.close(pidfd)
+
+
+def wait_step(info: DomainInfo, step: int) -> None:
+    """Wait until the guest has come to this step. Each look is a round trip to its host."""
+    deadline = time.monotonic() + PATIENCE
+    while toolstack.look(info).step < step:
+        assert time.monotonic() < deadline, f"the guest does not come to step {step}"
+
+
+def stop_host(info: DomainInfo) -> None:
+    """SIGSTOP, and wait until every thread has stopped."""
+    os.kill(info.host.pid, signal.SIGSTOP)
+    tasks = list(Path(f"/proc/{info.host.pid}/task").iterdir())
+    while not all(") T" in (task / "stat").read_text() for task in tasks):
+        os.sched_yield()

@@ -1,0 +1,70 @@
+"""A host with a real state directory, and one guest whose volume is a file."""
+
+from __future__ import annotations
+
+from contextlib import closing, contextmanager
+from itertools import count
+from typing import TYPE_CHECKING
+
+from checkpointd.admin import overrides
+from checkpointd.block.superblock import Epoch, journal_of
+from checkpointd.block.volume import identity
+from checkpointd.ha import start_gate
+from checkpointd.ha.ownership import Content, Ownership, PeerAddress, Source, Volume
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
+from tests.support.chaos.power_cuts import MemoryLog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+SIZE = 1 << 20  # bytes of the volume
+
+
+class OwnedHost:
+    def __init__(self, state_dir: Path) -> None:
+        self.state_dir = state_dir
+        self.image = state_dir / "web.img"
+        self.image.write_bytes(bytes(SIZE))
+        self.records = OwnershipStore(state_dir)
+        self._domains = count(1)
+
+    @property
+    def record(self) -> Ownership:
+        return self.records.load(WEB)
+
+    @property
+    def guest(self) -> overrides.Guest:
+        return overrides.Guest(self.records, self.record)
+
+    def change(self, change: Callable[[Ownership], Ownership]) -> None:
+        self.records.update(WEB, change)
+
+    def boot(self, patience: float = 0.0) -> None:
+        """Take a new domain of the guest through the start gate."""
+        domain = f"domain {next(self._domains)}"
+        start_gate.admit(self.records, WEB, "web", domain, {"xvda": self.image}, patience=patience)
+
+    def protect(self, port: int = 7070) -> None:
+        """Boot the guest, and store what its primary stores."""
+        self.boot()
+        self.change(lambda old: old.protected_by(PeerAddress("127.0.0.1", port, 40 * "k"), ["xvda"]))
+
+    def stand_by(self) -> None:
+        """Store what a secondary stores before the first data arrives."""
+        volume = Volume(str(self.image), identity(self.image), Content.REPLICA, "xvda")
+        self.change(lambda _: Ownership(WEB, 1, name="web").standing_by("192.0.2.1", Source(("first",)), [volume]))
+        make_journal(journal_of(self.state_dir, WEB), SIZE)
+
+    @contextmanager
+    def replica(self, *writes: Write) -> Iterator[DiskStore]:
+        """Yield the store of a replica that was copied with these writes, and is consistent at epoch 1."""
+        journal = journal_of(self.state_dir, WEB)
+        with closing(DirectFile(journal)) as log, closing(DirectFile(self.image)) as volume:
+            store = DiskStore(log, {"xvda": volume}, MemoryLog(), untouched=False)
+            store.copy()
+            store.lay(writes)
+            store.finish(Epoch(1, 1))
+            yield store

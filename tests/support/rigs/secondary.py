@@ -1,0 +1,364 @@
+"""A whole secondary over real sockets, with an engine, a fence and a hypervisor that the test plays.
+
+Waiting is always for a condition, with a limit that only a failure reaches.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import threading
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING, Any, Self, cast
+
+import zmq
+
+from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.metrics import SecondaryMetrics
+from checkpointd.ha.fencing.base import FenceResult, HostView
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.embedded.fence import EmbeddedFence
+from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
+from checkpointd.hypervisor.xen.toolstack import migration_detect
+from checkpointd.native import DigestKey
+from checkpointd.secondary.machine import State
+from checkpointd.secondary.service import SecondaryService
+from checkpointd.stream.records import RecordType
+from checkpointd.stream.writer import record
+from checkpointd.util import failpoints
+from checkpointd.util.errors import HypervisorError
+from checkpointd.wire import messages as m
+from checkpointd.wire.bulk_client import BulkLink
+from checkpointd.wire.control_client import ControlLink
+from checkpointd.wire.frames import Header, Kind, PartEnd, seal
+from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.sockets import Endpoint, new_context
+from checkpointd.wire.supervisor_client import Notices
+from tests.support.processes import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from checkpointd.ha.failover_log import Activations
+    from checkpointd.hypervisor.base import Hypervisor
+    from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+    from checkpointd.wire.keys import KeyStore
+    from checkpointd.wire.sockets import Context
+
+LIMIT_S = 20.0  # for any wait; none comes near it
+SILENCE_NS = 1_000_000_000  # a busy machine may keep a thread waiting for a good part of this
+NR_PFNS = 1024
+HOST = HostIdentity("boot", 1, 1)
+INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "g", NR_PFNS, NR_PFNS, "fake", HOST)
+OTHER = replace(INFO, uuid="22345678-1234-4234-8234-123456789abc", domid=5)
+TAIL = record(RecordType.HVM_CONTEXT, b"registers" * 8)
+SEED = bytes(range(32))
+KEY = DigestKey(SEED)
+
+
+class FakeFence:
+    """A fence that finds the old host as the test wants it."""
+
+    def __init__(self) -> None:
+        self.view = HostView(False, False, "the host has exited")
+        self.result = FenceResult(True, "it has exited")
+        self.calls: list[str] = []
+        self.lack = ""  # why it could not be
+
+    def trouble(self) -> str:
+        return self.lack
+
+    def check(self) -> str:
+        return ""
+
+    def probe(self, timeout: float) -> HostView:
+        self.calls.append("probe")
+        return self.view
+
+    def fence(self, timeout: float) -> FenceResult:
+        self.calls.append("fence")
+        return self.result
+
+    def close(self) -> None:
+        pass
+
+
+class FakeHypervisor:
+    """Starts guests by remembering what memory and registers they would have."""
+
+    name = "fake"
+    process_fence = EmbeddedFence
+    creates_volumes = True
+
+    def __init__(self, disks: Path) -> None:
+        self.started: list[tuple[DomainInfo, bytes, bytes]] = []
+        self.trouble: Exception | None = None  # why no guest can be started
+        self.failed = 0  # starts that met it
+        self.blind = 0  # so many looks at its domains fail
+        self.lack = ""  # why no guest could be started here, as a look finds
+        self.disks = disks  # the folder with the volumes
+
+    def is_guest(self, info: DomainInfo, *, activated: bool) -> bool:
+        """Go by names, as the domains may have those of xl."""
+        return migration_detect.is_guest(info.name, activated=activated)
+
+    def records(self, state_dir: Path) -> OwnershipStore:
+        return OwnershipStore(state_dir)
+
+    def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
+        return self.volumes(info)
+
+    def domains(self) -> list[DomainInfo]:
+        if self.blind:
+            self.blind -= 1
+            raise HypervisorError("no memory for a hypercall")
+        """In a host of their own, which is none that they were replicated from."""
+        return [replace(info, host=replace(info.host, pid=info.host.pid + 1)) for info, _, _ in self.started]
+
+    def lacks(self, config: str) -> str:
+        return self.lack
+
+    def require_allowed(self, info: DomainInfo) -> None:
+        pass
+
+    def volumes(self, info: DomainInfo) -> dict[str, Path]:
+        return {disk: self.disks / disk for disk in info.disks}
+
+    def restorer(self, activations: Activations) -> EmbeddedRestorer:
+        return EmbeddedRestorer(cast("EmbeddedHypervisor", self))
+
+    def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> Any:
+        hypervisor = self
+        fd = os.dup(memory_fd)
+
+        class Domain:
+            waits = True
+
+            def start(
+                self, context: bytes, devices: bytes, populated: bytes, *, paused: bool = False, term: int = 0
+            ) -> DomainInfo:
+                if hypervisor.trouble is not None:
+                    hypervisor.failed += 1
+                    raise hypervisor.trouble
+                memory = os.pread(fd, NR_PFNS * 4096, 0)
+                os.close(fd)
+                hypervisor.started.append((info, memory, context))
+                return info
+
+            def discard(self) -> None:
+                os.close(fd)
+
+        return Domain()
+
+
+class Secondary:
+    def __init__(self, directory: Path, context: Context, keys: KeyStore, **more: Any) -> None:
+        self.hypervisor = FakeHypervisor(directory)
+        self.fence = FakeFence()
+        played = not more.pop("own_fence", False)
+        self.records = OwnershipStore(directory)
+        self.metrics = SecondaryMetrics(list(State))
+        self.failures: list[BaseException] = []
+        options = SecondaryOptions(
+            state_dir=directory,
+            run_dir=directory,
+            control_port=0,
+            bulk_port=0,
+            keep_images=directory / "keep",
+            **{"silence": SILENCE_NS, "engine_restart": 0, **more},
+        )
+        self.service = SecondaryService(
+            options,
+            cast("Hypervisor", self.hypervisor),
+            context=context,
+            keys=keys,
+            metrics=self.metrics,
+            make_fence=(lambda *_: self.fence) if played else None,
+        )
+        self.ports = self.service.ports
+        self._thread = threading.Thread(target=self._run)
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            self.service.run()
+        except BaseException as error:  # noqa: BLE001 - given to the test
+            self.failures.append(error)
+
+    def domain(self, info: DomainInfo = INFO) -> dict[str, Any]:
+        for domain in self.service.status()["domains"]:
+            if domain["uuid"] == info.uuid:
+                return cast("dict[str, Any]", domain)
+        return {"state": "none"}
+
+    def wait_state(self, state: State, info: DomainInfo = INFO) -> dict[str, Any]:
+        until(lambda: self.domain(info)["state"] == state or self.failures, f"state {state}")
+        assert not self.failures
+        return self.domain(info)
+
+    def close(self) -> None:
+        """End as by SIGKILL, because the test's engines never let their replicas go."""
+        for driver in self.service._drivers.values():
+            driver.may_end = lambda *, ask: True  # type: ignore[method-assign]
+        self.service.stop()
+        self._thread.join(LIMIT_S)
+        assert not self._thread.is_alive()
+
+
+class Engine:
+    """A primary's engine: real links, and epochs made up here."""
+
+    def __init__(
+        self,
+        context: Context,
+        keys: KeyStore,
+        ports: tuple[int, int],
+        *,
+        session: int,
+        term: int = 1,
+        info: DomainInfo = INFO,
+        resume: bool = False,
+        static: bytes = b"",
+        tail: bytes = TAIL,
+        generations: tuple[str, ...] = ("first",),
+        first_epoch: int = 1,
+    ) -> None:
+        """`static`: records that begin its stream; `tail`: those that end each epoch."""
+        endpoint = Endpoint("127.0.0.1", keys.trusted()["loopback"], *ports)
+        self.got: list[m.Message] = []
+        self.fatal: list[BaseException] = []
+        self.session, self.term = session, term
+        self.tail = tail
+        self.control = ControlLink(
+            context,
+            endpoint,
+            keys.own(),
+            heartbeat_s=0.02,
+            deliver=self.got.append,
+            on_error=self.fatal.append,
+            on_fatal=self.fatal.append,
+        )
+        self.bulk = BulkLink(context, endpoint, keys.own())
+        self.control.start()
+        self.control.hello(
+            m.Hello(session, term, info, 10**8, SEED, static, first_epoch, resume=resume, generations=generations)
+        )
+
+    def wait(self, kind: type[m.Message], count: int = 1) -> Any:
+        def found() -> list[m.Message]:
+            return [message for message in list(self.got) if isinstance(message, kind)]
+
+        until(lambda: len(found()) >= count or self.fatal, f"{count} {kind.__name__}")
+        assert not self.fatal
+        return found()[count - 1]
+
+    def frames(
+        self,
+        epoch: int,
+        pages: dict[int, int],
+        *,
+        part: int = 0,
+        final: bool = True,
+        audit: bytes = b"",
+        writes: bytes = b"",
+    ) -> list[tuple[Header, bytes]]:
+        """The frames of a part. `pages`: the byte that fills each page, by pfn. `writes`: a WRITES payload."""
+        body = struct.pack("<II", len(pages), 0) + struct.pack(f"<{len(pages)}Q", *pages)
+        body += b"".join(bytes([fill]) * 4096 for fill in pages.values())
+        content = [(Kind.PAGES, record(RecordType.PAGE_DATA, body))] if pages else []
+        content += [(Kind.CONTEXT, self.tail)] if final else []
+        content += [(Kind.AUDIT, audit)] if audit else []
+        content += [(Kind.WRITES, writes)] if writes else []
+        octets = sum(len(payload) for _, payload in content)
+        content.append((Kind.PART_END, PartEnd(len(content), final, octets).pack()))
+        frames = []
+        for sequence, (kind, payload) in enumerate(content):
+            header = Header(kind, self.session, self.term, epoch, part, sequence)
+            frames.append((seal(header, payload, KEY), payload))
+        return frames
+
+    def send(self, frames: list[tuple[Header, bytes]]) -> None:
+        for header, payload in frames:
+            assert self.bulk.send(header, payload, timeout_s=LIMIT_S)
+        if frames[-1][0].kind is Kind.PART_END:  # the secondary confirms no other one of a few
+            assert self.bulk.flush(LIMIT_S)
+
+    def protect(self, epoch: int = 1, fill: int = 1) -> Self:
+        """Send one whole epoch, and wait for its commit."""
+        self.wait(m.Welcome)
+        self.send(self.frames(epoch, {1: fill, 2: fill}))
+        until(
+            lambda: any(isinstance(g, m.Committed) and g.epoch == epoch for g in list(self.got)), f"commit of {epoch}"
+        )
+        return self
+
+    def close(self) -> None:
+        self.control.close()
+        self.bulk.close()
+
+
+class Lab:
+    """Makes engines and secondaries, and closes them all."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.context = new_context()
+        self.primary_keys, self.secondary_keys = loopback_pair(directory / "keys")
+        self.secondary = Secondary(directory, self.context, self.secondary_keys)
+        self.engines: list[Engine] = []
+
+    def engine(self, session: int = 7, **more: Any) -> Engine:
+        ports = self.secondary.ports
+        self.engines.append(Engine(self.context, self.primary_keys, ports, session=session, **more))
+        return self.engines[-1]
+
+    def watcher(self, session: int = 7, term: int = 1) -> Notices:
+        """The watcher's link, which speaks for a dead engine. The test closes it."""
+        keys = self.primary_keys
+        endpoint = Endpoint("127.0.0.1", keys.trusted()["loopback"], *self.secondary.ports)
+        return Notices(self.context, endpoint, keys.own(), session=session, term=term)
+
+    def restart_secondary(self, **options: Any) -> None:
+        started = self.secondary.hypervisor
+        self.secondary.close()
+        self.secondary = Secondary(self.directory, self.context, self.secondary_keys, **options)
+        self.secondary.hypervisor.started += started.started
+
+    def close(self) -> None:
+        for engine in self.engines:
+            engine.close()
+        self.secondary.close()
+        self.context.term()
+
+
+@contextmanager
+def lab_in(directory: Path) -> Iterator[Lab]:
+    """Closed at the end, which must leave nothing behind and have met no failure."""
+    _start_collector_of_pyzmq()
+    threads = set(threading.enumerate())
+    descriptors = len(os.listdir("/proc/self/fd"))
+    lab = Lab(directory)
+    yield lab
+    failpoints.arm("")
+    lab.close()
+    assert not lab.secondary.failures
+    assert set(threading.enumerate()) <= threads
+    until(lambda: len(os.listdir("/proc/self/fd")) <= descriptors, "descriptors closed")
+
+
+@cache
+def _start_collector_of_pyzmq() -> None:
+    """pyzmq starts a thread for the whole process at its first send without copying: before we count."""
+    with zmq.Context() as context, context.socket(zmq.PAIR) as a, context.socket(zmq.PAIR) as b:
+        a.bind("inproc://warm")
+        b.connect("inproc://warm")
+        b.send(bytes(1 << 17), copy=False)
+        assert len(a.recv()) == 1 << 17
+
+
+def page_of(memory: bytes, pfn: int) -> bytes:
+    return memory[pfn * 4096 : (pfn + 1) * 4096]

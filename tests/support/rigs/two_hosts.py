@@ -1,0 +1,53 @@
+"""Two hosts on this machine, one of which stands by for the other's guests, and what Prometheus sees of both."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+
+from checkpointd.demo.ports import free_port
+from checkpointd.demo.rig import Rig
+from checkpointd.util.closing import Closing
+from tests.support.rigs.prometheus import Prometheus
+
+FIRST = 4  # domid of the first guest
+
+
+class TwoHosts(Closing):
+    """Host a protects its guests with the help of host b. Prometheus knows their exporters, and no other address."""
+
+    def __init__(self, directory: Path, guests: tuple[str, ...], *, scrape: int) -> None:
+        """`scrape`: see Prometheus."""
+        with ExitStack() as stack:
+            for name in ("a", "b"):
+                (directory / name).mkdir()
+            self._a = stack.enter_context(Rig(directory / "a"))
+            self._b = stack.enter_context(Rig(directory / "b"))
+            # One machine, so one pair of keys.
+            self._b.environment["CHECKPOINTD_STATE_DIR"] = self._a.environment["CHECKPOINTD_STATE_DIR"]
+            self._a.ports = self._b.ports
+            exporters = {"a": free_port(), "b": free_port()}
+            _exporter(self._a, exporters["a"])
+            _exporter(self._b, exporters["b"])
+            self._b.secondary().ready()
+            self.addresses = {name: f"127.0.0.1:{Rig.udp_port()}" for name in guests}
+            engines = []
+            for domid, (name, address) in enumerate(self.addresses.items(), FIRST):
+                self._a.guest_is_up(self._a.guest(domid, "--name", name, "--listen", address, "--disk", "1MiB"))
+                engines.append(self._a.primary(domid))
+            for engine in engines:
+                engine.state("protected")
+            hosts = {name: f"127.0.0.1:{port}" for name, port in exporters.items()}
+            self.prometheus = stack.enter_context(Prometheus(directory / "prometheus", hosts, scrape))
+            self._stack = stack.pop_all()
+
+    def lose_a(self) -> None:
+        """Kill all that runs on host a."""
+        self._a.close()
+
+    def close(self) -> None:
+        self._stack.close()
+
+
+def _exporter(rig: Rig, port: int) -> None:
+    rig.start("exporter", "exporter", "--metrics", f"127.0.0.1:{port}").ready()

@@ -1,0 +1,88 @@
+"""Boots a Linux kernel of its own in seconds, as a process of this machine, and runs a command in it.
+
+The kernel is Debian's user-mode Linux. It has the modules that disks need, such as device-mapper and nbd, and neither
+root nor Xen is needed.
+
+The command finds this machine's own files, read-only, and room for new ones in $TMPDIR. By hand:
+
+    python tests/support/rigs/uml.py dmsetup targets
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+KERNEL = "linux.uml"  # of the package user-mode-linux
+MODULES = Path("/usr/lib/uml/modules")
+INIT = Path(__file__).with_name("uml_init.sh")
+MEMORY = 384  # MiB; Python's tests and some disks of 64 MiB on tmpfs
+LIMIT = 300.0  # s for one command; most take some seconds
+
+
+class Result(NamedTuple):
+    code: int | None  # None: the command did not end in time, or the kernel died
+    output: str  # of the command
+    kernel: str  # the kernel's messages
+
+
+def missing() -> str:
+    """Say why this machine cannot run one; "": it can."""
+    if not (shutil.which(KERNEL) and MODULES.is_dir()):
+        return "no user-mode Linux here: apt install user-mode-linux"
+    if not shutil.which("modprobe", path=os.environ.get("PATH", "") + ":/usr/sbin:/sbin"):
+        return "user-mode Linux finds no modprobe here: apt install kmod"
+    return ""
+
+
+def run(*command: str, memory: int = MEMORY, limit: float = LIMIT) -> Result:
+    """Run a command in a new kernel, as root, in this process's working directory and with its environment. `memory`:
+    of the kernel, MiB. `limit`: s.
+    """
+    with tempfile.TemporaryDirectory(prefix="uml.") as name:
+        directory = Path(name)
+        here = directory / "here"  # the only directory of this machine that the kernel can write to
+        here.mkdir()
+        settings = "".join(
+            f"export {key}={shlex.quote(value)}\n"
+            for key, value in os.environ.items()
+            if key.isidentifier() and key not in {"PWD", "TMPDIR", "CHECKPOINTD_RUN_DIR", "CHECKPOINTD_STATE_DIR"}
+        )
+        words = shlex.join(command)
+        (here / "command").write_text(f"{settings}cd {shlex.quote(os.getcwd())} && exec {words}\n")
+        kernel = [
+            *(KERNEL, f"mem={memory}M", f"uml_dir={directory}", "umid=kernel"),
+            *("rootfstype=hostfs", "ro", f"init={INIT}", f"HERE={here}"),
+            *("con=null", "con0=null,fd:1", "con1=null,fd:2", "quiet"),
+        ]
+        with (directory / "kernel.log").open("w+b") as log, (directory / "output").open("w+b") as output:
+            process = subprocess.Popen(
+                kernel, stdin=subprocess.DEVNULL, stdout=log, stderr=output, start_new_session=True
+            )
+            try:
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(limit)
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)  # the kernel, and the processes that stand for its own
+                process.wait()
+            said = [(directory / name).read_text(errors="replace") for name in ("output", "kernel.log")]
+        code = here / "code"
+        return Result(int(code.read_text()) if code.exists() else None, *said)
+
+
+if __name__ == "__main__":
+    if reason := missing():
+        sys.exit(reason)
+    result = run(*sys.argv[1:])
+    sys.stdout.write(result.output)
+    sys.stderr.write(result.kernel)
+    sys.exit(result.code if result.code is not None else "the command did not end")

@@ -1,0 +1,127 @@
+"""A whole secondary for Xen guests on a fake host in a folder, so that one can be killed and another one follow.
+
+Run as a program it is one that tests kill: `xen_secondary.py FOLDER CONTROL_PORT BULK_PORT`. Images are on disk if
+FOLDER/images is there.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.metrics import SecondaryMetrics
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostView
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.xen.restore.orphans import IncomingNotes
+from checkpointd.hypervisor.xen.restore.receiver import Limits
+from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
+from checkpointd.hypervisor.xen.toolstack import migration_detect, permissions
+from checkpointd.secondary.machine import State
+from checkpointd.secondary.service import SecondaryService
+from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.sockets import new_context
+from tests.support.fakes.xl import FakeDomains
+
+if TYPE_CHECKING:
+    from checkpointd.ha.failover_log import Activations
+    from checkpointd.hypervisor.base import Hypervisor
+
+SILENCE_NS = 500_000_000
+# Where nothing is to hang, no limit is to matter.
+PATIENT = Limits(20.0, 20.0, 20.0, 20.0, 20.0, 20.0)
+
+
+class FakeXen:
+    name = "xen"
+    creates_volumes = False
+    process_fence = None
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def restorer(self, activations: Activations) -> XlRestorer:
+        return XlRestorer(FakeDomains(self._folder), self._folder / "notes", activations, limits=PATIENT)
+
+    def is_guest(self, info: DomainInfo, *, activated: bool) -> bool:
+        notes = IncomingNotes(self._folder / "notes")
+        left = not activated and notes.has_left(FakeDomains(self._folder), info)
+        return migration_detect.is_guest(info.name, activated=activated) and not left
+
+    def require_allowed(self, info: DomainInfo) -> None:
+        permissions.require_allowed(str(info.config["xl"]), (), info.disks)
+
+    def volumes(self, info: DomainInfo) -> dict[str, Path]:
+        return {disk: self._folder / disk for disk in info.disks}
+
+    def records(self, state_dir: Path) -> OwnershipStore:
+        return OwnershipStore(state_dir)
+
+    def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
+        return {}
+
+    def domains(self) -> list[DomainInfo]:
+        found = []
+        for path in (self._folder / "domains").iterdir():
+            if path.suffix != ".new":
+                fields = json.loads(path.read_text())
+                host = HostIdentity("", 0, 0)
+                found.append(DomainInfo(path.name, fields["domid"], fields["name"], 0, 0, "xen", host))
+        return found
+
+
+class FenceThatCounts(Fence):
+    """A fence that always succeeds, and writes a line into FOLDER/fenced each time."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def probe(self, timeout: float) -> HostView:
+        return HostView(None, None, "not looked at")
+
+    def fence(self, timeout: float) -> FenceResult:
+        with (self._folder / "fenced").open("a") as file:
+            file.write("fenced\n")
+        return FenceResult(True, "its outlet is off")
+
+    def close(self) -> None: ...
+
+
+class XenStandby:
+    """One life of the standby."""
+
+    def __init__(self, folder: Path, control_port: int, bulk_port: int) -> None:
+        self.context = new_context()
+        images = folder / "images"
+        on_disk: dict[str, Any] = {}
+        if images.exists():
+            on_disk = {"image": "disk", "image_dir": images}
+        options = SecondaryOptions(
+            state_dir=folder,
+            run_dir=folder,
+            control_port=control_port,
+            bulk_port=bulk_port,
+            silence=SILENCE_NS,
+            engine_restart=0,
+            **on_disk,
+        )
+        self.service = SecondaryService(
+            options,
+            cast("Hypervisor", FakeXen(folder)),
+            context=self.context,
+            keys=loopback_pair(folder / "keys")[1],
+            metrics=SecondaryMetrics(list(State)),
+            make_fence=lambda *_: FenceThatCounts(folder),
+        )
+
+    def close(self) -> None:
+        """After the end of run()."""
+        self.context.term()
+
+
+if __name__ == "__main__":
+    life = XenStandby(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
+    life.service.run()

@@ -1,0 +1,114 @@
+/*
+ * The ring of held frames under three threads, for a sanitizer: a guest that sends, an engine that closes and releases,
+ * and the network. Ends with 0 if each frame left in order, whole, and not before its release.
+ */
+#include <pthread.h>
+#include <sched.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "packet_ring.h"
+
+#define LOAD(word) __atomic_load_n(&(word), __ATOMIC_SEQ_CST)
+#define STORE(word, value) __atomic_store_n(&(word), (value), __ATOMIC_SEQ_CST)
+
+#define FRAMES 100000u
+#define MOST 2000u          /* bytes */
+#define LIMIT (20u * MOST)  /* bytes: the ring is full at times, and wraps all the time */
+
+struct sent {
+    uint64_t number;
+    uint64_t epoch;     /* that was open just before */
+};
+
+static struct ck_hold_state state;
+static struct ck_hold *ring;
+static uint64_t open_epoch = 1, acked, ended;
+
+static void *guest(void *argument)
+{
+    unsigned seed = 1;
+
+    for (uint64_t number = 0; number < FRAMES; ) {
+        uint32_t bytes = (uint32_t)sizeof(struct sent) + (uint32_t)rand_r(&seed) % (MOST - sizeof(struct sent));
+        struct sent sent = { number, LOAD(open_epoch) };
+        uint8_t *room = ck_hold_room(ring);
+
+        memcpy(room, &sent, sizeof sent);
+        memset(room + sizeof sent, (uint8_t)number, bytes - sizeof sent);
+        if (ck_hold_put(ring, bytes, (uint32_t)number))
+            number++;
+        else
+            sched_yield();
+    }
+    return argument;
+}
+
+static void *engine(void *argument)
+{
+    for (uint64_t i = 0; !LOAD(ended); i++) {
+        uint64_t closed = ck_hold_close(&state);
+
+        STORE(open_epoch, closed + 1);
+        if (i % 3 == 0) {   /* acks come in bunches */
+            STORE(acked, closed);
+            ck_hold_release(&state, closed);
+            ck_hold_wake(ring);
+        }
+        sched_yield();
+    }
+    return argument;
+}
+
+static int wrong(const char *what, const struct sent *sent)
+{
+    printf("frame %lu of epoch %lu: %s\n", sent->number, sent->epoch, what);
+    return 1;
+}
+
+static int network(void)
+{
+    for (uint64_t number = 0; number < FRAMES; ) {
+        const struct ck_frame *frame = ck_hold_next(ring);
+
+        if (!frame) {
+            ck_hold_rest(ring);
+            continue;
+        }
+        const struct sent *sent = (const struct sent *)frame->data;
+        const uint8_t *rest = frame->data + sizeof *sent;
+
+        if (sent->number != number || frame->source != number)
+            return wrong("out of order", sent);
+        if (sent->epoch > LOAD(acked))
+            return wrong("left early", sent);
+        for (uint32_t i = 0; i < frame->bytes - sizeof *sent; i++)
+            if (rest[i] != (uint8_t)number)
+                return wrong("not whole", sent);
+        ck_hold_taken(ring, true);
+        number++;
+    }
+    return state.held_frames || state.held_bytes || state.released_frames != FRAMES;
+}
+
+int main(void)
+{
+    pthread_t threads[2];
+
+    ck_hold_begin(&state, LIMIT);
+    ck_hold_shut(&state);
+    if (ck_hold_new(&state, MOST, &ring) != 0)
+        return 2;
+    pthread_create(&threads[0], NULL, guest, NULL);
+    pthread_create(&threads[1], NULL, engine, NULL);
+    int rc = network();
+    if (rc)
+        return rc;
+    STORE(ended, 1);
+    pthread_join(threads[0], NULL);
+    pthread_join(threads[1], NULL);
+    printf("%lu epochs, %lu frames found no room\n", state.open_epoch - 1, state.dropped_frames);
+    ck_hold_free(ring);
+    return 0;
+}

@@ -1,0 +1,137 @@
+"""The Debian package on bare Debian systems: it installs, works, and is exchanged under a standby that is then needed.
+
+`deploy/test --package` runs these tests, as root. They build the package, and install Debian into directories. For that
+they need Debian's mmdebstrap and lintian.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support import ROOT
+
+pytestmark = pytest.mark.package
+
+UPGRADE = Path(__file__).with_name("upgrade.sh")
+LIMIT = 600  # s for one command; installing takes a minute where the network is slow
+SUITES = ("bookworm", "trixie")  # Debian 12 and 13
+LATER = "9.9"  # a version after any that is built
+
+# At the end of each module of the later package. A process that was started before the upgrade has the earlier
+# `checkpointd` in its memory, so it fails as soon as it imports a module of the later package.
+MARK = "\n\nimport checkpointd as _package  # noqa\n\n_package.LATER  # noqa: B018\n"
+
+# Asks bash as the Tab key would.
+COMPLETE = """
+. /usr/share/bash-completion/completions/checkpointd
+ask() { COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)); _shtab_checkpointd; echo "${COMPREPLY[@]}"; }
+ask checkpointd primary --standby-l
+ask checkpointd sta
+ask checkpointd keys tr
+"""
+
+
+def run(*command: object, **options: object) -> str:
+    """Run a command and return what it said. It must succeed."""
+    done = subprocess.run(
+        [str(word) for word in command],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=LIMIT,
+        check=False,
+        **options,  # type: ignore[call-overload]
+    )
+    assert done.returncode == 0, f"{command[0]}: exit code {done.returncode}\n{done.stdout}"
+    return str(done.stdout)
+
+
+@pytest.fixture(scope="session")
+def package() -> Path:
+    if os.geteuid():
+        pytest.skip("a Debian system is installed by root")
+    return ROOT / run(ROOT / "deploy/package").splitlines()[-1]
+
+
+@pytest.fixture(scope="session")
+def later(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Make a later version of the package, whose modules do not fit into a process of the earlier one."""
+    tree = tmp_path_factory.mktemp("later") / "tree"
+    run("dpkg-deb", "--raw-extract", package, tree)
+    control = tree / "DEBIAN/control"
+    control.write_text(re.sub(r"^Version: .*$", f"Version: {LATER}", control.read_text(), flags=re.MULTILINE))
+    modules = tree / "usr/lib/python3/dist-packages/checkpointd"
+    for module in modules.rglob("*.py"):
+        with module.open("a") as file:
+            file.write("\nLATER = True\n" if module == modules / "__init__.py" else MARK)
+    built = tree.with_name("checkpointd_later.deb")
+    run("dpkg-deb", "--build", tree, built)
+    return built
+
+
+@pytest.fixture(params=SUITES)
+def debian(request: pytest.FixtureRequest, package: Path, tmp_path: Path) -> Path:
+    """A bare Debian with the package."""
+    kept = ROOT / ".state" / "debian" / f"{request.param}.tar"
+    if not kept.exists():
+        kept.parent.mkdir(exist_ok=True)
+        made = kept.with_suffix(f".{os.getpid()}.tar")
+        run("mmdebstrap", "--mode=root", "--variant=minbase", request.param, made, "http://deb.debian.org/debian")
+        made.rename(kept)
+    root = tmp_path / "root"
+    root.mkdir()
+    run("tar", "--extract", "--file", kept, "--directory", root)
+    shutil.copy("/etc/resolv.conf", root / "etc/resolv.conf")
+    shutil.copy(package, root / "root/checkpointd.deb")
+    inside(root, "apt-get -q update && apt-get -q install -y --no-install-recommends /root/checkpointd.deb")
+    return root
+
+
+def inside(root: Path, script: str, *, alone: bool = False) -> str:
+    """Run a shell script in that system, as root, and end whatever it has started. `alone`: in a network of its own."""
+    enter = f"mount -t proc proc {root}/proc && mount --rbind /dev {root}/dev && exec chroot {root} /bin/sh -euc {{}}"
+    if alone:
+        enter = f"ip link set lo up && {enter}"
+    command = ["unshare", "--mount", "--pid", "--fork", "--kill-child", *(["--net"] if alone else [])]
+    environment = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root"}
+    environment["DEBIAN_FRONTEND"] = "noninteractive"
+    return run(*command, "sh", "-c", enter.format(shlex.quote(script)), env=environment)
+
+
+def test_lintian_is_content(package: Path) -> None:
+    run("lintian", "--fail-on=error,warning", package)
+
+
+def test_all_that_belongs_to_it_works(debian: Path) -> None:
+    inside(debian, "python3 -c 'from checkpointd import _embedded, _xen, native; native.self_test()'", alone=True)
+    assert "checkpointd" in inside(debian, "checkpointd --version && checkpointd status --help", alone=True)
+    assert inside(debian, f"bash -c {shlex.quote(COMPLETE)}").split() == [
+        "--standby-loss",
+        "standalone",
+        "status",
+        "trust",
+    ]
+    # As needrestart reads its configuration, and then asks for each service whether it may be restarted.
+    ask = (
+        'my %nrconf; eval do { local (@ARGV, $/) = "/etc/needrestart/conf.d/checkpointd.conf"; <> }; die $@ if $@;'
+        "for my $unit (@ARGV) { for my $known (keys %{$nrconf{override_rc}}) {"
+        ' print "$unit $nrconf{override_rc}{$known}\n" if $unit =~ /$known/ } }'
+    )
+    units = "checkpointd-secondary.service checkpointd-primary@2f1e8a34.service"
+    told = inside(debian, f"perl -e {shlex.quote(ask)} {units}")
+    assert told.splitlines() == [f"{unit} 0" for unit in units.split()]
+
+
+def test_an_upgrade_leaves_daemons_alone_and_the_standby_takes_over(debian: Path, later: Path) -> None:
+    shutil.copy(later, debian / "root/later.deb")
+    said = inside(debian, UPGRADE.read_text(), alone=True)
+    assert "me 2 2 ok 1 42" in said, said
+    asked = (debian / "systemctl").read_text().splitlines()
+    assert asked == ["--system daemon-reload"], "the package must not have a daemon stopped, started or restarted"

@@ -1,0 +1,201 @@
+"""The kernel's dm-era tracks a Xen guest's writes from the hotplug script on, and the change log reads its metadata."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import shutil
+import subprocess
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.block import dm, resize
+from checkpointd.block.tracking import dm_era, era_map
+from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
+from checkpointd.block.tracking.change_log import ChangeLog, modified_offline
+from checkpointd.block.volume import loop_of
+from checkpointd.hypervisor.xen.disks import hotplug
+from checkpointd.hypervisor.xen.disks.mirror import XenDisks
+from checkpointd.util.domain import DomainInfo, HostIdentity
+from tests.support.fakes.xenstore import BACKEND, FakeXenstore
+from tests.support.processes import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from checkpointd.block.tracking.tracker import Tracker
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+DEVICE = dm.device_name(UUID, "xvda")
+REGIONS = 40_000  # of a sparse volume; the era array and the write sets have several blocks each
+POINTS = SyncPoints("a" * 32, 1, 9)
+
+
+def write(device: Path, *regions: int) -> None:
+    fd = os.open(device, os.O_RDWR | os.O_DIRECT * device.is_block_device())
+    with mmap.mmap(-1, 4096) as data:
+        for region in regions:
+            data[:] = os.urandom(4096)
+            os.pwrite(fd, data, region * REGION_BYTES)
+    os.close(fd)
+
+
+def dirty(baseline: Baseline | None) -> list[int] | None:
+    return baseline and [region for region, bit in enumerate(baseline.dirty) if bit]
+
+
+def live(tracker: Tracker) -> list[int] | None:
+    return dirty(tracker.log.baseline(tracker.era_file, tracker.read))
+
+
+class Dom0:
+    def __init__(self, folder: Path, volume: Path) -> None:
+        self.store, self.volume = FakeXenstore(folder / "xenstore"), volume
+        self.state_dir, self.run_dir = folder / "state", folder / "run"
+        self.log = ChangeLog(self.state_dir, UUID, "xvda")
+        self.store.write("/local/domain/4/vm", f"/vm/{UUID}")
+        self.store.write("/local/domain/4/name", "web")
+
+    def add(self) -> Path:
+        self.store.put(params=str(self.volume), mode="w", dev="xvda")
+        hotplug.add(BACKEND, self.state_dir, self.run_dir)
+        return Path(dm.path_of(dm.number(DEVICE)))
+
+    def remove(self) -> None:
+        hotplug.remove(BACKEND, self.state_dir, self.run_dir)
+        until(lambda: not dm.names("ckpt-") and not loop_of(self.volume), "a free volume")
+
+    def tracker(self) -> Tracker:
+        tracker = dm_era.tracker(DEVICE, dm.size_of(dm.path_of(dm.number(DEVICE))), lambda: None)
+        assert tracker is not None
+        return tracker
+
+    def synced(self) -> Path:
+        """Start the guest, which writes to region 1 before a sync point and to region 2 after it."""
+        device, tracker = self.add(), self.tracker()
+        write(device, 1)
+        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), tracker.size, [])
+        write(device, 2)
+        return device
+
+    @contextmanager
+    def engine(self) -> Iterator[XenDisks]:
+        info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": self.tracker().size})
+        disks = XenDisks(info, self.run_dir, print)
+        disks.recorder.begin()
+        disks.watch()
+        yield disks
+        disks.end()
+
+
+@pytest.fixture(params=["file", "device"])
+def dom0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[Dom0]:
+    volume = tmp_path / "web.img"
+    volume.touch()
+    os.truncate(volume, REGIONS * REGION_BYTES)
+    if request.param == "device":
+        volume = Path(subprocess.check_output(["losetup", "--find", "--show", volume], text=True).strip())
+    made = Dom0(tmp_path, volume)
+    monkeypatch.setenv("PATH", f"{made.store.programs}:{os.environ['PATH']}")
+    yield made
+    made.remove()
+    if request.param == "device":
+        subprocess.run(["losetup", "--detach", volume], check=True)
+
+
+def test_writes_without_an_engine_stay_dirty_across_restarts(dom0: Dom0) -> None:
+    write(dom0.synced(), REGIONS - 1)
+    assert live(dom0.tracker()) == [2, REGIONS - 1]
+    dom0.remove()
+    write(dom0.add(), 33_000)
+    assert live(dom0.tracker()) == [2, 33_000, REGIONS - 1]
+    dom0.remove()
+    assert not modified_offline(dom0.state_dir, UUID, "xvda", dom0.volume)
+    assert dirty(dom0.log.reopen(dom0.volume)) == [2, 33_000, REGIONS - 1]
+
+
+def test_metadata_after_a_power_failure_has_every_completed_write(dom0: Dom0, tmp_path: Path) -> None:
+    """The copy is what the storage has if the kernel never shuts the target down."""
+    device, tracker = dom0.synced(), dom0.tracker()
+    tracker.next_era()  # leaves an archived write set
+    write(device, 35_000)
+    era_file, record = tracker.era_file, next(dom0.state_dir.glob("disks/*.changes"))
+    shutil.copy(era_file, tmp_path / "at-power-failure")
+    (tmp_path / "record").hardlink_to(record)
+    dom0.remove()
+    shutil.copy(tmp_path / "at-power-failure", era_file)
+    (tmp_path / "record").replace(record)
+    assert dirty(dom0.log.reopen(dom0.volume)) == [2, 35_000]
+
+
+def test_engine_starts_an_era_under_the_mirror_and_ends_with_a_fingerprint(dom0: Dom0) -> None:
+    device = dom0.synced()
+    with dom0.engine() as disks:
+        tracker = disks.trackers[0]
+        write(device, 3)
+        assert live(tracker) == [2, 3]
+        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), tracker.size, tracker.log.take_samples([0]))
+        closed = disks.recorder.close_epoch()
+        write(device, 4)
+        assert (live(tracker), disks.recorder.written_after(0, closed)) == ([4], [4])
+    dom0.remove()
+    write(dom0.volume, 4)
+    assert modified_offline(dom0.state_dir, UUID, "xvda", dom0.volume)
+
+
+def test_offline_write_to_a_clean_region_invalidates_the_change_log(dom0: Dom0) -> None:
+    dom0.synced()
+    dom0.remove()
+    write(dom0.volume, 777)
+    assert dom0.log.reopen(dom0.volume) is None
+
+
+def test_damaged_metadata_costs_the_baseline_and_not_the_start(dom0: Dom0) -> None:
+    dom0.synced()
+    era_file = dom0.tracker().era_file
+    dom0.remove()
+    with era_file.open("r+b") as file:
+        file.seek(4096)
+        file.write(os.urandom(1 << 20))
+    write(dom0.add(), 5)
+    assert live(dom0.tracker()) is None
+
+
+def test_missing_module_costs_the_baseline_and_not_the_start(dom0: Dom0) -> None:
+    dom0.synced()
+    dom0.remove()
+    loader = Path("/proc/sys/kernel/modprobe")
+    original = loader.read_text(encoding="ascii")
+    subprocess.run(["rmmod", "dm_era"], check=True)
+    loader.write_text("/bin/false", encoding="ascii")
+    try:
+        write(dom0.add(), 5)
+    finally:
+        loader.write_text(original, encoding="ascii")
+    assert dm.names("ckpt-") == [DEVICE]
+    assert dom0.log.load() is None
+
+
+def test_era_device_left_by_a_killed_script_is_replaced(dom0: Dom0) -> None:
+    dom0.synced()
+    dm.remove(DEVICE)
+    dom0.add()
+    assert live(dom0.tracker()) == [2]
+
+
+@pytest.mark.parametrize("dom0", ["file"], indirect=True)
+def test_online_growth_keeps_tracking_until_the_map_is_too_small(dom0: Dom0) -> None:
+    device = dom0.synced()
+    with closing(device.open("rb")):
+        os.truncate(dom0.volume, (REGIONS + 2) * REGION_BYTES)
+        resize.grow(dom0.run_dir, UUID)
+        write(device, 7)
+        assert live(dom0.tracker()) == [2, 7, REGIONS, REGIONS + 1]
+        regions = era_map.capacity(dom0.tracker().era_file) + 1
+        os.truncate(dom0.volume, regions * REGION_BYTES)
+        resize.grow(dom0.run_dir, UUID)
+        write(device, regions - 1)
+        assert dom0.log.load() is None

@@ -1,0 +1,111 @@
+"""The secondary writes only to assigned volumes that are blank and unused. Real LVM volumes and mounts."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from checkpointd.block import volume
+from checkpointd.cli.main import main
+from checkpointd.ha.ownership import Source
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
+from checkpointd.secondary.guest.consent import Consent
+from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.errors import SplitBrainError, VolumeError
+from tests.support.lvm import LVM_CONF, sh
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+OTHER = "0b0e5f0c-7a55-4a0e-8d3c-2d1f3a9b7c22"
+LV = Path("/dev/vg/web")
+
+
+class Standby:
+    """The secondary's host, without Xen."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def run(self, *words: str) -> int:
+        return main([*words, f"--state-dir={self.folder}/state", f"--run-dir={self.folder}/run"])
+
+    def check(self, path: Path) -> None:
+        """Decide as the secondary does when a primary names `path`."""
+        config = json.dumps({"disks": [{"vdev": "xvda", "pdev_path": str(path), "script": "block-checkpointd"}]})
+        info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), {"xl": config}, disks={"xvda": 1024})
+        hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
+        Consent(OwnershipStore(self.folder / "state"), cast("Any", hypervisor), UUID).check(info, Source(("a",)), ())
+
+
+@pytest.fixture
+def standby(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Standby]:
+    """Has the blank volume LV."""
+    (tmp_path / "lvm.conf").write_text(LVM_CONF)
+    monkeypatch.setenv("LVM_SYSTEM_DIR", str(tmp_path))
+    monkeypatch.setenv("DM_DISABLE_UDEV", "1")
+    pv = sh(f"truncate -s 32M {tmp_path}/pv; losetup --find --show {tmp_path}/pv")
+    sh(f"vgcreate vg {pv} && lvcreate --size 4m --name web vg")
+    yield Standby(tmp_path)
+    sh(f"vgremove --force vg; losetup --detach {pv}")
+
+
+def test_unassigned_volume_is_refused(standby: Standby) -> None:
+    shadow = standby.folder / "shadow"
+    shadow.write_text("root:*:19000:0:99999:7:::\n" * 40)
+    for path in (LV, shadow):
+        with pytest.raises(VolumeError, match=f"checkpointd disk assign {UUID} {path}") as refusal:
+            standby.check(path)
+        assert "1040" not in str(refusal.value), "the primary must not learn the size"
+    assert standby.run("disk", "assign", UUID, str(LV)) == 0
+    standby.check(LV)
+
+
+def test_volume_of_another_guest_is_refused(standby: Standby) -> None:
+    assert standby.run("disk", "assign", OTHER, str(LV)) == 0
+    for name in (LV, Path("/dev/mapper/vg-web")):
+        assert standby.run("disk", "assign", UUID, str(name)) == VolumeError.exit_code
+        with pytest.raises(VolumeError, match="not assigned"):
+            standby.check(name)
+
+
+def test_assigned_volume_with_a_file_system_is_a_split_brain(standby: Standby) -> None:
+    sh(f"mkfs.ext2 -q {LV}")
+    assert standby.run("disk", "assign", UUID, str(LV)) == 0
+    with pytest.raises(SplitBrainError, match="checkpointd discard"):
+        standby.check(LV)
+
+
+def test_assigned_volume_in_use_is_refused(standby: Standby) -> None:
+    assert standby.run("disk", "assign", UUID, str(LV)) == 0
+    with closing(os.fdopen(os.open(LV, os.O_RDWR), "rb")), pytest.raises(VolumeError, match="in use by process"):
+        standby.check(LV)  # opened without a claim, as QEMU does
+    sh(f"dmsetup create above --table '0 8 linear {LV} 0'")
+    with pytest.raises(VolumeError, match="in use"):
+        standby.check(LV)
+    sh("dmsetup remove above")
+    standby.check(LV)
+
+
+def test_mounted_volume_is_not_assigned(standby: Standby) -> None:
+    sh(f"mkfs.ext2 -q {LV} && mount {LV} /mnt")
+    code = standby.run("disk", "assign", UUID, str(LV))
+    sh("umount /mnt")
+    assert code == VolumeError.exit_code
+
+
+def test_identity_survives_resize_and_rename_but_not_recreation(standby: Standby) -> None:
+    assert standby.run("disk", "assign", UUID, str(LV)) == 0
+    identity = volume.identity(LV)
+    sh(f"lvextend --size 8m {LV} && lvrename vg web renamed")
+    assert volume.identity(Path("/dev/vg/renamed")) == identity
+    sh("lvremove --force vg/renamed && lvcreate --size 4m --name web vg")
+    with pytest.raises(VolumeError, match="was replaced"):
+        standby.check(LV)

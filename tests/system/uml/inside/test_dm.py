@@ -1,0 +1,93 @@
+"""Devices of device-mapper are made and exchanged as block/dm.py promises, by a real kernel."""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.block import dm, dm_log
+from checkpointd.native.write_log import REGION_BYTES
+from tests.support.processes import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+SIZE = 8 << 20
+
+
+@pytest.fixture
+def volumes(tmp_path: Path) -> Iterator[list[str]]:
+    """Two block devices of the same size."""
+    loops = []
+    for name in ("a", "b"):
+        (tmp_path / name).write_bytes(name.encode() * SIZE)
+        made = subprocess.run(
+            ["losetup", "--find", "--show", tmp_path / name], check=True, capture_output=True, text=True
+        )
+        loops.append(made.stdout.strip())
+    yield loops
+    for loop in loops:
+        subprocess.run(["losetup", "--detach", loop], check=True)
+
+
+def test_a_device_is_its_volume_until_another_table_is_behind_it(volumes: list[str]) -> None:
+    device = f"/dev/dm-{dm.create_linear('one', volumes[0])[1]}"
+    assert dm.kind("one") == "linear"
+    with open(device, "rb") as file:
+        assert file.read(3) == b"aaa"
+        with pytest.raises(OSError, match="busy") as raised:
+            dm.remove("one")
+        assert raised.value.errno == errno.EBUSY
+    dm.exchange("one", dm.linear(SIZE, dm.number_of(volumes[1])))
+    with open(device, "rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        assert file.read(3) == b"bbb"
+    dm.remove("one")
+    assert dm.kind("one") is None
+
+
+def test_a_table_that_the_kernel_refuses_leaves_the_one_before(volumes: list[str]) -> None:
+    dm.create_linear("one", volumes[0])
+    before = dm.read("one")
+    with pytest.raises(OSError, match="load the table 'linear 99:99 0'"):
+        dm.exchange("one", dm.linear(SIZE, (99, 99)))
+    with pytest.raises(OSError, match="load the table 'mirror nonsense'"):
+        dm.exchange("one", dm.Table(SIZE // 512, "mirror", "nonsense"))
+    assert dm.read("one") == before
+    dm.remove("one")
+
+
+def test_a_name_is_given_once(volumes: list[str]) -> None:
+    dm.create_linear("one", volumes[0])
+    with pytest.raises(OSError, match="busy") as raised:
+        dm.create_linear("one", volumes[1])
+    assert raised.value.errno == errno.EBUSY
+    dm.remove("one")
+
+
+def test_a_mirror_copies_the_regions_that_its_log_calls_different_and_no_others(volumes: list[str]) -> None:
+    first, second = (dm.number_of(volume) for volume in volumes)
+    dm.create_linear("one", volumes[0])
+    with dm_log.device(dm_log.render(SIZE // REGION_BYTES, [1, 5])) as log:
+        dm.exchange("one", dm.mirrored(SIZE, first, second, REGION_BYTES, log))
+    table = dm.read("one")
+    assert table is not None
+    assert dm.volume_of(table) == first
+    until(lambda: dm.mirror("one") == dm.Mirror(8, 8, "AA"), "the regions are alike")
+    dm.exchange("one", dm.mirrored(SIZE, first, second, REGION_BYTES, None))
+    table = dm.read("one")
+    assert table is not None
+    assert dm.volume_of(table) == first
+    assert dm.mirror("one") == dm.Mirror(8, 8, "AA")
+    dm.remove("one")
+    with open(volumes[1], "rb") as file:
+        assert [file.read(REGION_BYTES)[:1] for _ in range(8)] == [
+            b"a" if region in (1, 5) else b"b" for region in range(8)
+        ]
+    left = subprocess.run(["losetup", "--noheadings", "--list"], check=True, capture_output=True, text=True).stdout
+    assert len(left.splitlines()) == 2, f"the log's device is still there:\n{left}"

@@ -1,0 +1,88 @@
+"""Replicates an HVM guest for some epochs, and prints how many pages of the replica differ from the guest's memory.
+
+python replica_at.py DOMID CONSOLE [unlogged | booting]
+
+CONSOLE is the file with the words of the guest about its disk (tests/system/xen/guest/store.c).
+With `unlogged` the device model does not tell which pages it writes to, as if nobody had asked it.
+With `booting` the guest is still in its firmware, and epochs go on until it has loaded its drivers and ticks.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import sys
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from tests.support.rigs.bare_engine import LIMIT, Engine, Truth
+
+EPOCHS: Final = 5
+BETWEEN: Final = 1.0  # s between two epochs, in which the guest reads some blocks of its disk
+BOOT_STEP: Final = 10.0  # s between two epochs of a guest that boots; it needs most of its host
+BOOT_LIMIT: Final = 900.0  # s; a third of that on a slow machine
+READS: Final = 4  # blocks; two for each of the two buffers that the guest reads into
+
+
+def forget_writes(domid: int) -> None:
+    """Switch off the device model's log, by the socket that xl uses for its own commands."""
+    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("r") as answers:
+        connection.connect(f"/var/run/xen/qmp-libxl-{domid}")
+        answers.readline()
+        for command in (
+            {"execute": "qmp_capabilities"},
+            {"execute": "xen-set-global-dirty-log", "arguments": {"enable": False}},
+        ):
+            connection.sendall(json.dumps(command).encode())
+            while "return" not in json.loads(answers.readline()):  # an event
+                pass
+
+
+def wait_for_reads(console: Path) -> None:
+    """Wait until the guest has read some blocks of its disk from now on."""
+
+    def counts() -> list[int]:
+        return [int(count) for count in re.findall(r"^stored .* read (\d+) ", console.read_text(), re.MULTILINE)]
+
+    lines = len(counts())
+    end = time.monotonic() + LIMIT
+    while not (new := counts()[lines + 1 :]) or new[-1] < new[0] + READS:  # the next line may be under way already
+        assert time.monotonic() < end, "the guest does not read its disk"
+        time.sleep(BETWEEN)
+
+
+def follow_boot(engine: Engine, console: Path) -> None:
+    """Take epochs from before the guest's first word to its first tick."""
+
+    def said() -> str:
+        return console.read_text() if console.exists() else ""
+
+    engine.epoch()
+    assert not said(), "the guest has booted before its first epoch"
+    end = time.monotonic() + BOOT_LIMIT
+    while "tick 1 " not in said():
+        assert time.monotonic() < end, "the guest does not boot"
+        time.sleep(BOOT_STEP)
+        engine.epoch()
+
+
+def main(domid: int, console: Path, *, logged: bool, booting: bool) -> None:
+    with closing(Truth(domid)) as truth, closing(Engine(domid)) as engine:
+        if booting:
+            follow_boot(engine, console)
+        for _ in range(EPOCHS):
+            engine.epoch()
+            time.sleep(BETWEEN)
+        if not logged:
+            forget_writes(domid)  # until the next pause, which switches the log on again
+            engine.live_round()  # the guest always reads into the same two pages, and these are still in Xen's log
+            wait_for_reads(console)
+        engine.epoch(stay=True)
+        sys.stdout.write(f"{len(truth.wrong(engine))}\n")
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), Path(sys.argv[2]), logged="unlogged" not in sys.argv[3:], booting="booting" in sys.argv[3:])

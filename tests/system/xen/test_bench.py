@@ -1,0 +1,38 @@
+"""`checkpointd bench` on a real domain, as whoever has a Xen host would run it in its dom0."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+
+from checkpointd.bench.scenarios import OF_A_GUEST
+from tests.support.docs.report import commit, machine, write_section
+from tests.support.lab.guests import Guest
+from tests.support.lab.rig import Rig
+
+REPORT = "/root/performance.md"
+LIMIT = 3600  # s
+
+
+@pytest.mark.slow
+@pytest.mark.campaign
+@pytest.mark.parametrize("scenario", OF_A_GUEST)
+def test_a_domain_is_measured_and_runs_on(rig: Rig, scenario: str, pytestconfig: pytest.Config) -> None:
+    """The bench prints figures, and leaves the guest as it was. A campaign keeps the figures in docs/performance.md.
+    Host b stands still meanwhile, because it would take processor time from host a.
+    """
+    living = rig.create(Guest("bench", pages=2048, rate=1000))
+    place = f"<!-- {scenario}: begin -->\n<!-- {scenario}: end -->\n"
+    size = [] if pytestconfig.getoption("--record") else ["--smallest"]
+    command = shlex.join(["checkpointd", "bench", scenario, "--domid", str(living.domid), "--report", REPORT, *size])
+    rig.b.monitor("stop")
+    try:
+        rig.a.ssh(f"printf %s {shlex.quote(place)} >{REPORT} && {command}", timeout=LIMIT)
+    finally:
+        rig.b.monitor("cont")
+    rig.runs_on_a(living)
+    section = "\n".join(rig.a.ssh(f"cat {REPORT}").out.splitlines()[1:-1])
+    assert section.count("\n|") > 2, section
+    if not size:
+        write_section(scenario, f"Commit {commit()}; {machine()}, with host a in software emulation: {section}\n")

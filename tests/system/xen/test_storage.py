@@ -1,0 +1,72 @@
+"""Storage administration on real Xen hosts (docs/disks.md): a reboot through pygrub, and a disk that grows online."""
+
+from __future__ import annotations
+
+import shlex
+import time
+
+from tests.support.lab.disks import STORED, goes_on
+from tests.support.lab.guests import DISK, STORE, STORE_UUID, TSC, Guest
+from tests.support.lab.rig import CHECK_LIMIT, FOLLOWED, PROTECT_LIMIT, STORE_SIZE, Rig
+
+GROWN = (STORE_SIZE + 4) << 20  # bytes
+
+
+class PygrubGuest(Guest):
+    """Boots the kernel and the ramdisk that are on its replicated disk."""
+
+    def config(self) -> str:
+        return f"""
+name = "{self.name}"
+uuid = "{STORE_UUID}"
+type = "pvh"
+bootloader = "pygrub"
+bootloader_args = ["--quiet"]
+memory = {self.memory}
+{TSC}
+disk = ["format=raw,vdev={DISK},access=rw,script=block-checkpointd,target={STORE}"]
+"""
+
+    def make_disk(self) -> str:
+        """Return the shell command that makes the volume bootable in dom0."""
+        menu = f"timeout 0\ntitle guest\nkernel /vmlinuz {self.kernel_line()}\ninitrd /initrd.gz\n"
+        return (
+            "tree=$(mktemp -d) && mkdir $tree/grub && cp /root/vmlinuz /root/initrd.gz $tree && "
+            f"printf %s {shlex.quote(menu)} >$tree/grub/menu.lst && "
+            f"mke2fs -q -F -t ext2 -b 4096 -N 32 -m 0 -d $tree {STORE} && rm -r $tree"
+        )
+
+
+def test_pygrub_guest_reboots_under_protection(rig: Rig) -> None:
+    guest = PygrubGuest(STORED.name, pages=64, rate=10)
+    rig.make_volumes()
+    rig.a.ssh(f"modprobe xen-blkfront && {guest.make_disk()}")  # libxl attaches the disk to dom0 for pygrub
+    rig.secondary()
+    living = rig.create(guest)
+    primary = rig.primary(living)
+    rig.protected(living, primary)
+
+    living = rig.reboot(living)
+    living.console.wait_ticks(2, FOLLOWED, after=time.monotonic())
+    assert rig.protected(living, primary, limit=FOLLOWED)["domid"] == living.domid
+
+
+def test_disk_grown_online_is_protected_again(rig: Rig) -> None:
+    rig.make_volumes()
+    rig.secondary()
+    living = rig.create(STORED)
+    primary = rig.primary(living)
+    rig.protected(living, primary)
+    resize = f"checkpointd disk resize {STORED.name}"
+
+    rig.a.ssh(f"truncate -s {GROWN} {STORE}")
+    refused = rig.a.ssh(resize, timeout=CHECK_LIMIT, check=False)
+    assert refused.code, refused
+    assert "Nothing was changed" in refused.err, refused
+
+    rig.b.ssh(f"truncate -s {GROWN} {STORE}")
+    rig.a.ssh(resize, timeout=FOLLOWED)
+    seen = f"store resized to {GROWN}"
+    living.console.wait(lambda lines: any(seen in line.text for line in lines), PROTECT_LIMIT, seen)
+    assert rig.protected(living, primary)["disks"]["bytes"] == GROWN
+    goes_on(living.console, time.monotonic(), PROTECT_LIMIT)

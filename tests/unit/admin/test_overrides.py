@@ -1,0 +1,283 @@
+"""An operator's overrides on a real state directory: what is stored, in which order, and what is refused."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.admin import overrides
+from checkpointd.block.superblock import Epoch
+from checkpointd.ha import start_gate
+from checkpointd.ha.arbiter import Reason, Refusal
+from checkpointd.ha.ownership import LATER, Content, Ownership, Side
+from checkpointd.ha.store import DaemonLock, OwnershipStore
+from checkpointd.secondary.disk import DirectFile, Write
+from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.errors import (
+    DomainBusyError,
+    HypervisorError,
+    OwnershipError,
+    StateError,
+    UsageError,
+    VolumeError,
+)
+from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+SHOP = "7a2d2ce5-6d0c-4c52-9a53-1c1f6f7d0a12"
+INFO = DomainInfo(WEB, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0))
+WRITE = Write("xvda", 4096, 4096, b"x" * 4096)
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> OwnedHost:
+    return OwnedHost(tmp_path)
+
+
+@pytest.fixture(autouse=True)
+def hypervisor(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """A Xen host, without domains unless the test sets some."""
+    made = Mock(domains=list)
+    monkeypatch.setattr(overrides, "choose_hypervisor", lambda *_: made)
+    return made
+
+
+@pytest.fixture(autouse=True)
+def peer(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """The query to the secondary, which is unreachable unless the test sets a reply."""
+    query = Mock(return_value=Refusal(Reason.PEER_UNREACHABLE, "it is unreachable"))
+    monkeypatch.setattr(start_gate, "query_peer", query)
+    return query
+
+
+def standalone(host: OwnedHost) -> overrides.Report:
+    return overrides.standalone(host.guest, host.state_dir)
+
+
+def test_find_unknown_or_ambiguous_guest_is_refused(host: OwnedHost) -> None:
+    with pytest.raises(UsageError, match="no ownership record of web"):
+        overrides.find(host.state_dir, "web", None, lambda _: True)
+    host.stand_by()
+    OwnershipStore(host.state_dir, "a").update(WEB, lambda old: replace(old, name="web"))
+    with pytest.raises(UsageError, match=r"2 records .* --namespace a"):
+        overrides.find(host.state_dir, "web", None, lambda _: False)
+    assert overrides.find(host.state_dir, WEB, None, lambda guest: guest.is_standby).record == host.record
+    assert overrides.find(host.state_dir, "web", "a", lambda guest: guest.is_standby).records.namespace == "a"
+
+
+# -------------------------------------------------------------------- standalone
+
+
+def test_standalone_running_guest_stores_a_later_term_before_output_opens(host: OwnedHost, hypervisor: Mock) -> None:
+    host.protect()
+    opened: list[Ownership] = []
+    hypervisor.domains, hypervisor.open_output = lambda: [INFO], lambda _: opened.append(host.record)
+    assert "unprotected" in standalone(host).result
+    assert [(record.term, record.standby) for record in opened] == [(1 + LATER, None)]
+
+
+def test_standalone_output_that_failed_to_open_opens_on_retry(host: OwnedHost, hypervisor: Mock) -> None:
+    host.protect()
+    hypervisor.domains = lambda: [INFO]
+    hypervisor.open_output.side_effect = [HypervisorError("no memory"), None]
+    with pytest.raises(HypervisorError):
+        standalone(host)
+    standalone(host)
+    assert hypervisor.open_output.call_count == 2
+
+
+def test_standalone_guest_with_a_primary_is_refused(host: OwnedHost, hypervisor: Mock) -> None:
+    host.protect()
+    hypervisor.domains = lambda: [INFO]
+    with DaemonLock(host.state_dir, WEB), pytest.raises(DomainBusyError):
+        standalone(host)
+    assert (host.record.term, hypervisor.open_output.called) == (1, False)
+
+
+@pytest.mark.parametrize("reason", [Reason.RUNNING, Reason.REPLICA])
+def test_standalone_peer_runs_or_may_run_the_guest_changes_nothing(host: OwnedHost, peer: Mock, reason: Reason) -> None:
+    host.protect()
+    before, peer.return_value = host.record, Refusal(reason, "its objection")
+    with pytest.raises(OwnershipError, match="its objection"):
+        standalone(host)
+    assert host.record == before
+
+
+@pytest.mark.parametrize(
+    ("reply", "line"),
+    [
+        (None, "Verified:     127.0.0.1 does not run the guest, and has neither"),
+        (Refusal(Reason.PEER_UNREACHABLE, "no route"), "NOT verified: whether the standby has failed over: no route"),
+        (Refusal(Reason.STALE, ""), "WRITES THAT ARE MISSING HERE"),
+    ],
+)
+def test_standalone_stopped_guest_boots_and_the_report_has_the_reply(
+    host: OwnedHost, peer: Mock, reply: Refusal | None, line: str
+) -> None:
+    host.protect()
+    before = host.record.generations
+    with pytest.raises(OwnershipError, match="checkpointd standalone web --force"):
+        host.boot()
+    peer.return_value = reply
+    assert line in str(standalone(host))
+    assert (host.record.term, host.record.generations[:-1]) == (1 + LATER, before)
+    host.boot()
+
+
+def test_standalone_replaced_volume_begins_an_unrelated_history(host: OwnedHost) -> None:
+    host.protect()
+    before = host.record.generations
+    host.image.rename(host.state_dir / "old.img")
+    host.image.write_bytes(b"a backup")
+    assert "web.img was replaced or modified" in standalone(host).unverified[-1]
+    assert not set(before) & set(host.record.generations)
+    host.boot()
+
+
+def test_standalone_on_a_replica_is_refused(host: OwnedHost) -> None:
+    host.stand_by()
+    with pytest.raises(OwnershipError, match="checkpointd failover web --force"):
+        standalone(host)
+
+
+@pytest.mark.parametrize(
+    "command", [lambda guest: overrides.standalone(guest, guest.records.state_dir), overrides.discard]
+)
+def test_override_record_changed_meanwhile_changes_nothing(host: OwnedHost, command: Any) -> None:
+    host.boot()
+    seen = host.guest
+    host.boot()
+    before = host.record
+    with pytest.raises(OwnershipError, match="has just changed"):
+        command(seen)
+    assert host.record == before
+
+
+# -------------------------------------------------------------------- failover, from the disks
+
+
+def test_promote_disks_replays_the_journal_before_the_guest_may_boot(
+    host: OwnedHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.stand_by()
+    with pytest.raises(StateError):
+        overrides.promote_disks(host.guest)  # no copy was ever completed
+    with host.replica() as store:
+        store.admit([WRITE])
+        store.commit(Epoch(1, 2))
+        store.sync()
+    with host.image.open("r+b") as file:  # a power cut: the volume has lost what the journal has
+        file.seek(4096)
+        file.write(bytes(2048))
+    with monkeypatch.context() as full:
+        full.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
+        with pytest.raises(StateError, match="No space left"):
+            overrides.promote_disks(host.guest)
+    with pytest.raises(OwnershipError, match="is the standby of web"):
+        host.boot()
+    assert "the disks of epoch 2, as of" in overrides.promote_disks(host.guest).data
+    assert host.image.read_bytes()[4096:8192] == b"x" * 4096
+    host.boot()
+
+
+@pytest.mark.parametrize("final", [False, True])
+def test_promote_disks_inherits_only_from_a_final_replica(host: OwnedHost, *, final: bool) -> None:
+    host.stand_by()
+    with host.replica(WRITE):
+        host.change(lambda old: old.without_replica(final=final))
+    report = overrides.promote_disks(host.guest)
+    assert (host.record.owner, host.record.term) == (Side.LOCAL, 1 + LATER)
+    assert ("first" in host.record.generations) == final
+    assert ("checkpointd discard" in report.result) == ("also acknowledged ones" in report.data) == (not final)
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_promote_disks_other_volume_is_refused_until_the_right_one_is_back(host: OwnedHost, *, in_place: bool) -> None:
+    host.stand_by()
+    with host.replica(WRITE):
+        before, data = host.record, host.image.read_bytes()
+    right = host.image if in_place else host.image.rename(host.state_dir / "right.img")
+    host.image.write_bytes(bytes(SIZE))
+    with pytest.raises(StateError if in_place else VolumeError, match="the right volume back"):
+        overrides.promote_disks(host.guest)
+    assert host.record == before
+    right.rename(host.image).write_bytes(data)
+    assert "epoch 1" in overrides.promote_disks(host.guest).data
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_promote_disks_other_volume_names_commands_that_boot_from_it(
+    host: OwnedHost, hypervisor: Mock, *, in_place: bool
+) -> None:
+    host.stand_by()
+    with host.replica(WRITE):
+        pass
+    if not in_place:
+        host.image.rename(host.state_dir / "right.img")
+    host.image.write_bytes(b"backup".ljust(SIZE, b"."))
+    with pytest.raises((StateError, VolumeError), match="discard web`, then `checkpointd standalone web --force`"):
+        overrides.promote_disks(host.guest)
+    overrides.discard(host.guest)
+    assert "that the disks here are current or consistent" in standalone(host).unverified[-1]
+    host.boot()
+
+
+def test_promote_disks_holds_the_volumes_until_the_record_has_changed(
+    host: OwnedHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.stand_by()
+    with host.replica():
+        update = host.records.update
+
+    def checked(*arguments: Any) -> Ownership:
+        with pytest.raises(OSError, match="busy"):  # the old primary may reconnect, and the secondary reopen them
+            DirectFile(host.image)
+        return update(*arguments)
+
+    monkeypatch.setattr(host.records, "update", checked)
+    overrides.promote_disks(host.guest)
+    assert host.record.owner is Side.LOCAL
+
+
+# -------------------------------------------------------------------- discard, and volumes
+
+
+def test_discard_blocks_the_boot_keeps_the_data_and_can_be_undone(host: OwnedHost, peer: Mock) -> None:
+    host.image.write_bytes(b"data")
+    host.protect()
+    host.change(lambda old: replace(old, conflict="Split brain"))
+    with host.image.open("r+b"), pytest.raises(VolumeError, match="in use"):
+        overrides.discard(host.guest)
+    overrides.discard(host.guest)
+    assert peer.call_args.kwargs == {"discarded": True}
+    assert ([volume.content for volume in host.record.volumes], host.record.conflict) == ([Content.DISCARDED], "")
+    with pytest.raises(OwnershipError):
+        host.boot()
+    standalone(host)
+    host.boot()
+    assert host.image.read_bytes() == b"data"
+
+
+@pytest.mark.parametrize("data", [b"", b"data"])
+def test_assign_permits_no_boot_and_no_loss_of_data(host: OwnedHost, data: bytes) -> None:
+    host.image.write_bytes(data)
+    assert ("checkpointd discard" in overrides.assign(host.records, WEB, host.image)) == bool(data)
+    assert "already assigned" in overrides.assign(host.records, WEB, host.image)
+    assert [volume.content for volume in host.record.volumes] == [Content.UNKNOWN]
+    with pytest.raises(OwnershipError):
+        host.boot()
+
+
+def test_assign_volume_of_another_guest_is_refused_until_it_is_unassigned(host: OwnedHost) -> None:
+    host.stand_by()
+    (link := host.state_dir / "link").symlink_to(host.image)
+    with pytest.raises(VolumeError, match="belongs to the guest web"):
+        overrides.assign(host.records, SHOP, link)
+    overrides.unassign(host.guest, host.image)
+    assert (host.record.volumes, host.record.generations) == ((), ())
+    overrides.assign(host.records, SHOP, link)

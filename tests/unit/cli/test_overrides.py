@@ -1,0 +1,171 @@
+"""`checkpointd failover`, `standalone` and `discard`, beside a fake daemon that records its commands."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.admin import overrides
+from checkpointd.cli import main
+from checkpointd.daemon import registry
+from checkpointd.daemon.control import OrderServer
+from checkpointd.daemon.registry import Registration
+from checkpointd.ha.ownership import Content, Side
+from checkpointd.util.errors import DaemonError, OwnershipError, UsageError
+from tests.support.rigs.owned_host import WEB, OwnedHost
+
+WAITS = {
+    "uuid": WEB,
+    "domain": "web",
+    "state": "failed",
+    "confirmable": True,
+    "peer": "192.0.2.1",
+    "committed_epoch": 7,
+    "epoch_age_ns": 9_000_000_000,
+    "silent_ns": 8_000_000_000,
+    "suspect": None,
+}
+SERVED = WAITS | {"confirmable": False, "state": "standby"}
+
+
+class Shell(OwnedHost):
+    def __init__(self, directory: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]) -> None:
+        super().__init__(directory)
+        self._stack, self._capsys = stack, capsys
+        self.orders: list[tuple[str, bool | None, Side | None]] = []  # command, `replica`, and the owner at that time
+        self.refuses = False
+        self.output = ""
+
+    def daemon(self, role: str, *domains: dict[str, Any]) -> None:
+        def order(command: str, guest: str, reason: str = "", replica: bool | None = None) -> int:
+            assert guest == WEB
+            if self.refuses:
+                raise OwnershipError("it is in use")
+            self.orders.append((command, replica, self.record.owner))
+            return 8_000_000_000
+
+        listed = [domain | {"host_dir": str(self.state_dir)} for domain in domains]
+        handlers: dict[str, Callable[..., Any]] = {
+            "status": lambda: {"domains": listed, "unsafe": []} if role == "secondary" else listed[0] | {"unsafe": []},
+            **{command: partial(order, command) for command in ("failover", "release", "standalone")},
+        }
+        server = self._stack.enter_context(OrderServer(self.state_dir, f"{role}-1", handlers))
+        self.register(role, str(server.path))
+
+    def register(self, role: str, orders: str | None) -> None:
+        self._stack.enter_context(Registration(self.state_dir, role, "1", domid=None, http=None, orders=orders))
+
+    def run(self, *argv: str) -> int:
+        code = main.main([*argv, "--run-dir", str(self.state_dir), "--state-dir", str(self.state_dir)])
+        self.output = " ".join("".join(self._capsys.readouterr()).split())
+        return code
+
+
+@pytest.fixture
+def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Shell]:
+    monkeypatch.setattr(registry, "elsewhere", list)
+    monkeypatch.setattr(overrides, "choose_hypervisor", lambda *_: Mock(domains=list))
+    with ExitStack() as stack:
+        yield Shell(tmp_path, stack, capsys)
+
+
+@pytest.mark.parametrize(("command", "role"), [("failover", "secondary"), ("standalone", "primary")])
+@pytest.mark.parametrize("guest", [WEB, "web"])
+def test_override_waiting_daemon_gets_the_command_only_with_force(
+    shell: Shell, command: str, role: str, guest: str
+) -> None:
+    shell.daemon(role, WAITS)
+    assert (shell.run(command, guest), shell.orders) == (UsageError.exit_code, [])
+    assert shell.run(command, guest, "--force") == 0
+    assert [order[0] for order in shell.orders] == [command]
+    assert re.search(r"Verified: .* for 8 s\. NOT verified: that 192.0.2.1 is off.* Data: ", shell.output)
+
+
+def test_failover_suspect_replica_is_reported_with_its_epoch(shell: Shell) -> None:
+    shell.daemon("secondary", WAITS | {"suspect": "an invariant has failed"})
+    assert shell.run("failover", "web", "--force") == 0
+    assert "NOT verified: that the replica is correct: an invariant has failed" in shell.output
+    assert "epoch 7" in shell.output
+
+
+@pytest.mark.parametrize("argv", [("failover", "--force"), ("standalone", "--force"), ("discard",)])
+@pytest.mark.parametrize(("orders", "why"), [(None, "older version"), ("/no/socket", "does not answer.*retry")])
+def test_override_unresponsive_secondary_changes_nothing(
+    shell: Shell, argv: tuple[str, ...], orders: str | None, why: str
+) -> None:
+    shell.stand_by()
+    before = shell.record
+    shell.register("secondary", orders)
+    assert (shell.run(*argv, "web"), shell.record) == (DaemonError.exit_code, before)
+    assert re.search(why, shell.output)
+
+
+@pytest.mark.parametrize(("domains", "why"), [([], "no ownership record"), ([WAITS, WAITS], "2 guests")])
+def test_failover_unknown_or_ambiguous_guest_is_refused(shell: Shell, domains: list[dict[str, Any]], why: str) -> None:
+    shell.daemon("secondary", *domains)
+    assert (shell.run("failover", "web", "--force"), shell.orders) == (UsageError.exit_code, [])
+    assert why in shell.output
+
+
+@pytest.mark.parametrize("state", ["syncing", "unfinished", "failed"])
+def test_failover_from_disks_promotes_only_after_the_secondary_has_released_them(shell: Shell, state: str) -> None:
+    shell.stand_by()
+    with shell.replica():
+        shell.daemon("secondary", SERVED | {"state": state, "committed_epoch": None})
+    shell.refuses = True
+    assert shell.run("failover", "web", "--force") != 0
+    shell.refuses = False
+    assert shell.run("failover", "web", "--force") == 0
+    assert (shell.orders, shell.record.owner) == ([("release", False, Side.PEER)], Side.LOCAL)
+
+
+def test_override_on_the_wrong_host_names_the_right_command(shell: Shell) -> None:
+    shell.boot()
+    assert shell.run("failover", "web", "--force") == OwnershipError.exit_code
+    assert "checkpointd standalone web --force" in shell.output
+    shell.stand_by()
+    shell.daemon("secondary", SERVED)
+    assert shell.run("standalone", "web", "--force") == OwnershipError.exit_code
+    assert "checkpointd failover web --force" in shell.output
+
+
+def test_standalone_primary_with_a_live_secondary_is_refused(shell: Shell) -> None:
+    shell.daemon("primary", SERVED | {"state": "protected"})
+    assert (shell.run("standalone", "web", "--force"), shell.orders) == (OwnershipError.exit_code, [])
+
+
+@pytest.mark.parametrize(("typed", "code"), [("web\n", 0), ("yes\n", UsageError.exit_code), ("", UsageError.exit_code)])
+def test_discard_on_a_terminal_needs_the_name(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, typed: str, code: int
+) -> None:
+    terminal = io.StringIO(typed)
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    monkeypatch.setattr("sys.stdin", terminal)
+    shell.boot()
+    assert shell.run("discard", "web") == code
+    assert str(shell.image) in shell.output
+    assert "ONLY CURRENT COPY" in shell.output
+    assert shell.record.volumes[0].content is (Content.GUEST if code else Content.DISCARDED)
+
+
+def test_discard_running_guest_is_refused(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(overrides, "choose_hypervisor", lambda *_: Mock(domains=lambda: [Mock(uuid=WEB, domid=4)]))
+    shell.boot()
+    assert shell.run("discard", "web", "--yes") == OwnershipError.exit_code
+    assert shell.record.volumes[0].content is Content.GUEST
+
+
+def test_discard_on_a_standby_drops_the_replica_of_memory(shell: Shell) -> None:
+    shell.stand_by()
+    shell.daemon("secondary", WAITS)
+    assert shell.run("discard", "web", "--yes") == 0
+    assert "the replica of its memory, epoch 7" in shell.output
+    assert shell.orders == [("release", True, Side.PEER)]

@@ -1,0 +1,94 @@
+"""Commands whose output cannot be written say so in a sentence, with an exit code. None of our files takes the place
+of a closed stream.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from checkpointd.cli.main import COMMANDS
+from checkpointd.daemon.history import Change, History
+from checkpointd.demo.ports import free_port
+from checkpointd.util.errors import KeyFileError, StateError
+from checkpointd.util.spawn import run_module
+from checkpointd.wire.keys import loopback_pair
+
+SPEAKING = [["--help"], ["--version"], ["keys", "show"], *([command, "--help"] for command in COMMANDS)]
+
+
+def started(directory: Path, streams: str, *command: str) -> subprocess.CompletedProcess[str]:
+    """Run the command in a shell, with `streams` behind it."""
+    environment = {
+        **os.environ,
+        "CHECKPOINTD_STATE_DIR": str(directory / "state"),
+        "CHECKPOINTD_RUN_DIR": str(directory / "run"),
+    }
+    return subprocess.run(
+        ["sh", "-c", f'exec "$@" {streams}', "sh", *command],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+
+
+@pytest.mark.parametrize("argv", SPEAKING, ids=" ".join)
+def test_a_full_disk_behind_standard_output_is_told(tmp_path: Path, argv: list[str]) -> None:
+    done = started(tmp_path, ">/dev/full", *run_module("checkpointd.cli.main", *argv))
+    assert done.stderr == "checkpointd: standard output cannot be used: No space left on device\n"
+    assert done.returncode == StateError.exit_code
+
+
+def test_a_closed_standard_output_is_told(tmp_path: Path) -> None:
+    done = started(tmp_path, ">&-", *run_module("checkpointd.cli.main", "keys", "show"))
+    assert done.stderr == "checkpointd: standard output cannot be used: Bad file descriptor\n"
+    assert done.returncode == StateError.exit_code
+
+
+def test_a_letter_that_the_terminal_has_not_ends_no_command(tmp_path: Path) -> None:
+    with History(tmp_path / "state") as history:
+        history.add(Change("primary", "münchen", "uuid", "connecting", "syncing", ""))
+    command = ("env", "PYTHONIOENCODING=ascii", *run_module("checkpointd.cli.main", "history"))
+    assert "m\\xfcnchen, primary" in started(tmp_path, "", *command).stdout
+
+
+def test_nobody_to_complain_to_does_not_change_the_exit_code(tmp_path: Path) -> None:
+    for streams in ("2>&-", "2>/dev/full"):
+        done = started(tmp_path, streams, *run_module("checkpointd.cli.main", "keys", "trust", "B", "no key"))
+        assert (done.stdout, done.stderr, done.returncode) == ("", "", 7)
+
+
+@pytest.mark.parametrize("streams", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
+def test_no_file_takes_the_place_of_a_closed_stream(tmp_path: Path, streams: str) -> None:
+    """A log that goes to descriptor 2 would be written into it."""
+    code = (
+        "import os, sys; from checkpointd.cli import streams; streams.prepare(); "
+        f"sys.exit(os.open({str(tmp_path / 'record')!r}, os.O_CREAT))"
+    )
+    assert started(tmp_path, streams, sys.executable, "-c", code).returncode > 2
+
+
+FULL = "import os, resource as r, sys; r.setrlimit(r.RLIMIT_FSIZE, (0, 0)); os.execv(sys.argv[1], sys.argv[1:])"
+
+
+@pytest.mark.parametrize("used", [False, True], ids=["new", "used before"])
+@pytest.mark.parametrize("command", ["keys", "secondary", "guest"])
+def test_a_full_disk_behind_the_directories_is_told(tmp_path: Path, command: str, used: bool) -> None:
+    """No file may grow, which a process can ask of the system for itself."""
+    if used:
+        loopback_pair(tmp_path / "state" / "keys")
+    more = {
+        "keys": ["trust", "B", "x" * 40],
+        "secondary": ["--no-metrics", f"--control-port={free_port()}", f"--bulk-port={free_port()}"],
+        "guest": ["--listen", "127.0.0.1:0"],
+    }
+    ours = run_module("checkpointd.cli.main", command, *more[command])
+    done = started(tmp_path, "", sys.executable, "-c", FULL, *ours)
+    assert done.returncode in (KeyFileError.exit_code, StateError.exit_code)
+    assert done.stderr.startswith("checkpointd: ")
+    assert done.stderr.endswith(": File too large\n")

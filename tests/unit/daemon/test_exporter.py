@@ -1,0 +1,65 @@
+"""The metrics of all daemons of a host, as one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import Mock
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from checkpointd.daemon.control import OrderServer
+from checkpointd.daemon.exporter import joined, metrics_of_host
+from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
+from checkpointd.daemon.registry import Registration
+
+STATES = ("connecting", "protected")
+
+
+def texts() -> list[str]:
+    """Two guests are protected from here, and this host stands by for one of them as well."""
+    standby = SecondaryMetrics(STATES)
+    standby.name("a", "shop\u2028x")  # a break to str.splitlines()
+    standby.domain("a")
+    engines = [PrimaryMetrics("shop\u2028x", "a", STATES), PrimaryMetrics("mail", "b", STATES)]
+    return [metrics.text() for metrics in (*engines, standby)]
+
+
+def test_no_family_and_no_series_stands_twice() -> None:
+    families = list(text_string_to_metric_families(joined(texts())))
+    names = [family.name for family in families]
+    assert len(set(names)) == len(names)
+    series = [(s.name, *sorted(s.labels.items())) for family in families for s in family.samples]
+    assert len(set(series)) == len(series)
+
+
+def test_nothing_is_lost() -> None:
+    def samples(text: str) -> set[str]:
+        return {line for line in text.split("\n") if line and not line.startswith("#")}
+
+    wanted = set().union(*map(samples, texts()))
+    names = {line.rpartition(" ")[0] for line in wanted}
+    assert {line.rpartition(" ")[0] for line in samples(joined(texts()))} == names
+
+
+def test_of_two_that_say_the_same_the_first_counts() -> None:
+    say = "# HELP x X.\n# TYPE x gauge\nx {}\n".format
+    assert joined([say(1), say(2)]) == say(1)
+
+
+def test_a_daemon_that_does_not_answer_is_told_and_hides_no_other(tmp_path: Path) -> None:
+    def daemon(role: str, ident: str, metrics: Callable[[], str]) -> None:
+        server = stack.enter_context(OrderServer(tmp_path, f"{role}-{ident}", {"metrics": metrics}))
+        entry = Registration(tmp_path, role, ident, domid=None, http=None, orders=str(server.path))
+        stack.enter_context(entry)
+
+    own = ExporterMetrics()
+    with ExitStack() as stack:
+        daemon("primary", "4", PrimaryMetrics("mail", "b", STATES).text)
+        daemon("secondary", "10946", Mock(side_effect=ValueError))
+        text = metrics_of_host(tmp_path, own)
+    assert 'checkpointd_daemon_answers{id="4",role="primary"} 1.0' in text
+    assert 'checkpointd_daemon_answers{id="10946",role="secondary"} 0.0' in text
+    assert 'checkpointd_interval_seconds{domain="mail",role="primary",uuid="b"}' in text
+    assert "checkpointd_daemon_answers{" not in metrics_of_host(tmp_path, own)

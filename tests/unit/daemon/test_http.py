@@ -1,0 +1,251 @@
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+from prometheus_client import CollectorRegistry, Counter, generate_latest
+
+from checkpointd.daemon import http
+from checkpointd.daemon.http import HealthServer, ListenError
+from checkpointd.util.errors import DaemonError, UsageError
+
+LONG = 10.0  # s; far beyond anything that works
+
+
+class Daemon:
+    """A daemon's answers to the server, which tests change."""
+
+    def __init__(self) -> None:
+        self.dead: list[str] = []
+        self.unready: list[str] = []
+        self.trouble: Exception | None = None
+        self.registry = CollectorRegistry()
+        Counter("checkpointd_test", "A test.", registry=self.registry).inc(7)
+
+    def ready(self) -> list[str]:
+        if self.trouble:
+            raise self.trouble
+        return self.unready
+
+    def serve(self, host: str = "127.0.0.1", port: int = 0) -> HealthServer:
+        return HealthServer(
+            host,
+            port,
+            metrics=lambda: generate_latest(self.registry).decode(),
+            live=lambda: self.dead,
+            ready=self.ready,
+        )
+
+
+@pytest.fixture
+def daemon() -> Daemon:
+    return Daemon()
+
+
+@pytest.fixture
+def server(daemon: Daemon) -> Iterator[HealthServer]:
+    before = set(threading.enumerate())
+    with daemon.serve() as serving:
+        yield serving
+    for thread in set(threading.enumerate()) - before:
+        thread.join(LONG)
+        assert not thread.is_alive(), thread
+
+
+def get(server: HealthServer, path: str, method: str = "GET") -> tuple[int, str, str]:
+    request = urllib.request.Request(server.url + path, method=method)
+    try:
+        with urllib.request.urlopen(request, timeout=LONG) as answer:
+            return answer.status, answer.headers["Content-Type"], answer.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.headers["Content-Type"], error.read().decode()
+
+
+def connect(server: HealthServer) -> socket.socket:
+    port = int(server.url.rsplit(":", 1)[1])
+    return socket.create_connection(("127.0.0.1", port), timeout=LONG)
+
+
+def answer_to(server: HealthServer, data: bytes) -> bytes:
+    """Send a request; the server's answer until it hangs up."""
+    with connect(server) as connection:
+        connection.sendall(data)
+        answer = b""
+        try:
+            while piece := connection.recv(65536):
+                answer += piece
+        except ConnectionResetError:
+            pass  # it hung up before it had read all
+        return answer
+
+
+def test_metrics_are_what_prometheus_reads(server: HealthServer) -> None:
+    code, kind, body = get(server, "/metrics")
+    assert code == 200
+    assert kind.startswith("text/plain; version=")
+    assert "checkpointd_test_total 7.0" in body
+
+
+def test_a_healthy_daemon(server: HealthServer) -> None:
+    assert get(server, "/livez")[::2] == (200, "ok\n")
+    assert get(server, "/readyz?verbose=1")[::2] == (200, "ok\n")
+
+
+def test_the_body_says_why_not(server: HealthServer, daemon: Daemon) -> None:
+    daemon.unready = ["standby lost", "output held"]
+    assert get(server, "/readyz")[::2] == (503, "standby lost\noutput held\n")
+    assert get(server, "/livez")[0] == 200
+    daemon.dead = ["no progress for 61 s"]
+    assert get(server, "/livez")[::2] == (503, "no progress for 61 s\n")
+
+
+def test_head_has_no_body(server: HealthServer) -> None:
+    with connect(server) as connection:
+        connection.sendall(b"HEAD /livez HTTP/1.0\r\n\r\n")
+        answer = b"".join(iter(lambda: connection.recv(1000), b""))
+    assert answer.startswith(b"HTTP/1.0 200 OK\r\n")
+    assert b"Content-Length: 3\r\n" in answer
+    assert answer.endswith(b"\r\n\r\n")
+
+
+@pytest.mark.parametrize(
+    ("request_line", "code"),
+    [
+        (b"GET /etc/passwd HTTP/1.1", b"404"),
+        (b"GET /status HTTP/1.1", b"404"),
+        (b"POST /readyz HTTP/1.1", b"501"),
+        (b"GET /readyz HTTP/9.9", b"505"),
+        (b"GET", b"400"),
+        (b"\x16\x03\x01\x02\x00", b"400"),
+    ],
+)
+def test_what_it_does_not_serve(server: HealthServer, request_line: bytes, code: bytes) -> None:
+    assert code in answer_to(server, request_line + b"\r\n\r\n")
+    assert get(server, "/livez")[0] == 200
+
+
+def test_trouble_that_a_person_can_mend_has_no_traceback(
+    server: HealthServer, daemon: Daemon, caplog: pytest.LogCaptureFixture
+) -> None:
+    daemon.trouble = DaemonError("/run/checkpointd cannot be read")
+    assert get(server, "/readyz")[0] == 500
+    (record,) = caplog.records
+    assert record.getMessage() == "HTTP /readyz failed: /run/checkpointd cannot be read"
+    assert not record.exc_info
+
+
+def test_a_failing_daemon_is_an_error_and_not_the_end(
+    server: HealthServer, daemon: Daemon, caplog: pytest.LogCaptureFixture
+) -> None:
+    daemon.trouble = RuntimeError("its secret reason")
+    with caplog.at_level(logging.ERROR):
+        code, _, body = get(server, "/readyz")
+    assert (code, body) == (500, "failed; see the log\n")
+    assert "its secret reason" in caplog.text
+    daemon.trouble = None
+    assert get(server, "/readyz")[0] == 200
+
+
+def test_an_endless_request_is_cut_off(server: HealthServer) -> None:
+    endless = b"GET /livez HTTP/1.1\r\n" + b"X: y\r\n" * http.HEAD_LIMIT
+    assert answer_to(server, endless) == b""
+    assert get(server, "/livez")[0] == 200
+
+
+def test_silent_clients_give_way(server: HealthServer) -> None:
+    """With more connections than are allowed the oldest ones end, so a scrape still gets through."""
+    silent = [connect(server) for _ in range(3 * http.CONNECTIONS)]
+    try:
+        assert get(server, "/livez")[0] == 200
+        silent[0].settimeout(LONG)
+        assert silent[0].recv(1) == b""  # hung up
+        handlers = [thread for thread in threading.enumerate() if "process_request" in thread.name]
+        assert len(handlers) <= 2 * http.CONNECTIONS
+    finally:
+        for connection in silent:
+            connection.close()
+
+
+def test_a_scrape_waits_for_those_before_it_to_end(server: HealthServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The threads of clients that gave way may take their time, as on a busy machine. The next client is not turned
+    away.
+    """
+    over, came = threading.Event(), threading.Semaphore(0)
+    handle = http._Handler.handle
+
+    def slowly(handler: http._Handler) -> None:
+        handle(handler)
+        assert over.wait(LONG)
+
+    def counted(*_: object) -> bool:
+        came.release()
+        return True
+
+    monkeypatch.setattr(http._Handler, "handle", slowly)
+    monkeypatch.setattr(http._Server, "verify_request", counted)
+    silent = [connect(server) for _ in range(2 * http.CONNECTIONS)]
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            scrape = pool.submit(get, server, "/livez")
+            for _ in range(len(silent) + 1):
+                assert came.acquire(timeout=LONG)
+            over.set()
+            assert scrape.result(LONG)[0] == 200
+    finally:
+        over.set()
+        for connection in silent:
+            connection.close()
+
+
+def test_a_slow_client_is_hung_up_on(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "REQUEST_TIME", 0.05)
+    monkeypatch.setattr(http, "SWEEP", 0.01)
+    with daemon.serve() as serving, connect(serving) as connection:
+        connection.sendall(b"GET /livez HT")  # and no more
+        assert connection.recv(1) == b""
+
+
+def test_closing_ends_every_connection(daemon: Daemon) -> None:
+    serving = daemon.serve()
+    serving.start()
+    with connect(serving) as connection:
+        connection.sendall(b"GET /livez")
+        serving.close()
+        with suppress(ConnectionResetError):  # it was not even accepted
+            assert connection.recv(1) == b""
+
+
+def test_a_restart_finds_its_port_again(daemon: Daemon) -> None:
+    with daemon.serve() as first:
+        port = int(first.url.rsplit(":", 1)[1])
+        assert get(first, "/livez")[0] == 200
+    with daemon.serve(port=port) as second:
+        assert get(second, "/livez")[0] == 200
+
+
+def test_a_taken_address_says_what_to_do(server: HealthServer, daemon: Daemon) -> None:
+    port = int(server.url.rsplit(":", 1)[1])
+    with pytest.raises(ListenError, match=f"--metrics 127.0.0.1:{port}: .*--no-metrics"):
+        daemon.serve(port=port)
+    for host in ("no such host.invalid", "a..b"):
+        with pytest.raises(ListenError, match="cannot listen there"):
+            daemon.serve(host)
+    assert ListenError.exit_code != UsageError.exit_code, "systemd restarts an exporter whose port was taken"
+
+
+def test_ipv6(daemon: Daemon) -> None:
+    try:
+        serving = daemon.serve("::1")
+    except UsageError:
+        pytest.skip("no IPv6 on this machine")
+    with serving:
+        assert serving.url.startswith("http://[::1]:")
+        assert get(serving, "/livez")[0] == 200

@@ -1,0 +1,171 @@
+"""Notes of activations on stable storage, and that nobody is fenced without one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import cast
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.ha.failover_log import Activations
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostView
+from checkpointd.ha.ownership import Activation, Phase
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
+from checkpointd.secondary.guest.fencer import Authority
+from checkpointd.util.errors import HypervisorError, StateError
+from checkpointd.util.proc import HostIdentity, boot_id
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+NOTE = Activation(UUID, "web", "192.0.2.1", 2, 8, Phase.FENCING, "boot")
+INFO = DomainInfo(UUID, 4, "web", 64, 64, "fake", HostIdentity("boot", 1, 1))
+
+
+class FenceThatLooks(Fence):
+    """A fence that succeeds as the test wants, and reads the activation's note meanwhile."""
+
+    def __init__(self, activations: Activations, *, fenced: bool) -> None:
+        self.fenced = fenced
+        self.activations = activations
+        self.seen: list[Activation | None] = []
+
+    def probe(self, timeout: float) -> HostView:
+        return HostView(None, None, "")
+
+    def fence(self, timeout: float) -> FenceResult:
+        self.seen.append(self.activations.load(UUID))
+        return FenceResult(self.fenced, "so")
+
+    def close(self) -> None: ...
+
+
+@pytest.fixture
+def activations(tmp_path: Path) -> Activations:
+    return Activations(OwnershipStore(tmp_path))
+
+
+def authority(activations: Activations, fence: Fence) -> Authority:
+    made = Authority(UUID, activations, lambda *_: fence, 1.0, lambda: 0)
+    assert made.begin(INFO, "192.0.2.1") == ""
+    return made
+
+
+def test_a_note_comes_back_as_it_was_until_it_is_forgotten(activations: Activations) -> None:
+    activations.begin(NOTE)
+    assert activations.left() == [NOTE]
+    activations.advance(UUID, Phase.SEALED, domid=5)
+    found = activations.load(UUID)
+    assert found is not None
+    assert (found.phase, found.domid) == (Phase.SEALED, 5)
+    activations.forget(UUID)
+    activations.forget(UUID)
+    assert activations.left() == []
+    activations.advance(UUID, Phase.FINISHED)
+    assert activations.left() == [], "nothing is begun by advancing"
+
+
+@pytest.mark.parametrize("text", ["", "{}", "[]", '{"uuid": 3}', "\x00" * 5000])
+def test_a_note_that_cannot_be_read_stops_the_daemon_and_says_what_to_do(activations: Activations, text: str) -> None:
+    activations.begin(NOTE)
+    activations.records.path(UUID).write_text(text)
+    with pytest.raises(StateError, match="runs on one host only, then remove the file"):
+        activations.left()
+
+
+@pytest.mark.parametrize("fenced", [False, True])
+def test_the_note_is_there_before_anybody_is_fenced_and_stays_after_a_failure(
+    activations: Activations, fenced: bool
+) -> None:
+    fence = FenceThatLooks(activations, fenced=fenced)
+    done = authority(activations, fence).fence(1, 2, 8, 0)
+    assert done.result.fenced is fenced
+    (seen,) = fence.seen
+    assert seen is not None
+    assert (seen.phase, seen.term, seen.epoch, seen.address) == (Phase.FENCING, 2, 8, "192.0.2.1")
+    assert seen.boot_id == boot_id()
+    found = activations.load(UUID)
+    assert found is not None
+    assert found.phase is (Phase.FEEDING if fenced else Phase.FENCING)
+    assert found.proof == ("so" if fenced else "")
+
+
+@pytest.mark.parametrize("confirmed", [False, True])
+def test_who_is_heard_again_before_the_command_is_run_is_left_alone(activations: Activations, confirmed: bool) -> None:
+    """The note before it may take a busy disk seconds. An operator who had looked may be wrong by then, too."""
+    fence = FenceThatLooks(activations, fenced=True)
+    standby = authority(activations, fence)
+    if confirmed:
+        standby.forced_ns = 1000
+    done = standby.fence(1, 2, 8, 0, back=lambda: activations.load(UUID) is not None)
+    assert not done.result.fenced
+    assert "heard again" in done.result.detail
+    assert done.called_off
+    assert fence.seen == []
+
+
+def test_the_old_host_is_not_switched_off_while_it_may_do_the_same_to_this_one(activations: Activations) -> None:
+    """The two hosts take turns. A standby that was told that the old host is off need not wait."""
+    fence = FenceThatLooks(activations, fenced=True)
+    standby = authority(activations, fence)
+    done = standby.fence(1, 2, 8, 0, may=lambda: activations.load(UUID) is None)
+    assert (done.result.fenced, done.waits) == (False, True)
+    assert fence.seen == []
+    standby.forced_ns = 1000
+    assert standby.fence(2, 2, 8, 0, may=lambda: False).result.fenced
+
+
+def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(activations: Activations) -> None:
+    fence = FenceThatLooks(activations, fenced=False)
+    standby = authority(activations, fence)
+    standby.forced_ns = 1000
+    assert not standby.fence(1, 2, 8, 1000).result.fenced, "the old host was heard since"
+    done = standby.fence(2, 2, 8, 999)
+    assert done.result.fenced
+    assert len(fence.seen) == 1, "nothing is done to a host that is off"
+    found = activations.load(UUID)
+    assert found is not None
+    assert found.proof == "the guest runs no more on 192.0.2.1, as an operator has confirmed"
+    assert not standby.fence(3, 2, 8, 1001).result.fenced, "the old host has sent something since"
+    assert not authority(activations, fence).fence(1, 2, 8, 999).result.fenced, "it ends with its process"
+
+
+def test_without_a_note_nobody_is_fenced(activations: Activations, monkeypatch: pytest.MonkeyPatch) -> None:
+    fence = FenceThatLooks(activations, fenced=True)
+    made = authority(activations, fence)
+    monkeypatch.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
+    done = made.fence(1, 2, 8, 0)
+    assert not done.result.fenced
+    assert "No space left on device" in done.result.detail
+    assert "Free space" in done.result.detail
+    assert fence.seen == []
+
+
+def test_a_later_phase_that_cannot_be_noted_stops_nothing_and_is_told(
+    activations: Activations, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    activations.begin(NOTE)
+    monkeypatch.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
+    activations.advance(UUID, Phase.SEALED)
+    assert "the failover phase sealed is not stored" in caplog.text
+
+
+class Somewhere:
+    """A hypervisor with these guests."""
+
+    name = "embedded"
+
+    def __init__(self, *guests: DomainInfo) -> None:
+        self.guests = guests
+
+    def domains(self) -> list[DomainInfo]:
+        return list(self.guests)
+
+
+def test_an_embedded_guest_runs_by_itself_or_is_lost() -> None:
+    """The guest's new host dies with its creator before the guest is started, and lives on without it afterwards."""
+    assert EmbeddedRestorer(cast("EmbeddedHypervisor", Somewhere(INFO))).resume(NOTE) == INFO.domid
+    with pytest.raises(HypervisorError, match=r"epoch 8 is lost .*nobody runs web"):
+        EmbeddedRestorer(cast("EmbeddedHypervisor", Somewhere())).resume(NOTE)

@@ -1,0 +1,232 @@
+"""The start gate on a real state directory, and its hook for Xen's network scripts."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.ha import start_gate
+from checkpointd.ha.arbiter import Reason, Refusal
+from checkpointd.ha.ownership import Activation, Ownership, Phase, Side
+from checkpointd.util.errors import OwnershipError, StateError, VolumeError
+from tests.support import ROOT
+from tests.support.fakes.scripts import script
+from tests.support.fakes.xenstore import FakeXenstore
+from tests.support.rigs.owned_host import WEB, OwnedHost
+
+SHOP = "7a2d2ce5-6d0c-4c52-9a53-1c1f6f7d0a12"
+HOOK = ROOT / "deploy/xen/checkpointd.hook"
+REPLICA = Refusal(Reason.REPLICA, "It has a replica")
+RUNNING = Refusal(Reason.RUNNING, "It runs there")
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> OwnedHost:
+    return OwnedHost(tmp_path)
+
+
+@pytest.fixture
+def peer(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """The query to the secondary, which has no objection unless the test sets one."""
+    query = Mock(return_value=None)
+    monkeypatch.setattr(start_gate, "query_peer", query)
+    monkeypatch.setattr(start_gate, "RETRY", 0)
+    monkeypatch.setattr(start_gate, "RETRY_LATER", 0)
+    return query
+
+
+def test_admit_unprotected_guest_without_disks_stores_nothing(host: OwnedHost) -> None:
+    start_gate.admit(host.records, WEB, "web", "domain", {})
+    assert host.records.records() == []
+
+
+def test_admit_devices_of_one_domain_share_a_generation(host: OwnedHost, peer: Mock) -> None:
+    host.protect()
+    before = host.record.generations
+    (data := host.state_dir / "data.img").touch()
+    for disks in ({"xvda": host.image}, {"xvdb": data}, {}):
+        start_gate.admit(host.records, WEB, "web", "next domain", disks)
+    assert sorted(volume.disk for volume in host.record.volumes) == ["xvda", "xvdb"]
+    assert (host.record.generations[:-1], host.record.standby, peer.call_count) == (before, None, 1)
+
+
+def test_admit_peer_objects_prepares_and_stores_nothing(host: OwnedHost, peer: Mock) -> None:
+    host.protect()
+    before, prepare, peer.return_value = host.record, Mock(), RUNNING
+    with pytest.raises(OwnershipError, match="It runs there"):
+        start_gate.admit(host.records, WEB, "web", "next", {"xvda": host.image}, patience=60, prepare=prepare)
+    assert (host.record, prepare.called, peer.call_count) == (before, False, 1)
+
+
+def test_admit_secondary_not_listening_refuses_only_while_it_may_have_failed_over(host: OwnedHost) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        host.protect(closed.getsockname()[1])
+        with pytest.raises(OwnershipError, match=r"no secondary listens.*checkpointd standalone web --force"):
+            host.boot()
+        host.change(lambda old: replace(old, standby=None))
+        host.boot()
+
+
+def test_admit_reboot_waits_until_the_replica_is_dropped(host: OwnedHost, peer: Mock) -> None:
+    host.protect()
+    peer.side_effect = [REPLICA, REPLICA, REPLICA, None]
+    with pytest.raises(OwnershipError, match="It has a replica"):
+        host.boot()
+    host.boot(patience=3600)
+    assert peer.call_count == 4
+
+
+def test_admit_session_that_begins_during_the_check_wins(host: OwnedHost) -> None:
+    with pytest.raises(OwnershipError, match="is the standby of web"):
+        start_gate.admit(host.records, WEB, "web", "domain", {"xvda": host.image}, prepare=host.stand_by)
+    assert host.record.owner is Side.PEER
+
+
+def test_admit_boot_after_an_interrupted_failover_prevents_its_resumption(host: OwnedHost) -> None:
+    host.stand_by()
+    activation = Activation(WEB, "web", "192.0.2.1", 2, 8, Phase.FEEDING, "boot")
+    host.change(lambda old: replace(old.failed_over(2), activation=activation))
+    host.boot()
+    assert host.record.activation == replace(activation, phase=Phase.FINISHED)
+
+
+@pytest.mark.usefixtures("peer")
+def test_admit_replaced_volume_is_refused_unless_blank_and_inherits_nothing(host: OwnedHost) -> None:
+    host.protect()
+    before = host.record.generations
+    host.image.rename(host.state_dir / "old.img")
+    host.image.write_bytes(b"a backup")
+    with pytest.raises(OwnershipError, match="was replaced or modified"):
+        host.boot()
+    host.image.write_bytes(bytes(512))
+    host.boot()
+    assert not set(before) & set(host.record.generations)
+
+
+def test_admit_replica_of_another_guest_is_refused_under_any_name(host: OwnedHost) -> None:
+    host.stand_by()
+    before = host.record
+    (link := host.state_dir / "link").symlink_to(host.image)
+    with pytest.raises(VolumeError, match="configuration needs `uuid`"):
+        start_gate.admit(host.records, SHOP, "shop", "domain", {"xvda": link})
+    with pytest.raises(OwnershipError, match="is the standby of web"):
+        start_gate.admit_boot_loader(host.records, link)
+    assert host.records.records() == [before]
+
+
+@pytest.mark.usefixtures("peer")
+@pytest.mark.parametrize("protected", [False, True])
+def test_admit_volume_of_a_stopped_guest_leaves_its_record(host: OwnedHost, *, protected: bool) -> None:
+    (host.protect if protected else host.boot)()
+    start_gate.admit(host.records, SHOP, "shop", "domain", {"xvda": host.image})
+    assert (host.record.volumes, host.record.generations) == ((), ())
+    assert [record.uuid for record in host.records.records()] == [*[WEB] * protected, SHOP]
+
+
+def test_admit_volume_in_use_is_refused(host: OwnedHost) -> None:
+    with host.image.open("r+b"), pytest.raises(VolumeError, match=f"in use by process {os.getpid()}"):
+        host.boot()
+    assert host.records.records() == []
+
+
+def test_admit_damaged_record_is_refused(host: OwnedHost) -> None:
+    host.boot()
+    host.records.path(WEB).write_text("{")
+    with pytest.raises(StateError, match="then remove the file"):
+        host.boot()
+
+
+def test_wait_blocked_reboot_is_reported_once(host: OwnedHost, peer: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(start_gate, "REBOOT_PATIENCE", 0)
+    host.protect()
+    peer.side_effect = [REPLICA, REPLICA, None, RUNNING]
+    reports: list[str] = []
+    start_gate.wait(host.records, WEB, reports.append)
+    assert ["It has a replica" in text for text in reports] == [True]
+    with pytest.raises(OwnershipError, match="It runs there"):
+        start_gate.wait(host.records, WEB, reports.append)
+
+
+# -------------------------------------------------------------------- the hook
+
+VIF = "backend/vif/4/0"
+# What a hook can rely on in Xen's vif scripts (tools/hotplug/Linux): it is sourced in a function, under `set -e`, and
+# the script reports success afterwards.
+VIF_SCRIPT = """
+set -e
+command=$1
+report() { xenstore-write "$XENBUS_PATH/hotplug-$1" "$2"; }
+fatal() { report error "$*"; report status error; exit 1; }
+xenstore_read_default() { if ! xenstore-read "$1" 2>/dev/null; then echo "$2"; fi; }
+hooks() { if [ -x "$HOOK" ]; then . "$HOOK"; fi; }
+hooks
+report status connected
+"""
+
+
+def hotplug(
+    host: OwnedHost,
+    command: str = "online",
+    name: str = "web",
+    program: str | None = None,
+    vif_script: str = VIF_SCRIPT,
+) -> tuple[str, str]:
+    """Run the vif script, and return the status and the error that libxl reads. `program`: replaces checkpointd."""
+    store = FakeXenstore(host.state_dir / "xenstore")
+    store.write("/local/domain/4/vm", f"/vm/{WEB}")
+    store.write("/local/domain/4/name", name)
+    store.write(f"{VIF}/hotplug-error", "")
+    script(store.programs / "checkpointd", program or f'exec {sys.executable} -P -m checkpointd.cli.main "$@"')
+    variables = {"XENBUS_PATH": VIF, "CHECKPOINTD_STATE_DIR": str(host.state_dir), "HOOK": str(HOOK)}
+    env = {**os.environ, **variables, "PATH": f"{store.programs}:/usr/bin:/bin"}
+    ended = subprocess.run(["bash", "-c", vif_script, "vif-bridge", command], env=env, check=False)
+    nodes = [str(store.programs / "xenstore-read"), f"{VIF}/hotplug-status", f"{VIF}/hotplug-error"]
+    status, error, *_ = subprocess.check_output(nodes, text=True).split("\n")
+    assert ended.returncode == (status != "connected")
+    return status, error
+
+
+def test_hook_standby_without_disks_fails_with_the_reason(host: OwnedHost) -> None:
+    host.change(lambda _: Ownership(WEB, 1, Side.PEER, Side.LOCAL))
+    status, error = hotplug(host)
+    assert status == "error"
+    assert "checkpointd failover web --force" in error
+
+
+def test_hook_owner_connects_and_begins_a_generation(host: OwnedHost) -> None:
+    host.change(lambda _: Ownership(WEB, 1))
+    assert hotplug(host) == ("connected", "")
+    assert len(host.record.generations) == 1
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "recorded"),
+    [("offline", "web", True), ("add", "web", True), ("online", "web--incoming", True), ("online", "web", False)],
+)
+def test_hook_nothing_to_decide_does_not_run_checkpointd(
+    host: OwnedHost, command: str, name: str, *, recorded: bool
+) -> None:
+    if recorded:
+        host.stand_by()
+    assert hotplug(host, command, name, program="exit 1") == ("connected", "")
+
+
+@pytest.mark.parametrize("owner", [Side.LOCAL, Side.PEER])
+def test_openvswitch_wrapper_runs_the_script_of_xen_only_for_the_owner(host: OwnedHost, owner: Side) -> None:
+    host.change(lambda _: Ownership(WEB, 1, owner, Side.LOCAL if owner is Side.PEER else None))
+    scripts = host.state_dir / "scripts"
+    (scripts / "vif-post.d").mkdir(parents=True)
+    (scripts / "vif-post.d" / HOOK.name).symlink_to(HOOK)
+    (scripts / "xen-hotplug-common.sh").write_text(VIF_SCRIPT.partition("hooks()")[0])
+    script(scripts / "vif-openvswitch", 'xenstore-write "$XENBUS_PATH/hotplug-status" connected')
+    wrapper = shutil.copy(HOOK.with_name("vif-openvswitch-checkpointd"), scripts)
+    assert hotplug(host, vif_script=f'exec bash {wrapper} "$@"')[0] == ("connected" if owner is Side.LOCAL else "error")

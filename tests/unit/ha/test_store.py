@@ -1,0 +1,334 @@
+"""Ownership records on stable storage, on a disk that forgets whatever was not fsynced."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.ha.ownership import Activation, Content, Ownership, PeerAddress, Phase, Side, Volume
+from checkpointd.ha.store import ASK_AGAIN, EPOCH_BLOCK, DaemonLock, Epochs, HeldError, OwnershipStore, has_primary
+from checkpointd.util.errors import StateError
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+OTHER = UUID.replace("6", "7")
+OLD = Ownership(
+    UUID,
+    3,
+    standby=Side.PEER,
+    next_epoch=20_001,
+    activation=Activation(UUID, "web", "192.0.2.1", 3, 8, Phase.SEALED, "boot", "it is off", 5, paused=True),
+    generations=("a", "b"),
+    since=1e9,
+    domain="boot 0 0 4",
+    volumes=(Volume("/dev/vg/web", "LVM-1", Content.GUEST, "xvda"),),
+    peer=PeerAddress("192.0.2.2", 7430, "a-key"),
+    conflict="Split brain",
+    name="web",
+)
+NEW = Ownership(UUID, 4, next_epoch=20_001, promoted=True)
+
+
+def put(store: OwnershipStore, record: Ownership) -> None:
+    store.update(UUID, lambda _: record)
+
+
+class CrashError(BaseException):
+    """The power goes: nothing may catch it."""
+
+
+class Disk:
+    """The calls of `os` that OwnershipStore makes, over a disk that a power cut takes back to what was fsynced.
+
+    Octets are on it after fsync of their file, names after fsync of their directory. `crash_at` is the call
+    before which the power goes; `fail_at` the one that fails with EIO.
+    """
+
+    def __init__(self) -> None:
+        self.names: dict[str, int] = {}  # as seen now: path to inode
+        self.stable_names: dict[str, int] = {}
+        self.octets: dict[int, bytes] = {}
+        self.stable_octets: dict[int, bytes] = {}
+        self.handles: dict[int, tuple[str, int]] = {}
+        self.numbers = count(100)
+        self.calls = 0
+        self.crash_at = 0
+        self.fail_at = 0
+
+    def _call(self) -> None:
+        self.calls += 1
+        if self.calls == self.crash_at:
+            raise CrashError
+        if self.calls == self.fail_at:
+            raise OSError(5, "Input/output error")
+
+    def open(self, path: str, flags: int, mode: int = 0o777) -> int:
+        self._call()
+        if not flags & os.O_DIRECTORY:
+            if flags & os.O_CREAT and path not in self.names:
+                self.names[path] = next(self.numbers)
+                self.octets[self.names[path]] = b""
+            if path not in self.names:
+                raise FileNotFoundError(2, "No such file or directory", path)
+            if flags & os.O_TRUNC:
+                self.octets[self.names[path]] = b""
+        fd = next(self.numbers)
+        self.handles[fd] = (path, self.names.get(path, 0))
+        return fd
+
+    def read(self, fd: int, length: int, /) -> bytes:
+        self._call()
+        return self.octets[self.handles[fd][1]][:length]
+
+    def write(self, fd: int, data: bytes, /) -> int:
+        self._call()
+        some = data[: max(1, len(data) // 2)]  # writes may be short
+        self.octets[self.handles[fd][1]] += some
+        return len(some)
+
+    def fsync(self, fd: int) -> None:
+        self._call()
+        path, inode = self.handles[fd]
+        if inode:
+            self.stable_octets[inode] = self.octets[inode]
+        else:
+            inside = {name: number for name, number in self.names.items() if name.startswith(path)}
+            self.stable_names = inside
+
+    def close(self, fd: int) -> None:
+        del self.handles[fd]
+
+    def replace(self, src: str, dst: str) -> None:
+        self._call()
+        self.names[dst] = self.names.pop(src)
+
+    def power_cut(self, *, kept_names: bool) -> None:
+        """Lose all that was not fsynced. A file system may have written names early."""
+        self.handles.clear()
+        self.names = dict(self.names if kept_names else self.stable_names)
+        self.octets = {inode: self.stable_octets.get(inode, b"") for inode in self.octets}
+        self.stable_names = dict(self.names)
+        self.calls = self.crash_at = self.fail_at = 0
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> OwnershipStore:
+    return OwnershipStore(tmp_path)
+
+
+def test_a_record_comes_back_as_it_was_stored(store: OwnershipStore) -> None:
+    put(store, OLD)
+    assert store.load(UUID) == OLD
+    assert store.load(UUID.upper()) == OLD
+    assert list(store.records()) == [OLD]
+
+
+@pytest.mark.parametrize("where", ["in place", "another host"])
+def test_load_copied_file_has_no_owner_and_no_ancestry(tmp_path: Path, store: OwnershipStore, where: str) -> None:
+    put(store, OLD)
+    shutil.copytree(tmp_path / "guests", tmp_path / "backup/guests")
+    if where == "in place":
+        (tmp_path / "backup/guests" / f"{UUID}.json").replace(store.path(UUID))
+    else:
+        store = OwnershipStore(tmp_path / "backup")
+    found = store.load(UUID)
+    assert (found.owner, found.generations, found.domain, found.activation) == (None, (), "", None)
+    assert [volume.content for volume in found.volumes] == [Content.UNKNOWN]
+    assert (found.term, found.next_epoch, found.peer) == (OLD.term, OLD.next_epoch, OLD.peer)
+    store.reserve_epochs(UUID)
+    assert store.load(UUID).owner is None, "writing the record again does not make it current"
+
+
+def test_load_renamed_state_directory_is_unchanged(tmp_path: Path) -> None:
+    put(OwnershipStore(tmp_path / "old"), OLD)
+    assert OwnershipStore((tmp_path / "old").rename(tmp_path / "new")).load(UUID) == OLD
+
+
+def test_store_namespaces_are_separate_hosts(tmp_path: Path) -> None:
+    put(OwnershipStore(tmp_path, "a"), OLD)
+    put(OwnershipStore(tmp_path, "b"), NEW)
+    found = {store.namespace: store.records() for store in OwnershipStore.all_in(tmp_path)}
+    assert found == {None: [], "a": [OLD], "b": [NEW]}
+
+
+def test_update_concurrent_callers_lose_no_change(tmp_path: Path) -> None:
+    with ThreadPoolExecutor(4) as pool:
+        blocks = list(pool.map(lambda _: OwnershipStore(tmp_path).reserve_epochs(UUID), range(12)))
+    assert sorted(block.start for block in blocks) == [1 + number * EPOCH_BLOCK for number in range(12)]
+
+
+def test_a_domain_never_seen_has_a_blank_record(store: OwnershipStore) -> None:
+    assert store.load(UUID) == Ownership(UUID, 0, Side.LOCAL, None, 1)
+    assert list(store.records()) == []
+
+
+@pytest.mark.parametrize("back", [replace(OLD, term=2, next_epoch=30_000), replace(OLD, next_epoch=20_000)])
+def test_neither_term_nor_epochs_go_back(store: OwnershipStore, back: Ownership) -> None:
+    put(store, OLD)
+    with pytest.raises(StateError, match="would go back"):
+        put(store, back)
+    assert store.load(UUID) == OLD
+
+
+def test_epochs_are_reserved_in_blocks_that_never_meet(store: OwnershipStore) -> None:
+    blocks = [store.reserve_epochs(UUID) for _ in range(3)]
+    assert [len(block) for block in blocks] == [EPOCH_BLOCK] * 3
+    numbers = [number for block in blocks for number in (block[0], block[-1])]
+    assert numbers == sorted(set(numbers))
+    assert store.load(UUID).next_epoch == blocks[-1][-1] + 1
+
+
+def test_epochs_are_asked_for_while_there_are_some_left(
+    store: OwnershipStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    epochs = Epochs(store, UUID)
+    last = epochs.first + EPOCH_BLOCK - 1
+
+    with monkeypatch.context() as patched:
+        patched.setattr(store, "reserve_epochs", Mock(side_effect=StateError("the disk is full")))
+        for epoch in range(epochs.first, last + 1):
+            epochs.reserve(epoch)
+        assert len(caplog.messages) == EPOCH_BLOCK // 2 // ASK_AGAIN
+        assert caplog.messages[0] == f"protection ends in {EPOCH_BLOCK // 2} epochs: the disk is full"
+        with pytest.raises(StateError, match="disk is full"):
+            epochs.reserve(last + 1)
+    epochs.reserve(last + 1)  # there is room again
+    assert store.load(UUID).next_epoch == last + 1 + EPOCH_BLOCK
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda data: b"",
+        lambda data: data[:-1],
+        lambda data: data + b"\n",
+        lambda data: data.replace(b'"term": 3', b'"term": 2'),
+        lambda data: b"\xff" * 100,
+        lambda data: b"{}\n" + data.split(b"\n")[1] + b"\n",
+    ],
+)
+def test_a_garbled_record_stops_the_daemon_and_names_the_file(
+    tmp_path: Path, store: OwnershipStore, damage: object
+) -> None:
+    put(store, OLD)
+    path = tmp_path / "guests" / f"{UUID}.json"
+    assert callable(damage)
+    path.write_bytes(damage(path.read_bytes()))
+    for use in (store.load, store.reserve_epochs):
+        with pytest.raises(StateError, match=rf"{UUID}.json is damaged.*remove the file"):
+            use(UUID)
+    with pytest.raises(StateError, match="damaged"):
+        put(store, NEW)
+
+
+def test_a_record_of_another_domain_is_not_taken(tmp_path: Path, store: OwnershipStore) -> None:
+    put(store, OLD)
+    (tmp_path / "guests" / f"{UUID}.json").rename(tmp_path / "guests" / f"{OTHER}.json")
+    with pytest.raises(StateError, match="damaged"):
+        store.load(OTHER)
+
+
+@pytest.mark.parametrize("uuid", ["", "../../etc/passwd", "6f1c1bd4"])
+def test_only_uuids_name_files(store: OwnershipStore, uuid: str) -> None:
+    with pytest.raises(StateError, match="not a UUID"):
+        store.load(uuid)
+
+
+@pytest.mark.parametrize("uuid", [None, UUID])
+def test_one_process_at_a_time(tmp_path: Path, uuid: str | None) -> None:
+    assert not has_primary(tmp_path, UUID)
+    with DaemonLock(tmp_path, uuid), DaemonLock(tmp_path, OTHER):
+        assert has_primary(tmp_path, UUID) == (uuid is not None)
+        with pytest.raises(HeldError, match=f"in use by another checkpointd .pid {os.getpid()}"):
+            DaemonLock(tmp_path, uuid)
+    assert not has_primary(tmp_path, UUID)
+    DaemonLock(tmp_path, uuid).close()
+
+
+def test_a_full_disk_does_not_matter_to_a_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with closing(DaemonLock(tmp_path)), pytest.raises(StateError, match="in use"):
+        DaemonLock(tmp_path)
+
+
+def test_a_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("")
+    with pytest.raises(StateError, match="cannot be used"):
+        DaemonLock(tmp_path / "file")
+    with pytest.raises(StateError, match="cannot be written"):
+        put(OwnershipStore(tmp_path / "file"), OLD)
+
+
+def test_its_files_are_the_owners_alone(tmp_path: Path, store: OwnershipStore) -> None:
+    put(store, OLD)
+    assert (tmp_path / "guests").stat().st_mode & 0o777 == 0o700
+    assert (tmp_path / "guests" / f"{UUID}.json").stat().st_mode & 0o777 == 0o600
+
+
+# ---------------------------------------------------------------- power cuts
+
+
+@pytest.fixture
+def disk() -> Disk:
+    return Disk()
+
+
+@pytest.fixture
+def on_disk(tmp_path: Path, disk: Disk) -> OwnershipStore:
+    store = OwnershipStore(tmp_path, files=disk, identify=lambda fd: str(disk.handles[fd][1]))
+    put(store, OLD)
+    return store
+
+
+@pytest.mark.parametrize("kept_names", [False, True])
+def test_a_power_cut_before_any_call_leaves_one_whole_record(
+    on_disk: OwnershipStore, disk: Disk, kept_names: bool
+) -> None:
+    seen = set()
+    for crash_at in count(1):
+        disk.power_cut(kept_names=False)
+        base = replace(OLD, term=OLD.term + 2 * crash_at)
+        put(on_disk, base)
+        new = replace(NEW, term=base.term + 1)
+        disk.calls, disk.crash_at = 0, crash_at
+        try:
+            put(on_disk, new)
+        except CrashError:
+            disk.power_cut(kept_names=kept_names)
+            found = on_disk.load(UUID)
+            assert found in (base, new)
+            seen.add(found == new)
+        else:
+            break
+    disk.power_cut(kept_names=False)
+    assert on_disk.load(UUID) == new  # store() had returned, so it is there
+    assert crash_at > 8  # open, read, open, write.., fsync, replace, open, fsync
+    assert False in seen
+
+
+def test_a_failing_call_is_told_and_a_retry_makes_it_stable(on_disk: OwnershipStore, disk: Disk) -> None:
+    """Above all the last fsync: after it failed the new record can be read, and is not on the disk."""
+    failures = 0
+    for fail_at in count(1):
+        disk.calls, disk.fail_at = 0, fail_at
+        new = replace(NEW, term=OLD.term + fail_at)
+        try:
+            put(on_disk, new)
+        except StateError:
+            failures += 1
+        else:
+            break
+        disk.fail_at = 0
+        put(on_disk, new)
+        disk.power_cut(kept_names=False)
+        assert on_disk.load(UUID) == new
+    assert failures > 8
+    assert disk.handles == {}

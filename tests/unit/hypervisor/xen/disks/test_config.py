@@ -1,0 +1,165 @@
+"""The disks of a guest that are part of its epochs are found, and volumes that do not fit are refused."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from checkpointd.block import kernel_modules, shared_storage
+from checkpointd.hypervisor.xen.disks import config as specs
+from checkpointd.util.errors import HypervisorError
+
+MIB = 1 << 20
+
+
+def config(*disks: dict[str, Any]) -> str:
+    """Return what `xl list -l` has of a guest with these disks."""
+    return json.dumps({"c_info": {"type": "pvh"}, "disks": disks})
+
+
+def disk(vdev: str, path: Path | str, script: str | None = "block-checkpointd") -> dict[str, Any]:
+    return {"pdev_path": str(path), "vdev": vdev, "format": "raw", "readwrite": 1} | (
+        {} if script is None else {"script": script}
+    )
+
+
+@pytest.fixture
+def image(tmp_path: Path) -> Path:
+    made = tmp_path / "web.img"
+    made.touch()
+    os.truncate(made, 8 * MIB + 100)
+    return made
+
+
+def test_only_disks_with_our_script_are_part_of_the_epochs() -> None:
+    text = config(
+        disk("xvdb", "/dev/vg/b"),
+        disk("xvda", "/dev/vg/a", "/etc/xen/scripts/block-checkpointd"),
+        disk("xvdc", "/dev/vg/c", None),
+        disk("xvdd", "/dev/vg/d", "block-iscsi"),
+    )
+    assert specs.paths_of(text) == {"xvdb": Path("/dev/vg/b"), "xvda": Path("/dev/vg/a")}
+    assert specs.paths_of('{"c_info": {}}') == {}
+
+
+def test_a_raw_file_has_whole_sectors_only(image: Path) -> None:
+    assert specs.measure(image) == specs.Volume(8 * MIB, 512, "")
+
+
+def test_both_hosts_find_the_same_disks_in_the_same_order(image: Path) -> None:
+    text = config(disk("xvdb", image), disk("xvda", image))
+    there = specs.parse(specs.render(specs.measure_all(text)))
+    assert [*there] == ["xvdb", "xvda"]
+    assert specs.find_here(text, there) == {"xvdb": image, "xvda": image}
+
+
+@pytest.mark.parametrize(
+    ("theirs", "fault"),
+    [
+        (specs.Volume(8 * MIB, 512, ""), ""),
+        (specs.Volume(8 * MIB, 4096, ""), "sectors of 512 bytes"),
+        (specs.Volume(7 * MIB, 512, ""), ""),
+        (specs.Volume(9 * MIB, 512, ""), "needs 9437184. Grow it"),
+        (specs.Volume(8 * MIB, 256, ""), "sectors of 512 bytes"),
+    ],
+)
+def test_a_volume_that_does_not_fit_is_named_with_the_way_out(image: Path, theirs: specs.Volume, fault: str) -> None:
+    text = config(disk("xvda", image))
+    if not fault:
+        assert specs.find_here(text, {"xvda": theirs}) == {"xvda": image}
+        return
+    with pytest.raises(HypervisorError, match=fault):
+        specs.find_here(text, {"xvda": theirs})
+
+
+def test_every_fault_is_told_at_once(image: Path) -> None:
+    text = config(disk("xvda", "/nonexistent/a"), disk("xvdb", image))
+    wanted = {name: specs.Volume(9 * MIB, 512, "") for name in ("xvda", "xvdb", "xvdc")}
+    with pytest.raises(HypervisorError) as refusal:
+        specs.find_here(text, wanted)
+    assert all(part in str(refusal.value) for part in ("9437184 bytes", "Grow it", "no disk xvdc"))
+    with pytest.raises(HypervisorError, match="xvda, cannot be looked at"):
+        specs.measure_all(text)
+
+
+def test_words_of_another_release_are_refused() -> None:
+    with pytest.raises(HypervisorError, match="unknown way"):
+        specs.parse('{"xvda": 5}')
+
+
+# -------------------------------------------------------------------- storage on the network
+
+
+def mounted(root: Path, *lines: str) -> None:
+    (root / "proc/self").mkdir(parents=True, exist_ok=True)
+    (root / "proc/self/mountinfo").write_text("".join(f"{line}\n" for line in lines))
+
+
+def test_an_image_on_a_shared_file_system_is_found_on_both_hosts(image: Path, tmp_path: Path) -> None:
+    device = os.stat(image).st_dev
+    number = f"{os.major(device)}:{os.minor(device)}"
+    mounted(tmp_path, f"25 1 {number} / {tmp_path} rw,relatime shared:1 - nfs4 nas:/srv/xen rw")
+    found = shared_storage.network_name(image, tmp_path)
+    assert found == "nfs4 nas:/srv/xen/web.img"
+    text = config(disk("xvda", image))
+    with pytest.raises(HypervisorError, match="same storage on both hosts"):
+        specs.find_here(text, {"xvda": specs.Volume(8 * MIB, 512, found)}, tmp_path)
+    other = specs.Volume(8 * MIB, 512, "nfs4 nas:/srv/another/web.img")
+    assert specs.find_here(text, {"xvda": other}, tmp_path) == {"xvda": image}
+    mounted(tmp_path, f"25 1 {number} / / rw - ext4 /dev/sda1 rw")
+    assert shared_storage.network_name(image, tmp_path) == ""
+
+
+class Sysfs:
+    """The part of /sys that says what a block device is on."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        (root / "sys/dev/block").mkdir(parents=True)
+
+    def device(self, number: str, place: str, **files: str) -> Path:
+        made = self.root / "sys/devices" / place
+        made.mkdir(parents=True)
+        for name, content in {"dev": number, **files}.items():
+            (made / name.replace("__", "/")).parent.mkdir(exist_ok=True)
+            (made / name.replace("__", "/")).write_text(f"{content}\n")
+        (self.root / "sys/dev/block" / number).symlink_to(made)
+        return made
+
+    def name(self, number: str) -> str:
+        return shared_storage._of_device(number, self.root)
+
+
+def test_what_is_below_a_block_device_says_whether_others_may_have_it(tmp_path: Path) -> None:
+    sysfs = Sysfs(tmp_path)
+    local = sysfs.device("8:0", "pci0/ata1/host0/target0/0/block/sda", device__wwid="naa.1")
+    remote = sysfs.device("8:16", "platform/host3/session1/target3/0/block/sdb", device__wwid="naa.2")
+    sysfs.device("8:17", "platform/host3/session1/target3/0/block/sdb/sdb1", partition="1")
+    sysfs.device("251:0", "rbd/0/block/rbd0")
+    image = tmp_path / "sys/bus/rbd/devices/0"
+    image.mkdir(parents=True)
+    for name, content in {"cluster_fsid": "f5", "pool": "xen", "name": "web"}.items():
+        (image / name).write_text(content)
+    for number, below in (("253:0", local), ("253:1", remote)):
+        volume = sysfs.device(number, f"virtual/block/dm-{number[-1]}", dm__uuid=f"LVM-{number[-1]}")
+        (volume / "slaves").mkdir()
+        (volume / "slaves" / below.name).symlink_to(below)
+    assert sysfs.name("8:0") == sysfs.name("253:0") == "", "hosts that were copied have the same numbers there"
+    assert sysfs.name("8:16") == "SCSI disk naa.2"
+    assert sysfs.name("8:17") == "SCSI disk naa.2 partition 1"
+    assert sysfs.name("253:1") == "SCSI disk naa.2 LVM-1"
+    assert sysfs.name("251:0") == "RBD f5/xen/web"
+
+
+def test_a_module_may_be_loaded_or_built_in_or_installed(tmp_path: Path) -> None:
+    assert kernel_modules.missing_modules(tmp_path) == ("dm-mirror", "nbd")
+    (tmp_path / "sys/module/dm_mirror").mkdir(parents=True)
+    assert kernel_modules.missing_modules(tmp_path) == ("nbd",)
+    installed = tmp_path / "lib/modules" / os.uname().release
+    installed.mkdir(parents=True)
+    (installed / "modules.dep").write_text("kernel/drivers/block/nbd.ko.xz:\n")
+    assert kernel_modules.missing_modules(tmp_path) == ()

@@ -1,0 +1,289 @@
+"""The hotplug script of a guest's disk, with a xenstore that is a folder and a device-mapper that is a dictionary."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+import sys
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import IO
+
+import pytest
+
+from checkpointd.block import dm, mirror_detach, volume
+from checkpointd.block.superblock import DiskState, Epoch, Mark, journal_of
+from checkpointd.block.tracking import dm_era
+from checkpointd.block.volume import identity, user_of
+from checkpointd.ha import start_gate
+from checkpointd.ha.ownership import Activation, Content, Ownership, Phase, Source, Volume
+from checkpointd.ha.store import DaemonLock, OwnershipStore
+from checkpointd.hypervisor.xen.disks import hotplug
+from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
+from tests.support import ROOT
+from tests.support.fakes.scripts import script as program
+from tests.support.fakes.xenstore import BACKEND, FakeXenstore
+
+WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+DEVICE = f"ckpt-{WEB}-xvda"
+INSTALLED = ROOT / "deploy/xen/block-checkpointd"
+
+
+class Mapper:
+    """Stands in for module tables: devices by name, each with its kind and what is below it."""
+
+    def __init__(self) -> None:
+        self.devices: dict[str, tuple[str, str]] = {}
+        self.size: int | None = None  # as requested for the last device
+
+    @staticmethod
+    def device_name(uuid: str, disk: str) -> str:
+        return f"ckpt-{uuid}-{disk}"
+
+    guest_of = staticmethod(dm.guest_of)
+
+    def kind(self, name: str) -> str | None:
+        return self.devices[name][0] if name in self.devices else None
+
+    def create_linear(self, name: str, volume: str, size: int | None) -> None:
+        assert name not in self.devices
+        self.size = size
+        self.devices[name] = "linear", volume
+
+    def device_over(self, _volume: Path, _root: Path) -> str | None:
+        return next(iter(self.devices), None)
+
+    def number(self, name: str) -> tuple[int, int]:
+        return 253, 16 + [*self.devices].index(name)
+
+    def remove(self, name: str) -> None:
+        del self.devices[name]
+
+
+class Dom0:
+    def __init__(self, folder: Path) -> None:
+        self.store = FakeXenstore(folder / "xenstore")
+        self.mapper = Mapper()
+        self.state_dir = folder / "state"
+        self.records = OwnershipStore(self.state_dir)
+        self.run_dir = folder / "run"
+        self.root = folder / "root"
+        self.switch = self.root / "sys/module/xen_blkback/parameters/feature_persistent"
+        self.switch.parent.mkdir(parents=True)
+        self.switch.write_text("Y\n")
+        self.image = folder / "web.img"
+        self.image.touch()
+        self.loops = folder / "loops"
+        program(self.store.programs / "losetup", f'echo "$@" >>{self.loops}\n[ "$1" = --detach ] || echo /dev/loop7')
+        self.guest("web")
+
+    def guest(self, name: str, mode: str = "w") -> None:
+        """Write the nodes that libxl has written before it calls the script."""
+        self.store.put(params=str(self.image), mode=mode, dev="xvda")
+        self.store.write("/local/domain/4/vm", f"/vm/{WEB}")
+        self.store.write("/local/domain/4/name", name)
+
+    def stand_by(self) -> None:
+        """Make this host the guest's standby, with its replica in the image."""
+        replica = Volume(str(self.image), identity(self.image), Content.REPLICA, "xvda")
+        record = Ownership(WEB, 1, name="web").standing_by("192.0.2.1", Source(("first",)), [replica])
+        self.records.update(WEB, lambda _: record)
+
+    def add(self) -> None:
+        hotplug.add(BACKEND, self.state_dir, self.run_dir, self.root)
+
+    def remove(self, node: str = BACKEND) -> None:
+        hotplug.remove(node, self.state_dir, self.run_dir)
+
+
+@pytest.fixture
+def dom0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dom0:
+    made = Dom0(tmp_path)
+    monkeypatch.setenv("PATH", f"{made.store.programs}:{os.environ['PATH']}")
+    monkeypatch.setattr(hotplug, "tables", made.mapper)
+    # tests/system/uml/inside/test_change_tracking.py has the kernel's dm-era.
+    monkeypatch.setattr(dm_era, "create", lambda _device, volume, *_: volume)
+    monkeypatch.setattr(dm_era, "remove", made.mapper.remove)
+    monkeypatch.setattr(dm_era, "release", lambda _device: None)
+    return made
+
+
+def test_a_guest_gets_its_raw_file_by_a_device_that_goes_with_it(dom0: Dom0) -> None:
+    dom0.add()
+    assert dom0.mapper.devices == {DEVICE: ("linear", "/dev/loop7")}
+    assert dom0.loops.read_text().splitlines() == [
+        f"--find --show --direct-io=on {dom0.image}",
+        "--detach /dev/loop7",  # the kernel does it once the device above is gone
+    ]
+    assert dom0.store.read("physical-device") == "fd:10"
+    assert dom0.store.read("physical-device-path") == f"/dev/mapper/{DEVICE}"
+    assert dom0.store.read("discard-enable") == "0"
+    assert dom0.store.read("hotplug-status") == "connected"
+    assert dom0.switch.read_text() == "N\n", "or the dirty log misses what the guest reads"
+    (record,) = dom0.records.records()
+    assert (record.name, record.volumes) == (
+        "web",
+        (Volume(str(dom0.image), identity(dom0.image), Content.GUEST, "xvda"),),
+    )
+    dom0.remove()
+    assert not dom0.mapper.devices
+    dom0.remove()
+
+
+@pytest.mark.parametrize("waited", [False, True])
+def test_xens_own_script_chooses_no_loop_device_while_ours_takes_one(
+    dom0: Dom0, monkeypatch: pytest.MonkeyPatch, *, waited: bool
+) -> None:
+    """Libxl runs the scripts of all disks at once. In the lab ours took the device that Xen's had just found free for a
+    read-only image, and the guest did not start after a failover, six times of six.
+    """
+    lock = dom0.root / "var/run/xen-hotplug/block"
+    xens = f"flock --nonblock {lock} echo free >>{dom0.loops} || echo locked >>{dom0.loops}"
+    program(dom0.store.programs / "losetup", f'[ "$1" = --detach ] && exit\n{xens}\necho /dev/loop7')
+    left = [lock] * waited
+
+    def flock(file: IO[bytes], how: int) -> None:
+        """Xen's script had the lock, and removes the file as it lets go."""
+        if left:
+            left.pop().unlink()
+        fcntl.flock(file, how)
+
+    monkeypatch.setattr(hotplug, "fcntl", SimpleNamespace(flock=flock, LOCK_EX=fcntl.LOCK_EX))
+    dom0.add()
+    assert dom0.loops.read_text() == "locked\n"
+
+
+def test_a_disk_under_protection_stays_through_a_reboot(dom0: Dom0) -> None:
+    dom0.add()
+    dom0.mapper.devices[DEVICE] = "mirror", "the same"
+    with closing(DaemonLock(dom0.state_dir, WEB)):  # as an engine has it
+        dom0.remove()
+        dom0.add()
+        assert dom0.mapper.devices == {DEVICE: ("mirror", "the same")}
+        dom0.image = dom0.image.with_name("other.img")
+        dom0.image.touch()
+        dom0.guest("web")
+        with pytest.raises(VolumeError, match="is protected with"):
+            dom0.add()
+
+
+def test_what_an_engine_has_left_goes_with_the_guest(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the volume would be in use until the host is booted."""
+    freed: list[Path] = []
+    monkeypatch.setattr(mirror_detach, "free", freed.append)
+    dom0.add()
+    dom0.mapper.devices[DEVICE] = "mirror", "the same"
+    dom0.remove()
+    assert freed == [dom0.run_dir / "xen/legs" / WEB]
+    assert not dom0.mapper.devices
+
+
+def test_a_device_that_an_earlier_domain_has_left_is_made_anew(dom0: Dom0) -> None:
+    dom0.mapper.devices[DEVICE] = "linear", "/dev/vg/old"
+    dom0.add()
+    assert dom0.mapper.devices == {DEVICE: ("linear", "/dev/loop7")}
+
+
+def test_a_replica_is_given_to_nobody(dom0: Dom0) -> None:
+    dom0.stand_by()
+    with pytest.raises(OwnershipError, match="is the standby of web"):
+        dom0.add()
+    assert not dom0.mapper.devices
+    assert dom0.store.read("hotplug-status") is None
+
+
+def test_a_guest_that_comes_from_another_host_comes_by_a_failover(dom0: Dom0) -> None:
+    """Xl migrates a guest without its disks, and would start it here on whatever the volume has."""
+    dom0.guest("web--incoming")
+    with pytest.raises(OwnershipError, match="protect it to this host"):
+        dom0.add()
+    dom0.stand_by()
+    activation = Activation(WEB, "web", "192.0.2.1", 2, 1, Phase.FEEDING, "boot")
+    dom0.records.update(WEB, lambda old: replace(old, activation=activation))
+    with pytest.raises(OwnershipError):
+        dom0.add()  # the term is not stored yet
+    dom0.records.update(WEB, lambda old: old.failed_over(2))
+    mark = Mark(1, DiskState.HANDED_OVER, Epoch(1, 1), {"xvda": 4096}, "0" * 32)
+    journal_of(dom0.state_dir, WEB).parent.mkdir()
+    journal_of(dom0.state_dir, WEB).write_bytes(mark.render())
+    dom0.add()
+    assert [record.name for record in dom0.records.records()] == ["web"]
+    assert dom0.mapper.size == 4096, "the size that the guest had, not that of this host's volume"
+
+
+def test_a_boot_loader_reads_the_disk_in_dom0(dom0: Dom0) -> None:
+    node = "backend/vbd/0/51712"
+    for key, value in {"params": str(dom0.image), "mode": "w", "dev": "xvda"}.items():
+        dom0.store.write(f"{node}/{key}", value)
+    hotplug.add(node, dom0.state_dir, dom0.run_dir, dom0.root)
+    assert dom0.mapper.devices == {"ckpt-boot-xvda": ("linear", "/dev/loop7")}
+    assert dom0.records.records() == []
+    dom0.remove(node)
+    dom0.stand_by()
+    with pytest.raises(OwnershipError, match="is the standby of web"):
+        hotplug.add(node, dom0.state_dir, dom0.run_dir, dom0.root)
+
+
+def test_a_file_that_somebody_else_uses_is_refused(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> None:
+    used = dom0.root / "sys/block/loop3/loop/backing_file"
+    used.parent.mkdir(parents=True)
+    used.write_text(f"{dom0.image}\n")
+    other = WEB.replace("1", "2")
+    start_gate.admit(dom0.records, other, "shop", "its domain", {"xvda": dom0.image})
+    monkeypatch.setattr(volume, "user_of", lambda path, _root: user_of(path, dom0.root))
+    with pytest.raises(VolumeError, match="in use by /dev/loop3"):
+        dom0.add()
+    assert dom0.records.load(other).volumes, "the guest that has it keeps it"
+
+
+def test_a_volume_that_does_not_fit_is_refused(dom0: Dom0) -> None:
+    dom0.guest("web", mode="r")
+    with pytest.raises(VolumeError, match="is read-only"):
+        dom0.add()
+    dom0.guest("web")
+    dom0.image.unlink()
+    with pytest.raises(VolumeError, match="No such file"):
+        dom0.add()
+    dom0.image.mkdir()
+    with pytest.raises(VolumeError, match="neither a block device nor a raw file"):
+        dom0.add()
+
+
+def test_a_program_that_fails_is_named(dom0: Dom0) -> None:
+    program(dom0.store.programs / "losetup", "echo 'no free loop device' >&2; exit 1")
+    with pytest.raises(HypervisorError, match=r"losetup.*no free loop device"):
+        dom0.add()
+
+
+# -------------------------------------------------------------------- the script itself
+
+
+def test_xl_is_told_why_a_guest_does_not_get_its_disk(dom0: Dom0) -> None:
+    dom0.stand_by()
+    program(dom0.store.programs / "checkpointd", f'exec {sys.executable} -P -m checkpointd.cli.main "$@"')
+    state = str(dom0.state_dir)
+    ended = subprocess.run(
+        [INSTALLED, "add"],
+        env={**os.environ, "XENBUS_PATH": BACKEND, "CHECKPOINTD_STATE_DIR": state},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert ended.returncode == 1
+    assert dom0.store.read("hotplug-status") == "error"
+    assert "This host is the standby of web" in (dom0.store.read("hotplug-error") or ended.stderr)
+
+
+def test_xl_is_told_if_checkpointd_is_missing(dom0: Dom0) -> None:
+    ended = subprocess.run(
+        [INSTALLED, "add"],
+        env={"PATH": f"{dom0.store.programs}:/usr/bin:/bin", "XENBUS_PATH": BACKEND},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert ended.returncode == 1
+    assert "checkpointd" in (dom0.store.read("hotplug-error") or "")

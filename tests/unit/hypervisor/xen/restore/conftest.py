@@ -1,0 +1,53 @@
+"""A host with the fake xl, a guest whose epochs are committed there, and restorers of it."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from checkpointd.hypervisor.xen.restore.receiver import Limits
+from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.replica import Replica
+from tests.support.fakes.xl import FakeDomains
+from tests.support.fakes.xl_guest import INFO, NR_PFNS, PATIENT, STATIC, UUID, Guest, activations_in
+
+
+@pytest.fixture
+def guest(xen: FakeDomains) -> Iterator[Guest]:
+    budget = Budget(1 << 24)
+    replica = Replica(UUID, NR_PFNS, budget)
+    yield Guest(replica)
+    replica.close()
+    assert budget.used == 0
+
+
+@pytest.fixture
+def old_xl() -> Iterator[subprocess.Popen[bytes]]:
+    """A process that an earlier life may have started to take in a domain: alive, and the leader of its group."""
+    with subprocess.Popen(["sleep", "600"], start_new_session=True) as process:
+        yield process
+        process.kill()
+
+
+@pytest.fixture
+def make(xen: FakeDomains) -> Iterator[Callable[..., XlRestorer]]:
+    made: list[XlRestorer] = []
+
+    def make(limits: Limits = PATIENT, clock: Callable[[], float] = time.monotonic) -> XlRestorer:
+        activations = activations_in(xen.folder)
+        made.append(XlRestorer(xen, xen.folder / "notes", activations, limits=limits, clock=clock))
+        made[-1].begin(INFO, STATIC)
+        return made[-1]
+
+    yield make
+    for restorer in made:
+        restorer.discard()
+
+
+@pytest.fixture
+def restorer(make: Callable[..., XlRestorer]) -> XlRestorer:
+    return make()

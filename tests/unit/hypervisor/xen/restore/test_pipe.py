@@ -1,0 +1,94 @@
+"""The end of an epoch gets into xl's pipe wholly or not at all, whatever kills the process that writes it."""
+
+from __future__ import annotations
+
+import os
+import random
+import select
+import signal
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+import pytest
+
+from checkpointd.hypervisor.xen.restore.pipe import PIPE_SIZE, enlarge, write_whole
+from checkpointd.util.errors import HypervisorError
+
+SIZE = PIPE_SIZE - 5  # bytes: all pages of the pipe, and the last one not full
+KILLS = 60
+AFTER = 0.005  # s; from the moment at which a write may begin to the kill, at most: a write takes less than 1 ms
+
+
+def in_pieces(sink: int, data: bytes) -> None:
+    """A mistake, to see that the test finds it."""
+    for at in range(0, len(data), 1 << 16):
+        os.write(sink, data[at : at + (1 << 16)])
+        time.sleep(0)
+
+
+def left_by_a_killed_writer(write: Callable[[int, bytes], None], after: float) -> int:
+    """Read what a process writes that is killed during its second write: as soon as anything of it is there, and after
+    `after` seconds at the latest. Return how many bytes came.
+    """
+    source, sink = os.pipe()
+    turns, turn = os.pipe()
+    enlarge(sink)
+    writer = os.fork()
+    if not writer:
+        with suppress(BaseException):
+            data = bytes(SIZE)
+            while os.read(turns, 1):
+                write(sink, data)
+        os._exit(1)
+    os.close(sink)
+    come = 0
+    os.write(turn, b"1")
+    while come < SIZE:
+        come += len(os.read(source, SIZE))
+    os.write(turn, b"2")
+    until = time.perf_counter() + after
+    poll = select.poll()
+    poll.register(source, select.POLLIN)
+    while time.perf_counter() < until and not poll.poll(0):
+        pass
+    os.kill(writer, signal.SIGKILL)
+    os.waitpid(writer, 0)
+    while some := os.read(source, SIZE):
+        come += len(some)
+    for end in (source, turns, turn):
+        os.close(end)
+    return come
+
+
+@pytest.mark.parametrize("write", [write_whole, in_pieces])
+def test_a_killed_writer_leaves_no_part_of_a_write(write: Callable[[int, bytes], None]) -> None:
+    dice = random.Random(5)
+    came = {left_by_a_killed_writer(write, dice.uniform(0, AFTER)) for _ in range(KILLS)}
+    assert (came <= {SIZE, 2 * SIZE}) == (write is write_whole)
+
+
+def test_what_a_pipe_does_not_hold_is_not_begun() -> None:
+    source, sink = os.pipe()
+    os.set_blocking(source, False)
+    with pytest.raises(HypervisorError, match=r"65537 bytes.*a pipe holds 65536"):
+        write_whole(sink, bytes(65537))
+    with pytest.raises(BlockingIOError):
+        os.read(source, 1)
+    os.close(source)
+    with pytest.raises(BrokenPipeError):
+        write_whole(sink, b"nobody reads")
+    os.close(sink)
+
+
+def test_nothing_is_begun_if_the_kernel_lacks_memory_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    source, sink = os.pipe()
+    os.set_blocking(source, False)
+    write = os.write
+    monkeypatch.setattr(os, "write", lambda to, data: write(to, data[:4096]))
+    with pytest.raises(HypervisorError, match="no memory"):
+        write_whole(sink, bytes(8192))
+    with pytest.raises(BlockingIOError):
+        os.read(source, 1)
+    os.close(source)
+    os.close(sink)

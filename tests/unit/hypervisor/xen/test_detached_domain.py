@@ -1,0 +1,117 @@
+"""A Xen domain as those see it who are not attached to it: an engine's successor, its watcher, a restorer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.xen import lib as xen
+from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
+from checkpointd.hypervisor.xen.restore.domains import Domains
+from checkpointd.hypervisor.xen.toolstack import lifecycle, migration_detect
+from checkpointd.util.errors import HypervisorError
+from tests.support.fakes.dom0 import NR_PFNS, RAM, SUSPEND, UUID, Dom0
+from tests.support.fakes.libxen import DOMID, NODE
+
+OTHER = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+
+
+def test_what_is_left_of_a_domain_is_what_xen_says(dom0: Dom0, tmp_path: Path) -> None:
+    ops = lifecycle.XlToolstack(dom0.libs, tmp_path)
+    assert ops.left(DOMID, UUID) is None, "it lives"
+    dom0.stop(1)
+    assert ops.left(DOMID, UUID) == lifecycle.Left(1, paused=False)
+    assert ops.left(DOMID, OTHER) is None, "another one has its number"
+    dom0.guest.flags |= xen.lib.XEN_STATE_PAUSED
+    assert ops.left(DOMID, UUID) == lifecycle.Left(1, paused=True)
+    dom0.guest.flags |= xen.lib.XEN_STATE_DYING
+    assert ops.left(DOMID, UUID) is None
+
+
+@pytest.mark.parametrize(
+    ("reason", "end"), [(0, EndReason.POWEROFF), (5, EndReason.REBOOT), (200, EndReason.CRASH), (SUSPEND, None)]
+)
+def test_a_dead_engines_guest_ends_as_it_would_under_a_living_one(
+    dom0: Dom0, ops: XenDomainOps, reason: int, end: EndReason | None
+) -> None:
+    """A guest may also end by a soft reset, or for a reason that Xen does not know."""
+    dom0.stop(reason)
+    seen = ops.look(DOMID)
+    assert seen is not None
+    assert (seen.uuid, seen.ended, seen.suspended) == (UUID, end, end is None)
+
+
+def test_pages_are_taken_from_an_incoming_domain(dom0: Dom0) -> None:
+    incoming = Domains(dom0.libs)
+    incoming.drop_pages(DOMID, [3, 5, 8])
+    assert dom0.guest.tot_pages == RAM - 3
+    with pytest.raises(HypervisorError, match=r"1 pages of domain 4 cannot be taken back: .* busy"):
+        incoming.drop_pages(DOMID, [NR_PFNS])
+    incoming.close()
+
+
+@pytest.mark.parametrize(
+    ("target", "left"),
+    [
+        ("5120", "5120"),  # KiB
+        ("5121", "3072"),  # whole MiB
+        ("3000", "3000"),
+        (None, None),
+    ],
+)
+def test_the_balloon_of_an_incoming_domain_aims_at_what_the_guest_has(
+    dom0: Dom0, target: str | None, left: str | None
+) -> None:
+    if target is not None:
+        dom0.put(f"/local/domain/{DOMID}/memory/target", target)
+    incoming = Domains(dom0.libs)
+    incoming.lower_target(DOMID, 900)  # 3600 KiB
+    assert incoming._store.read(f"/local/domain/{DOMID}/memory/target") == left
+    incoming.close()
+
+
+def test_a_request_of_somebody_else_is_seen_whatever_the_guest_did_with_it(dom0: Dom0, ops: XenDomainOps) -> None:
+    dom0.put(NODE, "suspend")
+    assert ops.withdraw_suspend(DOMID)
+    assert not ops.others_ask(DOMID)
+    dom0.put(NODE, "poweroff")
+    assert not ops.others_ask(DOMID)
+    dom0.put(NODE, "")  # the guest's answer
+    assert not ops.others_ask(DOMID)
+    dom0.put(NODE, "suspend")
+    assert ops.others_ask(DOMID)
+    dom0.put(NODE, "")
+    assert ops.others_ask(DOMID), "it stays so"
+    assert not ops.withdraw_suspend(DOMID)
+    dom0.put(NODE, "suspend")
+    dom0.put(NODE, "")
+    assert ops.others_ask(DOMID), "asked and answered between two looks"
+
+
+def process(proc: Path, pid: int, *words: str) -> None:
+    (proc / str(pid)).mkdir()
+    (proc / str(pid) / "status").write_bytes(Path("/proc/self/status").read_bytes())
+    if words:
+        (proc / str(pid) / "exe").symlink_to(words[0])
+    (proc / str(pid) / "cmdline").write_bytes(b"".join(word.encode() + b"\0" for word in words))
+
+
+def test_who_saves_a_domain_is_seen(tmp_path: Path) -> None:
+    (tmp_path / "self").mkdir()
+    (tmp_path / "17").mkdir()  # ends just now
+    process(tmp_path, 18)  # of the kernel, or a zombie
+    process(tmp_path, 19, "xl", "save", "4", "file")
+    process(tmp_path, 20, "/usr/lib/xen/bin/libxl-save-helper", "--restore-domain", "9", "8", "4", "1")
+    process(tmp_path, 21, "/usr/lib/xen/bin/libxl-save-helper", "--save-domain", "9", "4", "14", "1")
+    assert migration_detect.helper_of(DOMID, tmp_path) is None
+    process(tmp_path, 22, "/usr/lib/xen/bin/libxl-save-helper", "--save-domain", "9", "8", "4", "1")
+    assert migration_detect.helper_of(DOMID, tmp_path) == 22
+    assert migration_detect.helper_of(14, tmp_path) == 21
+
+
+def test_a_domain_that_xl_has_migrated_away_is_in_its_hands(dom0: Dom0, ops: XenDomainOps) -> None:
+    assert ops.saved_by_others(DOMID) == ""
+    dom0.put(f"/local/domain/{DOMID}/name", "shop--migratedaway")
+    assert "xl migrate" in ops.saved_by_others(DOMID)

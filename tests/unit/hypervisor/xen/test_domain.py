@@ -1,0 +1,603 @@
+"""The Xen adapter's attach and detach on fake libraries: what is found of a domain, and how it is left."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import select
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason
+from checkpointd.hypervisor.xen import domain as domains
+from checkpointd.hypervisor.xen import eligibility, inspection, versions
+from checkpointd.hypervisor.xen import hypervisor as hypervisors
+from checkpointd.hypervisor.xen import lib as xen
+from checkpointd.hypervisor.xen.recovery import cleanup as releases
+from checkpointd.hypervisor.xen.recovery import engine_state as states
+from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
+from checkpointd.hypervisor.xen.throttle import Throttle
+from checkpointd.hypervisor.xen.toolstack import migration_detect, xl
+from checkpointd.native import Mappings
+from checkpointd.secondary.admission import Admission
+from checkpointd.util.domain import CpuPolicy
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnfitError
+from checkpointd.util.proc import HostIdentity, identify
+from checkpointd.wire.messages import End
+from tests.support import ROOT
+from tests.support.fakes.dom0 import NOTHING, NR_PFNS, RAM, SUSPEND, UUID, VERSION, Attached, Dom0, info_of
+from tests.support.fakes.libxen import ANSWERS_ONLY, DOMID, NODE
+from tests.support.fakes.xl_configs import xl_config
+from tests.support.processes import PATIENCE, until
+
+OTHER = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+CONFIG = xl.Configuration.of('{"c_info": {"type": "pvh"}}')
+
+
+@pytest.fixture
+def attach(dom0: Dom0, tmp_path: Path) -> Iterator[Callable[..., Attached]]:
+    with ExitStack() as made:
+        yield lambda **options: made.enter_context(closing(Attached(dom0, tmp_path, **options)))
+
+
+@pytest.fixture
+def attached(attach: Callable[..., Attached]) -> Attached:
+    return attach()
+
+
+# -------------------------------------------------------------------- found and described
+
+
+def test_a_guest_that_has_ended_is_found_until_somebody_has_seen_to_it(
+    dom0: Dom0, hypervisor: hypervisors.XenHypervisor
+) -> None:
+    assert hypervisor.ended(UUID) is None, "it lives"
+    dom0.stop(SUSPEND)
+    assert hypervisor.ended(UUID) is None
+    dom0.reset()
+    dom0.stop(1)
+    found = hypervisor.ended(UUID)
+    assert found is not None
+    assert (found[0].domid, found[0].name, found[1]) == (DOMID, "shop", EndReason.REBOOT)
+    assert hypervisor.ended(OTHER) is None
+    dom0.guest.gone = True
+    assert hypervisor.ended(UUID) is None
+
+
+@pytest.fixture
+def hypervisor(dom0: Dom0, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> hypervisors.XenHypervisor:
+    monkeypatch.setattr(versions, "running", lambda: VERSION)
+    monkeypatch.setattr(hypervisors, "open_libs", lambda **_: dom0.libs)
+    monkeypatch.setattr(xl, "configuration", lambda domid: CONFIG)
+    monkeypatch.setattr(inspection, "survey", lambda *_, **__: inspection.DomainSurvey(0, "", CpuPolicy()))
+    return hypervisors.XenHypervisor(tmp_path, NOTHING)
+
+
+def test_a_domain_is_described_once_xl_has_created_it(
+    dom0: Dom0, hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A guest that is still being built has hardly any memory. Protection of it would fail at its first look."""
+    dom0.guest.nr_pfns = dom0.guest.tot_pages = 1
+    dom0.put(f"/local/domain/{DOMID}/name", "")
+
+    def complete(domid: int) -> xl.Configuration:
+        dom0.reset()
+        return CONFIG
+
+    monkeypatch.setattr(xl, "configuration", complete)
+    info = hypervisor.find(uuid=UUID)
+    assert (info.name, info.nr_pfns, info.ram_pages) == ("shop", NR_PFNS, RAM)
+
+
+def test_a_domain_that_goes_while_xl_is_asked_is_not_there(
+    dom0: Dom0, hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def vanish(domid: int) -> xl.Configuration:
+        dom0.guest.gone = True
+        return CONFIG
+
+    monkeypatch.setattr(xl, "configuration", vanish)
+    with pytest.raises(NoSuchDomainError, match=f"no guest with domid {DOMID}"):
+        hypervisor.find(domid=DOMID)
+
+
+def test_the_next_domain_is_not_taken_for_one_that_is_gone(dom0: Dom0) -> None:
+    """Xen describes the first one from a domid on."""
+    info = xen.ffi.new("struct xen_dominfo *")
+    assert xen.lib.xen_domain_state(dom0.libs, DOMID - 1, info) == -errno.ESRCH
+    assert info.domain == DOMID
+
+
+# One guest for each reason of fitness.py: its configuration, as xl tells it, and a word of the reason.
+UNFIT = (
+    ('{"c_info": {"type": "pv"}}', "PV guest"),
+    ('{"c_info": {"type": "new"}}', "not known"),
+    ('{"c_info": {"type": "pvh"}, "b_info": {"vnuma_nodes": [{}]}}', "NUMA"),
+    ('{"c_info": {"type": "pvh"}, "b_info": {"nested_hvm": "True"}}', "hypervisor itself"),
+    ('{"c_info": {"type": "pvh"}, "b_info": {"altp2m": "external"}}', "several maps"),
+    ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_stubdomain": "True"}}', "device model"),
+    ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_version": "qemu_xen_traditional"}}', "device model"),
+    ('{"c_info": {"type": "pvh"}, "b_info": {"irqs": [3]}}', "has irqs"),
+    ('{"c_info": {"type": "pvh"}, "nics": [{"script": "/etc/xen/scripts/vif-openvswitch"}]}', "start gate"),
+    ('{"c_info": {"type": "pvh"}, "nics": [{"script": "vif-custom"}], "disks": [{}]}', "start gate"),
+)
+
+
+@pytest.mark.parametrize(("config", "why"), UNFIT)
+def test_what_cannot_be_protected_is_not_attached_to(
+    hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch, config: str, why: str
+) -> None:
+    """The engine refuses what `check` would have refused."""
+    known = xl.Configuration.of(config)
+    monkeypatch.setattr(xl, "configuration", lambda domid: known)
+    with pytest.raises(UnfitError, match=why):
+        hypervisor.attach(DOMID)
+
+
+@pytest.mark.parametrize(
+    "devices",
+    [
+        '"nics": [{"script": "vif-openvswitch-checkpointd"}]',
+        '"nics": [{"script": "vif-openvswitch"}, {}]',
+        '"nics": [{"script": "vif-openvswitch"}], "disks": [{"script": "block-checkpointd"}]',
+    ],
+)
+def test_guest_with_one_gated_device_is_eligible(devices: str) -> None:
+    assert eligibility.reasons(xl.Configuration.of(f'{{"c_info": {{"type": "pvh"}}, {devices}}}')) == []
+
+
+def test_each_reason_to_refuse_a_guest_has_an_example_and_is_documented() -> None:
+    tables = [eligibility.rows(xl.Configuration.of(config)) for config, _ in UNFIT]
+    by_reason = list(zip(*tables, strict=True))
+    assert [row[0][1].why for row in by_reason if not any(applies for applies, _ in row)] == [], "not in UNFIT"
+    text = (ROOT / "docs" / "xen.md").read_text(encoding="utf-8")
+    table = text.partition("**At the start:**")[2].partition("**Later:**")[0]
+    documented = " ".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE))
+    assert [reason.item for _, reason in tables[0] if reason.item not in documented] == []
+
+
+def test_a_guest_populated_on_demand_is_not_attached_to(
+    hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = inspection.DomainSurvey(1, "", CpuPolicy())
+    monkeypatch.setattr(inspection, "survey", lambda *_, **__: found)
+    with pytest.raises(HypervisorError, match="on demand"):
+        hypervisor.attach(DOMID)
+
+
+def test_a_domain_is_not_attached_to_as_it_was_once(attach: Callable[..., Attached]) -> None:
+    with pytest.raises(HypervisorError, match="memory map of domain 4 has 1000 pages now and had 10"):
+        attach(info=info_of(nr_pfns=10))
+
+
+def test_attach_with_page_at_high_frame_is_refused(dom0: Dom0, hypervisor: hypervisors.XenHypervisor) -> None:
+    dom0.guest.nr_pfns = 1 << 29
+    with pytest.raises(UnfitError, match="address space extends to 2097152 MiB"):
+        hypervisor.attach(DOMID)
+
+
+def test_attach_with_frame_mapped_after_description_allocates_nothing(
+    dom0: Dom0, attach: Callable[..., Attached]
+) -> None:
+    """The native half reads the size again, and allocates the buffer of the dirty log by it."""
+    dom0.guest.nr_pfns = 1 << 29
+    with pytest.raises(HypervisorError, match=f"cannot attach.*{os.strerror(errno.ERANGE)}"):
+        attach()
+
+
+def test_p2m_limit_of_ballooned_guest_follows_maxmem(
+    dom0: Dom0, hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    known = xl.Configuration.of('{"c_info": {"type": "pvh"}, "b_info": {"max_memkb": 67108864}}')
+    monkeypatch.setattr(xl, "configuration", lambda domid: known)
+    dom0.guest.nr_pfns = (64 + 4) << 18  # 64 GiB and the largest MMIO hole
+    info = hypervisor.find(domid=DOMID)
+    assert (info.ram_pages, info.max_pages, info.p2m_problem) == (RAM, 64 << 18, "")
+
+
+def test_what_other_guests_do_is_not_kept_while_no_epoch_is_taken(dom0: Dom0, attach: Callable[..., Attached]) -> None:
+    """An epoch of any guest fires a watch of every engine. libxenstore keeps watch events until they are read."""
+    mappings = Mappings(attach().domain.table, NR_PFNS, EXTENT_PAGES * PAGE_SIZE)
+    dom0.guest.prompt = 50
+    for _ in range(20):
+        dom0.put("@releaseDomain", "")
+    assert dom0.lib.fake_unheard()
+    mappings.refresh()
+    until(lambda: dom0.lib.fake_unheard() == 0, "the onlooker, who has a connection of his own")
+    mappings.close()
+
+
+# -------------------------------------------------------------------- its devices
+
+BACKEND = f"/local/domain/0/backend/vbd/{DOMID}/51712"
+FRONTEND = f"/local/domain/{DOMID}/device/vbd/51712"
+
+
+def plug(dom0: Dom0, kind: str = "vbd", ident: str = "51712") -> None:
+    """A read-only disk, or another device, as libxl makes it."""
+    entry = f"/libxl/{DOMID}/device/{kind}/{ident}"
+    behind, front = (part.replace("vbd/", f"{kind}/") for part in (BACKEND, FRONTEND))
+    for key, value in {"dev": "xvda", "mode": "r", "type": "phy", "params": "/dev/vg/web"}.items():
+        dom0.put(f"{behind}/{key}".replace("51712", ident), value)
+    dom0.put(f"{entry}/backend", behind.replace("51712", ident))
+    dom0.put(f"{entry}/frontend", front.replace("51712", ident))
+
+
+def trouble(attached: Attached) -> str | None:
+    """The trouble with the guest, once its domain has news."""
+    assert select.select([attached.domain.fileno()], [], [], PATIENCE)[0], "nothing is told"
+    return attached.domain.trouble
+
+
+def test_persistent_grants_of_a_disk_that_connects_later_are_refused(
+    dom0: Dom0, attach: Callable[..., Attached]
+) -> None:
+    plug(dom0)
+    attached = attach()
+    dom0.put(f"{FRONTEND}/feature-persistent", "1")
+    dom0.put(f"{BACKEND}/feature-persistent", "1")
+    dom0.put(f"{FRONTEND}/state", "4")
+    assert "persistent grants" in (trouble(attached) or "")
+
+
+def test_xenstore_writes_of_guest_reach_no_watch(
+    dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paths: list[str] = []
+    fired = xen.Store.fired
+
+    def record(store: xen.Store) -> xen.Fired:
+        events = fired(store)
+        paths.extend(path for path, _ in events)
+        return events
+
+    monkeypatch.setattr(xen.Store, "fired", record)
+    plug(dom0)
+    attached = attach()
+    for node in (f"{FRONTEND}/state", f"{FRONTEND}/feature-persistent", f"/local/domain/{DOMID}/device/junk"):
+        dom0.put(node, "1")
+    dom0.put(f"{BACKEND}/feature-persistent", "1")  # events arrive in order, so this one is the last
+    assert trouble(attached)
+    assert [path for path in paths if path.startswith(f"/local/domain/{DOMID}/")] == []
+
+
+def test_device_scan_without_token_waits_and_close_still_returns(
+    dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    acquire, scan = Mock(return_value=3600.0), Mock(return_value=False)
+    monkeypatch.setattr(Throttle, "acquire", acquire)
+    monkeypatch.setattr(domains.XenDomain, "_look_at_devices", scan)
+    plug(dom0)
+    attached = attach()
+    dom0.put(f"{BACKEND}/feature-persistent", "0")
+    until(lambda: acquire.called, "a request for a token")
+    attached.close()
+    scan.assert_not_called()
+
+
+def test_throttle_under_flood_admits_burst_and_then_fixed_rate() -> None:
+    throttle = Throttle(interval=1.0, burst=4)
+    for start in (0, 1000):  # an idle period restores the burst, and no more than that
+        admitted = [tick / 8 for tick in range(32) if throttle.acquire(start + tick / 8) == 0]
+        assert admitted == [0, 0.125, 0.25, 0.375, 1, 2, 3]
+    assert throttle.acquire(1003.75) == 0.25
+
+
+@pytest.mark.parametrize(("kind", "ident"), [("vbd", "51728"), ("vif", "0")])
+@pytest.mark.parametrize("comes", [True, False])
+def test_devices_that_come_or_go_end_protection(
+    dom0: Dom0, attach: Callable[..., Attached], kind: str, ident: str, *, comes: bool
+) -> None:
+    """The other side has heard of other devices, and would build a domain with those."""
+    plug(dom0)
+    if not comes:
+        plug(dom0, kind, ident)
+    attached = attach()
+    assert attached.domain.unsafe == []
+    if comes:
+        plug(dom0, kind, ident)
+    else:
+        dom0.drop(f"/libxl/{DOMID}/device/{kind}/{ident}")
+    assert "have changed (" in (trouble(attached) or "")
+    assert attached.domain.ended() is None
+
+
+def test_an_error_of_xen_s_is_a_fault_of_the_engine_and_no_verdict_on_the_guest(
+    dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next engine may well protect the guest. No engine is started only if the guest itself cannot be protected."""
+    attached = attach()
+    monkeypatch.setattr(domains, "devices_of", Mock(side_effect=HypervisorError("no memory for a hypercall")))
+    plug(dom0)
+    assert trouble(attached) is None
+    with pytest.raises(HypervisorError, match="no memory for a hypercall"):
+        attached.domain.ended()
+
+
+def test_a_domain_that_xl_destroys_loses_its_devices_first(dom0: Dom0, attach: Callable[..., Attached]) -> None:
+    plug(dom0)
+    attached = attach()
+    dom0.guest.flags |= xen.lib.XEN_STATE_PAUSED
+    dom0.drop(f"/libxl/{DOMID}/device")
+    dom0.guest.gone = True
+    dom0.put("@releaseDomain", "")
+    assert trouble(attached) is None
+    assert attached.domain.ended() is EndReason.DESTROYED
+
+
+def test_a_paused_domain_is_looked_at_again(
+    dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(domains, "PAUSED_LOOK", 0.01)
+    plug(dom0)
+    attached = attach()
+    dom0.guest.flags |= xen.lib.XEN_STATE_PAUSED
+    dom0.drop(f"/libxl/{DOMID}/device")
+    dom0.guest.flags = 0
+    assert "xvda (phy:/dev/vg/web) is gone" in (trouble(attached) or "")
+
+
+# -------------------------------------------------------------------- how it is left
+
+SHORT = 1  # ns: a timeout that has passed at the first look
+
+
+def left_in_order(attached: Attached) -> bool:
+    """Nothing is left for a watcher to do."""
+    attached.domain.close()
+    assert attached.watcher.gone == (attached.state is None)
+    return attached.state is None
+
+
+def test_an_engine_that_ends_in_order_leaves_nothing(dom0: Dom0, attached: Attached) -> None:
+    attached.domain.enable_log()
+    assert attached.suspend() == 0
+    assert left_in_order(attached)
+    assert attached.watcher.rested_with, "no other one was started, and noted, after the state was gone"
+    assert not dom0.suspended
+    assert not dom0.guest.log_on
+    assert not dom0.guest.server
+
+
+def test_a_last_word_is_left_to_the_watcher(attached: Attached) -> None:
+    attached.domain.guard.entrust(End(EndReason.MOVED))
+    assert left_in_order(attached)
+    assert attached.watcher.word == End(EndReason.MOVED)
+
+
+def test_a_fault_is_left_to_the_watcher_to_tell_of(attached: Attached) -> None:
+    attached.domain.guard.abandon()
+    assert attached.watcher.abandoned, "at once: to detach may take long"
+
+
+def test_a_request_that_is_not_obeyed_yet_is_left_to_the_watcher(dom0: Dom0, attached: Attached) -> None:
+    dom0.guest.manner = ANSWERS_ONLY
+    assert attached.suspend(SHORT) == -errno.EINPROGRESS
+    assert not left_in_order(attached)
+
+
+@pytest.mark.parametrize("saver", [None, 4711])
+def test_a_log_that_is_doubted_is_anothers_if_somebody_saves_the_guest(
+    attached: Attached, monkeypatch: pytest.MonkeyPatch, saver: int | None
+) -> None:
+    signs = SimpleNamespace(
+        foreign=False, thefts=0, doubts=1, grown=False, modelless=False, suspended=False, late=False
+    )
+    monkeypatch.setattr(domains.XenDomain, "_signs_of", staticmethod(lambda _: signs))
+    monkeypatch.setattr(migration_detect, "helper_of", lambda domid: saver)
+    assert attached.domain.ended() is (EndReason.MOVED if saver else None)
+
+
+@pytest.mark.parametrize("noticed", [True, False])
+def test_a_late_guest_that_somebody_else_suspended_is_his(dom0: Dom0, attached: Attached, *, noticed: bool) -> None:
+    dom0.guest.manner = ANSWERS_ONLY
+    assert attached.suspend(SHORT) == -errno.EINPROGRESS
+    dom0.put(NODE, "suspend")  # xl save
+    dom0.put(NODE, "")  # the guest's answer
+    dom0.stop(SUSPEND)
+    if noticed:
+        assert attached.suspend() == 0
+        assert attached.resume() == -errno.ESHUTDOWN
+        assert attached.domain.ended() is EndReason.MOVED
+    assert left_in_order(attached)
+    assert dom0.suspended
+    assert dom0.guest.resumes == 0
+
+
+def test_an_ioreq_server_that_stays_is_left_to_the_watcher_though_the_guest_has_moved(
+    dom0: Dom0, attached: Attached
+) -> None:
+    """The guest's vcpus would wait for ever, whoever has the guest now."""
+    dom0.stop(SUSPEND)  # by xl save
+    assert attached.suspend() == -errno.EBUSY
+    dom0.guest.fail_destroy = errno.EPERM
+    assert not left_in_order(attached)
+    assert dom0.suspended
+
+
+def test_a_log_that_somebody_else_has_begun_is_his(dom0: Dom0, attached: Attached) -> None:
+    """xl migrate, while no epoch is taken and so nobody has noticed."""
+    attached.domain.enable_log()
+    xen.lib.xen_log_off(dom0.libs, DOMID)
+    xen.lib.xen_log_enable(dom0.libs, DOMID)
+    ended = dom0.guest.logs_ended
+    assert left_in_order(attached)
+    assert attached.domain.ended() is EndReason.MOVED
+    assert dom0.guest.log_on
+    assert dom0.guest.logs_ended == ended
+
+
+# -------------------------------------------------------------------- after a dead engine
+
+
+def test_a_guest_is_let_go_though_xenstored_is_dead(
+    dom0: Dom0, ops: XenDomainOps, dead: states.EngineState, tmp_path: Path
+) -> None:
+    """Nothing that is asked of xenstored comes first."""
+    dom0.stop()
+    dom0.guest.no_store = True
+    for _ in range(2):  # also the second time there is no way to end it well
+        with pytest.raises(HypervisorError, match=r"Broken pipe"):
+            releases.undo(tmp_path, dead, ops)
+        assert not dom0.suspended
+    assert dom0.guest.resumes == 1
+
+
+@pytest.fixture
+def dead(tmp_path: Path, ops: XenDomainOps) -> states.EngineState:
+    """An engine that died after it had asked the guest to suspend, less than a minute ago."""
+    state = states.EngineState(UUID, DOMID, HostIdentity("an earlier boot", 1, 1))
+    states.store(tmp_path, state)
+    states.Asked(tmp_path, DOMID, late=60.0).close()
+    return state
+
+
+def test_a_guest_that_stops_for_a_dead_engine_is_resumed_by_the_next(
+    dom0: Dom0,
+    hypervisor: hypervisors.XenHypervisor,
+    dead: states.EngineState,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The guest stops only after the attach has waited for it."""
+    monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
+    domain = hypervisor.attach(DOMID)
+    assert states.asked(tmp_path, DOMID) == 60.0
+    table = xen.ffi.cast("struct ck_hypervisor *", domain.table)
+    dom0.stop(SUSPEND)
+    assert table.suspend(table.domain, 10**10) == 0
+    assert table.resume(table.domain) == 0
+    assert domain.ended() is None
+    assert states.asked(tmp_path, DOMID) == 0.0
+    dom0.stop(SUSPEND)  # by somebody else
+    assert table.suspend(table.domain, 10**10) == -errno.EBUSY
+    assert domain.ended() is EndReason.MOVED
+    domain.close()
+
+
+def test_or_at_once_if_it_stops_while_the_next_looks_at_it(
+    dom0: Dom0, hypervisor: hypervisors.XenHypervisor, dead: states.EngineState, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
+
+    def stops(domid: int) -> xl.Configuration:
+        dom0.stop(SUSPEND)
+        return CONFIG
+
+    monkeypatch.setattr(xl, "configuration", stops)
+    hypervisor.attach(DOMID).close()
+    assert dom0.guest.resumes == 1
+    assert not dom0.suspended
+
+
+def test_or_while_the_next_attaches(
+    dom0: Dom0,
+    hypervisor: hypervisors.XenHypervisor,
+    dead: states.EngineState,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(releases, "LATE_LOOK", 0.0)
+
+    def stops(*_: object) -> bool:
+        dom0.stop(SUSPEND)
+        return False
+
+    monkeypatch.setattr(XenDomainOps, "others_ask", stops)
+    domain = hypervisor.attach(DOMID)
+    assert dom0.guest.resumes == 1
+    assert states.asked(tmp_path, DOMID) == 0.0
+    domain.close()
+
+
+def test_that_a_guest_may_stop_late_outlives_what_was_undone_at_once(
+    dom0: Dom0,
+    hypervisor: hypervisors.XenHypervisor,
+    ops: XenDomainOps,
+    dead: states.EngineState,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The watcher has been there within milliseconds, and looks on; an attach fails; the next one has the guest."""
+    monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
+    with states.DomainLock(tmp_path, DOMID):
+        assert releases.undo(tmp_path, dead, ops).late == 60.0
+    assert releases.look_for_late(tmp_path, dead, ops) is None
+
+    with monkeypatch.context() as patched:
+        patched.setattr(
+            xl, "configuration", Mock(side_effect=HypervisorError("`xl list -l` has not answered within 20 s"))
+        )
+        with pytest.raises(HypervisorError, match="has not answered"):
+            hypervisor.attach(DOMID)
+    domain = hypervisor.attach(DOMID)
+    assert releases.look_for_late(tmp_path, dead, ops) is None, "the new engine may yet fail"
+    dom0.stop(SUSPEND)
+    table = xen.ffi.cast("struct ck_hypervisor *", domain.table)
+    assert table.suspend(table.domain, 10**10) == 0
+    assert domain.ended() is None
+    domain.close()
+    assert not dom0.suspended
+    releases.over(tmp_path, dead)
+    assert states.load(tmp_path, DOMID) is None
+
+
+def test_a_guest_that_others_save_is_not_attached_to(
+    dom0: Dom0, hypervisor: hypervisors.XenHypervisor, ops: XenDomainOps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(migration_detect, "helper_of", lambda domid: 4711)
+    with pytest.raises(HypervisorError, match=r"being saved or migrated \(process 4711\)"):
+        hypervisor.attach(DOMID)
+
+
+def test_suspend_with_endless_transaction_conflicts_returns_busy(dom0: Dom0, attached: Attached) -> None:
+    dom0.guest.broken_in = 1000
+    assert attached.suspend() == -errno.EBUSY
+    assert dom0.guest.broken_in > 900
+
+
+def test_withdrawal_with_endless_transaction_conflicts_returns(dom0: Dom0, ops: XenDomainOps) -> None:
+    dom0.put(NODE, "suspend")
+    dom0.guest.broken_in = 1000
+    assert not ops.withdraw_suspend(DOMID)
+    assert dom0.guest.broken_in > 900
+
+
+def test_watcher_poll_drains_watch_events_and_keeps_their_count(dom0: Dom0, ops: XenDomainOps) -> None:
+    assert not ops.others_ask(DOMID)
+    dom0.guest.prompt = 50
+    for _ in range(20):
+        dom0.put(NODE, "")
+    ops.look(DOMID)
+    assert dom0.lib.fake_unheard() == 0
+    assert ops.others_ask(DOMID)
+
+
+def test_watcher_pid_reused_by_another_process_is_not_the_watcher() -> None:
+    own = identify()
+    state = states.EngineState(UUID, DOMID, own, watcher_pid=own.pid, watcher_started=own.start_time)
+    assert state.watcher_lives
+    assert not replace(state, watcher_started=own.start_time - 1).watcher_lives
+
+
+def test_admission_privileged_setting_needs_the_secondary_option(
+    hypervisor: hypervisors.XenHypervisor, tmp_path: Path
+) -> None:
+    config = {"xl": xl_config("pvh", {"nics/0/script": "/opt/vif"})}
+    info = DomainInfo(UUID, 4, "db", 1, 1, "xen", HostIdentity("another boot", 0, 0), config, disks={"xvda": 1 << 20})
+    with pytest.raises(HypervisorError, match=r"restart it: script=/opt/vif$"):
+        Admission(hypervisor, in_memory=True).require(info, 0)
+    assert "script=/opt/vif" in hypervisor.lacks(config["xl"]), "`check` reports it"
+    admission = Admission(
+        hypervisors.XenHypervisor(tmp_path, replace(NOTHING, settings=("script=/opt/*",))), in_memory=True
+    )
+    admission.require(info, 0)
+    with pytest.raises(HypervisorError, match=r"name=\.\./db"):
+        admission.require(replace(info, name="../db"), 0)

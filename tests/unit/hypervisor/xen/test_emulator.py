@@ -1,0 +1,338 @@
+"""The device model of an HVM guest in a pause and after the death of an engine: the device model is the real one, and
+Xen a fake.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from checkpointd.hypervisor.xen import domain as domains
+from checkpointd.hypervisor.xen import lib as xen
+from checkpointd.hypervisor.xen.recovery import cleanup as releases
+from checkpointd.hypervisor.xen.recovery import supervisor
+from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
+from checkpointd.util.errors import HypervisorError, UnfitError
+from tests.support.fakes.dom0 import SUSPEND, Attached, Dom0, info_of
+from tests.support.fakes.libxen import DOMID
+from tests.support.fakes.pause import Guest, compile_fake_pause
+from tests.support.processes import until
+from tests.support.rigs import device_model
+from tests.support.rigs.device_model import SECTOR, DeviceModel
+
+pytestmark = pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())
+
+SHORT = 20_000_000  # ns; a device model that is well answers in less
+ROOM = 1 << 20  # bytes for a state
+HVM = replace(info_of(), config={**info_of().config, "xl": '{"c_info": {"type": "hvm"}}'})
+UNUSED = 32000  # a domid that no other test has: processes are seen by all of them
+
+
+@pytest.fixture
+def start(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[..., DeviceModel]]:
+    directory = tmp_path_factory.mktemp("qemu")  # the path of a socket has to be short
+    with ExitStack() as made:
+
+        def begin(*devices: str) -> DeviceModel:
+            model = DeviceModel(directory, devices or device_model.DEVICES)
+            made.callback(model.kill)
+            return model
+
+        monkeypatch.setattr(domains, "EMULATORS", bytes(directory))
+        monkeypatch.setattr(xen, "EMULATORS", bytes(directory))
+        yield begin
+
+
+@pytest.fixture
+def model(start: Callable[..., DeviceModel]) -> DeviceModel:
+    return start()
+
+
+@pytest.fixture
+def engine(dom0: Dom0, model: DeviceModel, tmp_path: Path) -> Iterator[Attached]:
+    """An engine at an HVM guest with drivers for Xen."""
+    dom0.guest.emulated = True
+    dom0.guest.drivers = 1
+    with closing(Attached(dom0, tmp_path, info=HVM)) as attached:
+        yield attached
+
+
+def state(engine: Attached, room: int = ROOM) -> bytes | int:
+    buffer = xen.ffi.new("uint8_t[]", room)
+    size = int(engine.table.devices(engine.table.domain, buffer, room))
+    return bytes(xen.ffi.buffer(buffer, size)) if size >= 0 else size
+
+
+def test_each_epoch_has_the_device_models_state(dom0: Dom0, engine: Attached, model: DeviceModel) -> None:
+    sizes = set()
+    for epoch in range(1, 4):
+        assert engine.suspend() == 0
+        assert not model.runs
+        record = state(engine)
+        assert isinstance(record, bytes)
+        kind, length, emulator, index, signature, version = struct.unpack_from("<6I", record)
+        assert (kind, emulator, index, signature.to_bytes(4, "little"), version) == (3, 2, 0, b"QEVM", 3 << 24)
+        assert len(record) % 8 == 0
+        assert len(record) - 8 < length + 8 <= len(record), "but for the zeros at the end"
+        sizes.add(length)
+        assert engine.resume() == 0
+        assert model.runs
+        assert dom0.guest.resumes == epoch
+    assert len(sizes) == 1
+
+
+def test_a_pause_that_took_no_state_spoils_no_later_one(engine: Attached, model: DeviceModel) -> None:
+    for _ in range(2):
+        assert engine.suspend() == engine.resume() == 0
+    assert engine.suspend() == 0
+    assert state(engine, 1000) == -errno.ENOSPC
+    assert engine.resume() == engine.suspend() == 0
+    assert isinstance(state(engine), bytes)
+
+
+@pytest.mark.parametrize("sleeps", [0, 3])
+def test_xen_stops_a_guest_that_cannot_hear(dom0: Dom0, engine: Attached, model: DeviceModel, sleeps: int) -> None:
+    """A guest without drivers for Xen, or asleep, was in no hypercall. So its registers stay as they are: the fake Xen
+    refuses anything else.
+    """
+    dom0.guest.sleeps = sleeps
+    dom0.guest.drivers = sleeps
+    assert engine.suspend() == 0
+    assert isinstance(state(engine), bytes)
+    assert engine.resume() == 0
+    dom0.guest.sleeps, dom0.guest.drivers = 0, 1  # it has loaded them since
+    assert engine.suspend() == engine.resume() == 0
+    assert model.runs
+
+
+def test_a_guest_that_waits_for_its_device_model_is_not_kept_from_running(dom0: Dom0, engine: Attached) -> None:
+    dom0.guest.drivers = 0
+    dom0.guest.deferred = True
+    assert engine.suspend(1) == -errno.ETIMEDOUT
+    assert engine.resume() == 0
+    dom0.guest.deferred = False
+    assert engine.suspend() == engine.resume() == 0
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Iterator[tuple[str, Path]]:
+    """A block device, and the file behind it. The file gets a write when the recorder would: once the write has left
+    dom0's page cache.
+    """
+    file = tmp_path / "volume"
+    file.write_bytes(bytes(1 << 20))
+    try:
+        device = subprocess.check_output(["losetup", "--find", "--show", file], text=True).strip()
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("no loop device: that needs root")
+    yield device, file
+    subprocess.run(["losetup", "--detach", device], check=True)
+
+
+@pytest.mark.parametrize("planted", [False, True], ids=["as it is", "planted: closed before QEMU has stopped"])
+def test_a_write_that_the_guest_saw_end_is_in_the_disks_epoch(
+    dom0: Dom0, start: Callable[..., DeviceModel], volume: tuple[str, Path], tmp_path: Path, *, planted: bool
+) -> None:
+    """QEMU tells the guest that a write has ended while it is still in dom0's page cache, and flushes that at `stop`.
+    The pause closes the disks' epoch after suspend() (test_native_pause), so suspend() has to wait for that answer.
+    """
+    device, file = volume
+    model = start(*device_model.ide_disk(device))
+    dom0.guest.emulated, dom0.guest.drivers = True, 0
+    written = b"w" * SECTOR
+    with closing(Attached(dom0, tmp_path, info=HVM)) as engine:
+        model.write_first_sector(written)
+        if planted:
+            model.hang()  # so the guest stands still, and `stop` has no answer
+        assert engine.suspend(SHORT if planted else 10**10) == (-errno.ETIMEDOUT if planted else 0)
+        assert dom0.suspended
+        in_the_epoch = file.read_bytes()[:SECTOR]
+        model.go_on()
+        assert engine.resume() == 0
+    assert in_the_epoch == (bytes(SECTOR) if planted else written)
+
+
+@pytest.fixture(scope="session")
+def fake_pause(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    return compile_fake_pause(tmp_path_factory.mktemp("fake-pause"))
+
+
+@pytest.mark.parametrize("drivers", [0, 1])
+@pytest.mark.parametrize("within", [True, False])
+def test_a_guest_that_libxl_saves_is_left_to_it(
+    fake_pause: Any, model: DeviceModel, drivers: int, *, within: bool
+) -> None:
+    """Nothing in xenstore tells for whom Xen has stopped a guest. And libxl ends the device model's log."""
+    guest = Guest(fake_pause, model.directory)
+    try:
+        guest.facts.drivers = drivers
+        assert guest.suspend() == guest.resume() == 0
+        if within and not drivers:
+            assert guest.suspend() == 0
+            guest.facts.saved = True
+        else:
+            guest.facts.saved = True
+            assert guest.suspend() == -errno.EBUSY
+        assert guest.resume() == -errno.ESHUTDOWN
+        assert guest.foreign
+        assert guest.facts.resumes == 1
+    finally:
+        guest.lib.fake_detach()
+
+
+def test_libxl_is_known_by_its_process(tmp_path: Path) -> None:
+    program = tmp_path / "libxl-save-helper"
+    source = b"int pause(void); int main(void) { return pause(); }"
+    subprocess.run(["gcc", "-x", "c", "-", "-o", program], input=source, check=True)
+    savers = xen.ffi.new("struct xen_savers *")
+    for _ in range(3):  # the first look is at all processes, the later ones at those that are new
+        assert not xen.lib.xen_savers_look(savers, UNUSED)
+        process = subprocess.Popen([program, "--save-domain", "9", "-1", str(UNUSED), "0"])
+        try:
+            until(
+                Path(f"/proc/{process.pid}/cmdline").read_bytes, "the process's arguments, which its start leaves open"
+            )
+            assert xen.lib.xen_savers_look(savers, UNUSED)
+            assert xen.lib.xen_savers_look(savers, UNUSED), "it may have been something else at the first look"
+        finally:
+            process.kill()
+            process.wait()
+
+
+def test_a_log_that_somebody_has_ended_kills_nobody_and_is_on_again(engine: Attached, model: DeviceModel) -> None:
+    """QEMU aborts if its log is ended twice."""
+    for _ in range(2):
+        model.ask("xen-set-global-dirty-log", enable=False)
+        assert engine.suspend() == engine.resume() == 0
+    engine.close()
+    model.ask("xen-set-global-dirty-log", enable=False)
+    assert model.runs
+
+
+def test_a_device_that_cannot_be_saved_refuses_the_guest(
+    dom0: Dom0, start: Callable[..., DeviceModel], tmp_path: Path
+) -> None:
+    """QEMU would crash as it tries to."""
+    model = start(*device_model.WITHOUT_STATE)
+    dom0.guest.emulated = True
+    with pytest.raises(UnfitError, match="nvme"):
+        Attached(dom0, tmp_path, info=HVM)
+    assert model.runs
+
+
+def test_an_ahci_disk_in_use_refuses_the_guest_until_drivers_are_there(
+    dom0: Dom0, model: DeviceModel, tmp_path: Path
+) -> None:
+    config = '{"c_info": {"type": "hvm"}, "b_info": {"type.hvm": {"hdtype": "ahci"}}}'
+    info = replace(HVM, config={**HVM.config, "xl": config})
+    dom0.guest.emulated = True
+    with pytest.raises(HypervisorError, match="AHCI"):
+        Attached(dom0, tmp_path, info=info)
+    dom0.guest.drivers = 1
+    Attached(dom0, tmp_path, info=info).close()
+
+
+# -------------------------------------------------------------------- deaths
+
+
+@pytest.mark.parametrize("saved", [True, False])
+@pytest.mark.parametrize("unmapped", [True, False])
+def test_the_guest_of_a_dead_engine_runs_with_its_device_model(
+    dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, tmp_path: Path, *, saved: bool, unmapped: bool
+) -> None:
+    """The kernel closes a dead engine's socket only after it has unmapped the guest."""
+    assert engine.suspend() == 0
+    if saved:
+        assert isinstance(state(engine), bytes)
+    if unmapped:
+        xen.lib.xen_emulator_end(engine.domain._domain)
+    assert engine.state is not None
+    assert "resumed the guest" in releases.undo(tmp_path, engine.state, ops).done
+    assert model.runs
+    assert not dom0.suspended
+
+
+def test_a_guest_waits_for_a_device_model_that_hangs(
+    dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise it would lose what it writes to its devices."""
+    monkeypatch.setattr(ops, "_emulator_timeout", SHORT / 1e9)
+    model.hang()
+    assert engine.suspend(SHORT) == -errno.ETIMEDOUT
+    for _ in range(2):
+        with pytest.raises(HypervisorError, match="has to wait for it"):
+            ops.resume(DOMID)
+        assert dom0.suspended
+    model.go_on()
+    monkeypatch.setattr(ops, "_emulator_timeout", releases.EMULATOR_TIMEOUT)
+    ops.resume(DOMID)
+    assert not dom0.suspended
+    assert model.runs
+
+
+def test_release_waits_longer_for_a_device_model_than_the_watcher_does(
+    dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, tmp_path: Path
+) -> None:
+    """The watcher asks again and again. `checkpointd release` and a new engine ask only once."""
+    model.hang()
+    assert engine.suspend(SHORT) == -errno.ETIMEDOUT
+    assert engine.state is not None
+    threading.Timer(3 * supervisor.EMULATOR_TIMEOUT, model.go_on).start()
+    assert "resumed the guest" in releases.undo(tmp_path, engine.state, ops).done
+    assert model.runs
+    assert not dom0.suspended
+
+
+@pytest.mark.parametrize("when", ["before", "stopped", "saved"])
+def test_a_guest_runs_on_though_its_device_model_dies(
+    dom0: Dom0, engine: Attached, model: DeviceModel, when: str
+) -> None:
+    if when == "before":
+        model.kill()
+        assert engine.suspend() == -errno.ECONNRESET
+    else:
+        assert engine.suspend() == 0
+        if when == "saved":
+            assert isinstance(state(engine), bytes)
+        model.kill()
+    assert engine.resume() == 0
+    assert not dom0.suspended
+    resumes = dom0.guest.resumes
+    assert engine.suspend() == -errno.ECONNRESET
+    assert engine.resume() == 0
+    assert dom0.guest.resumes == resumes, "it is not stopped in vain"
+    assert engine.domain.ended() is None
+    assert "device model" in (engine.domain.trouble or "")
+
+
+def test_a_guest_waits_for_a_device_model_that_answers_and_does_not_run(
+    dom0: Dom0, start: Callable[..., DeviceModel], ops: XenDomainOps
+) -> None:
+    """Without it the guest would have no devices."""
+    start("-device", "VGA", "-incoming", "defer")
+    dom0.guest.emulated = True
+    dom0.stop(SUSPEND)
+    for _ in range(2):
+        with pytest.raises(HypervisorError, match="has to wait for it"):
+            ops.resume(DOMID)
+        assert dom0.suspended
+
+
+def test_a_guest_that_stopped_late_for_a_dead_engine(dom0: Dom0, model: DeviceModel, ops: XenDomainOps) -> None:
+    dom0.guest.emulated = True
+    dom0.guest.drivers = 1
+    dom0.stop(SUSPEND)
+    ops.resume(DOMID)
+    assert model.runs
+    assert not dom0.suspended

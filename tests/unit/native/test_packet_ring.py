@@ -1,0 +1,188 @@
+"""The ring that holds what a guest sends: nothing leaves early, out of order or damaged, and what does not fit is
+counted.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from checkpointd.native.library import ffi, lib
+from tests.support import ROOT
+
+MOST = 200  # bytes of the greatest frame
+ROOMY = 1 << 20  # bytes; a limit that no test here reaches
+
+
+def noted(size: int) -> int:
+    """Bytes that a frame of `size` bytes takes: 16 are noted of each, and the next one begins at a multiple of 16."""
+    return 16 + (size + 15) // 16 * 16
+
+
+class Ring:
+    """The writer, the reader and the engine of one ring."""
+
+    def __init__(self, limit: int) -> None:
+        self.state: Any = ffi.new("struct ck_hold_state *")
+        lib.ck_hold_begin(self.state, limit)
+        out = ffi.new("struct ck_hold **")
+        assert lib.ck_hold_new(self.state, MOST, out) == 0
+        self.ring = ffi.gc(out[0], lib.ck_hold_free)
+
+    def put(self, data: bytes, source: int = 0) -> bool:
+        ffi.memmove(lib.ck_hold_room(self.ring), data, len(data))
+        return lib.ck_hold_put(self.ring, len(data), source)
+
+    def look(self) -> bytes | None:
+        frame = lib.ck_hold_next(self.ring)
+        return bytes(ffi.buffer(frame.data, frame.bytes)) if frame else None
+
+    def take(self) -> bytes | None:
+        found = self.look()
+        if found is not None:
+            lib.ck_hold_taken(self.ring, True)
+        return found
+
+    def all(self) -> list[bytes]:
+        return list(iter(self.take, None))
+
+    def waits(self) -> bool:
+        """Whether a frame of an open epoch has told of itself since the last call."""
+        fd = lib.ck_hold_waits(self.ring)
+        ready = bool(select.select([fd], [], [], 0)[0])
+        if ready:
+            os.read(fd, 8)
+        return ready
+
+
+@pytest.fixture
+def make_ring() -> Iterator[Callable[..., Ring]]:
+    made: list[Ring] = []
+
+    def make(limit: int = ROOMY) -> Ring:
+        made.append(Ring(limit))
+        return made[-1]
+
+    yield make
+    for ring in made:
+        ffi.release(ring.ring)
+
+
+STEPS = st.one_of(
+    st.tuples(st.just("put"), st.integers(0, MOST)),
+    st.tuples(st.just("put"), st.integers(0, MOST)),  # twice: a ring is rather full than empty
+    st.tuples(st.just("take"), st.integers(1, 20)),
+    st.tuples(st.just("release"), st.integers(-3, 1)),  # counted from the open epoch
+    st.tuples(st.sampled_from(("close", "shut", "open")), st.just(0)),
+)
+
+
+@given(limit=st.integers(0, 8 * MOST), steps=st.lists(STEPS, max_size=200))
+def test_a_ring_does_what_a_list_would(limit: int, steps: list[tuple[str, int]]) -> None:
+    """The list has (epoch, frame) of all that is held, and epoch 0 for what may leave at once."""
+    ring, listed = Ring(limit), list[tuple[int, bytes]]()
+    shut, epoch, released, dropped, left = False, 1, 0, 0, 0
+    for number, (step, value) in enumerate(steps):
+        match step:
+            case "put":
+                frame = bytes([number % 256]) * value
+                fits = sum(noted(len(held)) for _, held in listed) + noted(value) <= limit
+                assert ring.put(frame) == fits
+                dropped += not fits
+                if fits:
+                    listed.append((epoch if shut else 0, frame))
+            case "take":
+                for _ in range(value):
+                    free = listed.pop(0)[1] if listed and listed[0][0] <= released else None
+                    left += free is not None
+                    assert ring.take() == free
+            case "release":
+                lib.ck_hold_release(ring.state, max(0, epoch + value))
+                released = max(released, min(epoch - 1, epoch + value))
+            case "close":
+                assert lib.ck_hold_close(ring.state) == epoch
+                shut, epoch = True, epoch + 1
+            case "shut":
+                lib.ck_hold_shut(ring.state)
+                shut = True
+            case "open":
+                lib.ck_hold_open(ring.state)
+                shut, released, epoch = False, epoch, epoch + 1
+        assert ring.state.held_frames == len(listed)
+        assert ring.state.held_bytes == sum(noted(len(frame)) for _, frame in listed) <= limit
+        assert (ring.state.dropped_frames, ring.state.released_frames) == (dropped, left)
+    ffi.release(ring.ring)
+
+
+def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(make_ring: Callable[..., Ring]) -> None:
+    ring = make_ring()
+    lib.ck_hold_shut(ring.state)
+    for epoch in range(1, 11):
+        for i in range(epoch):
+            ring.put(f"{epoch} {i}".encode())
+        assert lib.ck_hold_close(ring.state) == epoch
+    assert ring.take() is None
+    for first, last in ((1, 1), (2, 5), (6, 6), (7, 10)):
+        lib.ck_hold_release(ring.state, last)
+        assert ring.all() == [f"{epoch} {i}".encode() for epoch in range(first, last + 1) for i in range(epoch)]
+
+
+def test_the_first_frame_of_each_epoch_tells_that_output_waits(make_ring: Callable[..., Ring]) -> None:
+    ring = make_ring()
+    ring.put(b"leaves at once")
+    assert not ring.waits()
+    lib.ck_hold_shut(ring.state)
+    for _ in range(3):
+        ring.put(b"first")
+        assert ring.waits()
+        ring.put(b"second")
+        assert not ring.waits()
+        lib.ck_hold_close(ring.state)
+
+
+def test_an_empty_ring_starts_over_so_that_little_memory_is_used(make_ring: Callable[..., Ring]) -> None:
+    ring = make_ring(1 << 30)
+    places = set()
+    for _ in range(100):
+        places.add(lib.ck_hold_room(ring.ring))
+        ring.put(b"frame")
+        assert ring.all() == [b"frame"]
+    assert len(places) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sanitizer", ["thread", "address,undefined"])
+def test_threads_do_not_disturb_each_other(sanitizer: str, tmp_path: Path) -> None:
+    """tests/support/stress/packet_ring.c checks order, content and release of each frame."""
+    root = ROOT
+    program, ring = tmp_path / "threads", root / "checkpointd" / "csrc"
+    compiler = ["gcc", "-O1", "-g", "-std=gnu11", "-Wall", "-Wextra", "-Werror", "-pthread", f"-fsanitize={sanitizer}"]
+    sources = [str(root / "tests/support/stress/packet_ring.c"), str(ring / "packet_ring.c")]
+    subprocess.run([*compiler, f"-I{ring}", *sources, "-o", program], check=True)
+    ended = subprocess.run([program], capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stderr) == (0, ""), ended.stdout + ended.stderr
+
+
+def line(*, waits: int, columns: int) -> str:
+    """A processor's line of /proc/net/softnet_stat. Linux 6.1 has 13 columns, later ones have more."""
+    values = [0x010E7714, 0xB29, 0x18, *[0] * 8, waits, 1, waits, 0]
+    return " ".join(f"{value:08x}" for value in values[:columns]) + "\n"
+
+
+@pytest.mark.parametrize(("columns", "seen"), [(11, 0), (13, 0x3E7), (15, 0x3E7)])
+def test_the_longest_queue_of_the_kernel_is_found(columns: int, seen: int, tmp_path: Path) -> None:
+    lines = [line(waits=waits, columns=columns) for waits in (0, 3, 0x3E7, 0x20)]
+    path = tmp_path / "softnet_stat"
+    path.write_text("".join(lines))
+    with path.open() as file:
+        assert lib.ck_backlog_longest(file.fileno()) == seen
+        assert lib.ck_backlog_longest(file.fileno()) == seen  # from the start again
+    assert lib.ck_backlog_longest(-1) == 0

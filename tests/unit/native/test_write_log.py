@@ -1,0 +1,162 @@
+"""The recorder of disk writes (csrc/write_log.h): what is in which epoch, and what is known once records are lost."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.native.library import lib
+from checkpointd.native.write_log import REGION_BYTES, Recorder, RecordsLostError, Synced, format_memory
+from checkpointd.util.errors import NativeError
+from tests.support import ROOT
+from tests.support.fakes.disks import Writer, records
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+DISKS = (8 << 20, 3 << 20)  # bytes
+RING = 2 << 20  # bytes
+
+
+class Mortal(Writer):
+    """A writer that may die."""
+
+    def die_busy(self) -> None:
+        """Leave the memory as a writer does that is killed in the midst of a write."""
+        self.state.busy += 1
+
+    def succeed(self) -> None:
+        """Become the next writer."""
+        lib.ck_recorder_succeed(self._recorder)
+
+
+@pytest.fixture
+def sides() -> Iterator[tuple[Mortal, Recorder, int]]:
+    fd, wanted = os.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
+    format_memory(fd, DISKS, RING)
+    writer, engine = Mortal(fd, wanted), Recorder(fd)
+    engine.begin()
+    yield writer, engine, wanted
+    engine.close()
+    os.close(fd)
+    os.close(wanted)
+
+
+def test_a_write_belongs_to_the_epoch_that_is_open(sides: tuple[Mortal, Recorder, int]) -> None:
+    writer, engine, _ = sides
+    writer.write(0, 4096, b"one" * 512)
+    first = engine.close_epoch()
+    writer.write(1, 0, 8192)
+    pieces, mark = engine.take(first)
+    assert records(pieces) == [(0, 4096, b"one" * 512)]
+    engine.settle(mark)
+    assert records(engine.take(engine.close_epoch())[0]) == [(1, 0, 8192)]
+
+
+def test_only_the_last_write_to_a_block_is_kept_of_an_epoch(sides: tuple[Mortal, Recorder, int]) -> None:
+    writer, engine, _ = sides
+    for turn in range(1000):
+        writer.write(0, 0, turn.to_bytes(2, "little") * 2048)
+    assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, (999).to_bytes(2, "little") * 2048)]
+
+
+def test_writes_that_overlap_keep_their_order(sides: tuple[Mortal, Recorder, int]) -> None:
+    writer, engine, _ = sides
+    written = [(0, 0, b"a" * 4096), (0, 0, b"b" * 8192), (0, 0, b"c" * 4096)]
+    for write in written:
+        writer.write(*write)
+    assert records(engine.take(engine.close_epoch())[0]) == written
+
+
+def test_a_full_ring_asks_for_an_epoch_and_then_loses_records_but_no_region(
+    sides: tuple[Mortal, Recorder, int],
+) -> None:
+    writer, engine, wanted = sides
+    before = engine.close_epoch()
+    with pytest.raises(BlockingIOError):
+        os.eventfd_read(wanted)
+    for at in range(0, 8 << 20, 512 << 10):
+        writer.write(0, at, b"x" * (512 << 10))
+    assert os.eventfd_read(wanted) == 1
+    assert engine.lost
+    with pytest.raises(RecordsLostError):
+        engine.take(engine.close_epoch())
+    assert engine.written_after(0, before) == list(range(8))
+    assert engine.written_after(1, before) == []
+    engine.begin()
+    writer.write(1, 2 << 20, b"y" * 512)
+    assert records(engine.take(engine.close_epoch())[0]) == [(1, 2 << 20, b"y" * 512)]
+
+
+def test_a_new_beginning_within_an_epoch_loses_nothing_that_comes_after_it(sides: tuple[Mortal, Recorder, int]) -> None:
+    writer, engine, wanted = sides
+    for _ in range(2):
+        for at in range(0, 3 << 19, 512 << 10):
+            writer.write(0, at, b"x" * (512 << 10))
+        assert os.eventfd_read(wanted) == 1
+        engine.begin()
+    writer.write(0, 0, b"y" * (512 << 10))
+    assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"y" * (512 << 10))]
+
+
+def test_a_writer_that_died_in_the_midst_of_a_write_is_followed_by_another(sides: tuple[Mortal, Recorder, int]) -> None:
+    writer, engine, _ = sides
+    writer.write(0, 0, b"a" * 4096)
+    writer.die_busy()
+    with pytest.raises(NativeError, match="stands still"):
+        engine.take(engine.close_epoch())
+    writer.succeed()
+    assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"a" * 4096)]
+    writer.write(0, 0, b"b" * 4096)
+    assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"b" * 4096)]
+
+
+def test_records_go_round_the_ring(sides: tuple[Mortal, Recorder, int]) -> None:
+    writer, engine, _ = sides
+    for turn in range(100):
+        written = [(turn % 2, each * 4096, bytes([turn]) * (each * 1000 + 1)) for each in range(30)]
+        for write in written:
+            writer.write(*write)
+        pieces, mark = engine.take(engine.close_epoch())
+        assert records(pieces) == written
+        engine.settle(mark)
+    assert not engine.lost
+
+
+def test_what_the_standby_has_is_there_for_the_next_engine(sides: tuple[Mortal, Recorder, int]) -> None:
+    _, engine, _ = sides
+    assert engine.synced is None
+    assert engine.written_after(1, 0) == [0, 1, 2]
+    closed = engine.close_epoch()
+    engine.synced = Synced(b"0123456789abcdef", 77, closed)
+    assert engine.synced == Synced(b"0123456789abcdef", 77, closed)
+    assert REGION_BYTES == 1 << 20
+
+
+CUTS = "200"  # either mistake is found within some 50
+# What the program is compiled with, and a change of write_log.c.
+PLANTED = {
+    "sound": ((), ("", "")),
+    "answered before the epoch's number is read": (("-DANSWER_FIRST",), ("", "")),
+    "taken while a write is being recorded": ((), ("while (busy % 2 && ", "while (false && ")),
+}
+
+
+@pytest.mark.parametrize("planted", PLANTED)
+def test_the_engine_has_what_the_guest_knows_at_each_cut(tmp_path: Path, planted: str) -> None:
+    """tests/support/stress/write_log.c has the guest, a writer that is killed and stopped, and the engine."""
+    root = ROOT
+    program, csrc = tmp_path / "sides", root / "checkpointd" / "csrc"
+    flags, (sound, wrong) = PLANTED[planted]
+    recorder = (csrc / "write_log.c").read_text()
+    assert sound in recorder
+    (tmp_path / "write_log.c").write_text(recorder.replace(sound, wrong) if sound else recorder)
+    compiler = ["gcc", "-O2", "-g", "-std=gnu11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-pthread", *flags]
+    source = str(root / "tests/support/stress/write_log.c")
+    subprocess.run([*compiler, f"-I{tmp_path}", f"-I{csrc}", source, "-o", program], check=True)
+    ended = subprocess.run([program, "1", CUTS], capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stderr) == (planted != "sound", ""), ended.stdout + ended.stderr

@@ -1,0 +1,539 @@
+"""The protection machine against a model of guest, arenas, wire and standby, under every order of events.
+
+The model performs the machine's instructions the way service.py does, on a guest of six pages, and checks after
+each one that no dirt is lost, no output leaves early, and no arena is staged into while it is in use. Some guests have
+a disk of four blocks, and the standby's disk must be of the same moment as its memory.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+
+from checkpointd.ha.fencing.windows import Contact, Turns
+from checkpointd.primary import machine as p
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.next_epoch import Phase
+from checkpointd.primary.machine.peer_fencing import Standoff
+from checkpointd.primary.machine.scheduler import Early
+from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES
+
+BLOCKS = 4  # of the guest's disk
+RECORDED = 2  # blocks of which there is a record at most
+# The shortest that there are, so that turns come within a run.
+TURNS = Turns(silence_ns=100 * MS, fence_ns=100 * MS)
+
+
+@dataclass
+class Part:
+    epoch: int
+    part: int
+    final: bool
+    pages: dict[int, int]
+    closed: int | None
+    writes: dict[int, int]
+    disk: dict[int, int]  # the guest's, when its pause ended the epoch
+
+
+@dataclass
+class Standby:
+    """Buffers parts, acks them, commits whole epochs."""
+
+    committed: dict[int, int] | None = None  # from which it could run the guest
+    overlay: dict[int, int] = field(default_factory=dict)
+    disk: dict[int, int] = field(default_factory=dict)
+    written: dict[int, int] = field(default_factory=dict)  # to the disk, in the epoch in the making
+    making: int = 0
+    retired: bool = False
+
+    def receive(self, part: Part) -> None:
+        if part.epoch != self.making:
+            self.overlay, self.written = {}, {}
+            self.making = part.epoch
+        self.overlay.update(part.pages)
+        self.written.update(part.writes)
+        if part.final:
+            self.committed = (self.committed or {}) | self.overlay
+            self.disk |= self.written
+            self.overlay, self.written = {}, {}
+            assert self.disk == part.disk, "memory and disk are of two moments"
+
+
+class Driver(RuleBasedStateMachine):
+    """Guest, driver and standby around one machine."""
+
+    depth = 8
+    run_without = False
+    has_disks = False
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.now = 1000 * MS
+        self.guest = dict.fromkeys(range(PAGES), 0)
+        self.version = 0
+        self.log: set[int] = set()
+        self.pending: set[int] = set()
+        self.carried: list[set[int]] = [set(), set()]
+        self.unsettled: set[int] = set()
+        self.disk = dict.fromkeys(range(BLOCKS), 0) if self.has_disks else {}
+        self.record: dict[int, int] = {}  # writes that no part has taken
+        self.records_lost = False
+        self.to_copy: set[int] = set()  # blocks
+        self.copied = False  # the present session has begun to copy the disk
+        self.arenas: list[Part | None] = [None, None]
+        self.in_use = [False, False]  # held by a flight, or by ZeroMQ
+        self.wire: Part | None = None  # handed to the shipper, not yet arrived
+        self.unreported: Part | None = None  # arrived; Shipped not yet reported
+        self.acks: list[Part] = []
+        self.standby = Standby()
+        self.standby_alive = True
+        self.heard = self.now
+        self.closed = 0
+        self.snapshots: dict[int, dict[int, int]] = {}  # output epoch -> guest at its close
+        self.released = 0
+        self.shut = False
+        self.finished: e.Finish | None = None
+        self.synced = False  # the standby holds every page the engine does not
+        self.machine = p.Protection(
+            replace(BASE, output_depth=self.depth, run_without_standby=self.run_without, disks=self.has_disks),
+            1,
+            self.now,
+        )
+        self.prove_gone = 0
+        self.fencing = False  # a command is to switch the standby's host off
+        self.said_last = False
+        self.fetching = False  # the standby's page digests were asked for
+        self.known: dict[int, int] = {}
+
+    # ---------------------------------------------------------------- performing
+
+    def feed(self, event: e.Event) -> None:
+        todo = list(self.machine.handle(event, self.now))
+        while todo:
+            follow = self.perform(todo.pop(0))
+            if follow is not None:
+                todo += self.machine.handle(follow, self.now)
+
+    def stage(self, arena: int, part: int, epoch: int, *, final: bool, close: bool) -> e.Event:
+        assert not self.in_use[arena], "staged into an arena that is in use"
+        assert not self.carried[arena], "staged into while it owns dirt"
+        assert self.copied or not self.has_disks, "memory before the disks"
+        self.pending |= self.log
+        self.log = set()
+        if final and len(self.pending) > ARENA_PAGES:
+            return e.Overflow(len(self.pending))
+        if self.records_lost:
+            return e.WritesLost()
+        taken = set(sorted(self.pending)[:ARENA_PAGES])
+        self.pending -= taken
+        self.carried[arena] = set(taken)
+        if not final:  # a page that the standby has as it is now is not staged, yet its bit is consumed
+            taken = {n for n in taken if self.known.get(n) != self.guest[n]}
+        closed = None
+        if final and close:
+            self.closed += 1
+            closed = self.closed
+            self.shut = True
+            self.snapshots[closed] = dict(self.guest)
+        writes, self.record = self.record, {}
+        if taken or final or writes:
+            self.in_use[arena] = True
+            pages = {n: self.guest[n] for n in taken}
+            self.arenas[arena] = Part(epoch, part, final, pages, closed, writes, dict(self.disk))
+        return e.Staged(arena, len(taken), len(self.pending), closed, writes=len(writes))
+
+    def stage_disks(self, step: e.DiskRound) -> e.Event:
+        assert not self.in_use[step.arena], "staged into an arena that is in use"
+        if step.copy:
+            assert self.in_use == [False, False], "the records of a part in flight are dropped"
+            self.to_copy, self.record, self.records_lost, self.copied = set(self.disk), {}, False, True
+        if self.records_lost:
+            return e.WritesLost()
+        assert self.copied, "nothing is recorded"
+        writes, self.record = self.record, {}
+        if writes:
+            self.in_use[step.arena] = True
+            self.arenas[step.arena] = Part(step.epoch, step.part, False, {}, None, writes, {})
+        for block in sorted(self.to_copy)[: RECORDED - 1]:
+            self.to_copy.remove(block)
+            self.write_to_disk(block)
+        # What was copied just now is recorded, and comes with the next part.
+        return e.Staged(step.arena, 0, writes=len(writes), to_copy=len(self.to_copy))
+
+    def write_to_disk(self, block: int) -> None:
+        self.record[block] = self.disk[block]
+        self.records_lost |= len(self.record) > RECORDED
+
+    def perform(self, step: e.Instruction) -> e.Event | None:
+        match step:
+            case e.LiveRound(arena, epoch, part):
+                return self.stage(arena, part, epoch, final=False, close=False)
+            case e.DiskRound():
+                return self.stage_disks(step)
+            case e.Pause(arena, epoch, part, close):
+                return self.stage(arena, part, epoch, final=True, close=close)
+            case e.Ship(arena, epoch, part, final):
+                staged = self.arenas[arena]
+                assert staged is not None
+                assert (staged.epoch, staged.part, staged.final) == (epoch, part, final)
+                assert self.wire is None, "two parts on the wire at once"
+                self.wire = staged
+            case e.BreakOff(epoch, part):
+                if self.wire is not None and (self.wire.epoch, self.wire.part) == (epoch, part):
+                    self.unreported, self.wire = self.wire, None  # its end still leaves
+            case e.KeepDirt(arena):
+                self.unsettled |= self.carried[arena]
+                self.carried[arena] = set()
+                self.free(arena)
+            case e.Settle(arena):
+                self.carried[arena] = set()
+                self.unsettled = set()
+                self.free(arena)
+            case e.Release(closed):
+                assert self.standby.committed is not None
+                snapshot = self.snapshots[closed]
+                assert closed > self.released
+                self.released = closed
+                newest = max((n for n, s in self.snapshots.items() if s == self.standby.committed), default=0)
+                assert snapshot == self.standby.committed or newest > closed, "output released before its ack"
+            case e.Abandon():
+                self.wire = self.unreported = None
+                self.acks = []
+                self.pending |= self.carried[0] | self.carried[1] | self.unsettled
+                self.carried = [set(), set()]
+                self.unsettled = set()
+                self.copied = False
+                for arena in (0, 1):
+                    self.free(arena)
+            case e.FetchKnown():
+                self.fetching = True
+            case e.BeginAnew():
+                self.fetching = False
+                self.known = {}
+                self.pending = set(range(PAGES))
+                self.synced = True
+            case e.OpenOutput():
+                nobody = self.standby.retired or not self.standby_alive or self.standby.committed is None
+                assert nobody, "output opened beside a replica"
+                self.shut = False
+            case e.NewSession():
+                self.said_last = self.synced = False
+            case e.ProveStandbyGone():
+                self.prove_gone += 1
+            case e.FenceStandby():
+                assert self.now - self.heard >= TURNS.standby_ns, "the standby has not had its turn"
+                self.fencing = True
+            case e.SayRetire() | e.SayEnd():
+                self.said_last = True
+            case e.Finish():
+                confirmed = step.later_term is not None
+                assert not confirmed or self.now - self.heard > BASE.standby_timeout_ns, "it was heard"
+                self.finished = step
+        return None
+
+    def free(self, arena: int) -> None:
+        self.in_use[arena] = self.unreported is not None and self.arenas[arena] is self.unreported
+        assert not self.in_use[arena], "freed before ZeroMQ let go"
+        self.arenas[arena] = None
+
+    # ---------------------------------------------------------------- what may happen
+
+    @initialize(image=st.booleans())
+    def meet(self, image: bool) -> None:
+        if image:  # of an engine before us
+            self.standby.committed = dict(self.guest)
+            self.machine.output.distrust()
+            self.shut = True
+        self.feed(e.Welcomed(same_standby=False, has_image=image, has_replica=image))
+
+    @rule(page=st.integers(0, PAGES - 1))
+    def guest_writes(self, page: int) -> None:
+        self.version += 1
+        self.guest[page] = self.version
+        self.log.add(page)
+
+    @precondition(lambda self: self.has_disks)
+    @rule(again=st.booleans())
+    def scrub_finds_a_difference(self, again: bool) -> None:
+        self.feed(e.DisksDiffer("some regions differ", again))
+
+    @precondition(lambda self: self.has_disks)
+    @rule(blocks=st.sets(st.integers(0, BLOCKS - 1), min_size=1), full=st.booleans())
+    def guest_saves(self, blocks: set[int], full: bool) -> None:
+        self.version += 1
+        for block in sorted(blocks):
+            self.disk[block] = self.version
+            self.write_to_disk(block)
+        if full:
+            self.feed(e.EpochWanted(Early.DISKS_FULL))
+
+    @rule(ms=st.sampled_from([1, 50, 100, 600, 1500]), heard=st.booleans())
+    def time_passes(self, ms: int, heard: bool) -> None:
+        self.now += ms * MS
+        if heard and self.standby_alive:
+            self.heard = self.now
+        standoff = Standoff(Contact(self.heard, self.heard), TURNS, self.now) if self.run_without else None
+        self.feed(e.Tick(self.heard, waiting_ns=1, standoff=standoff))
+
+    @rule(ms=st.sampled_from([1000, 6000]))
+    def users_wait(self, ms: int) -> None:
+        """Let the driver find that a packet has been held for so long."""
+        if self.standby_alive:
+            self.heard = self.now
+        self.feed(e.Tick(self.heard, waiting_ns=ms * MS if self.shut else 0))
+
+    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @rule(pages=st.lists(st.integers(0, PAGES - 1), max_size=PAGES), steps=st.integers(1, 12))
+    def all_goes_well(self, pages: list[int], steps: int) -> None:
+        """Let some epochs come to their ends, which they seldom do by chance alone."""
+        for page in pages:
+            self.guest_writes(page)
+        for _ in range(steps):
+            if self.fetching:
+                self.digests_arrive()
+            elif self.wire:
+                self.part_arrives(report_first=True)
+            elif self.unreported:
+                self.shipper_reports()
+            elif self.acks:
+                self.ack_arrives(keep=False)
+            else:
+                self.the_time_comes()
+
+    @rule()
+    def the_time_comes(self) -> None:
+        """Let the time pass until the machine wants a tick, as the driver does."""
+        wanted = self.machine.deadline()
+        if wanted is not None and wanted > self.now:
+            self.now = wanted
+            if self.standby_alive:
+                self.heard = self.now
+            self.feed(e.Tick(self.heard))
+
+    @precondition(lambda self: self.fetching)
+    @rule()
+    def digests_arrive(self) -> None:
+        self.fetching = False
+        self.known = dict(self.standby.committed or {})
+        self.feed(e.KnownPages())
+
+    @precondition(lambda self: self.wire and self.standby_alive and not self.standby.retired)
+    @rule(report_first=st.booleans())
+    def part_arrives(self, report_first: bool) -> None:
+        assert self.wire is not None
+        part, self.wire = self.wire, None
+        self.standby.receive(part)
+        if report_first:
+            self.feed(e.Shipped(part.epoch, part.part))
+        else:
+            self.unreported = part
+        self.acks.append(part)
+
+    @precondition(lambda self: self.wire)
+    @rule()
+    def part_is_lost(self) -> None:
+        assert self.wire is not None
+        part, self.wire = self.wire, None
+        self.feed(e.ShipFailed(part.epoch, part.part, "cut"))
+
+    @precondition(lambda self: self.unreported)
+    @rule()
+    def shipper_reports(self) -> None:
+        assert self.unreported is not None
+        part, self.unreported = self.unreported, None
+        self.feed(e.Shipped(part.epoch, part.part))
+
+    @precondition(lambda self: self.acks and self.standby_alive)
+    @rule(keep=st.booleans())
+    def ack_arrives(self, keep: bool) -> None:
+        part = self.acks[0] if keep else self.acks.pop(0)
+        self.feed(e.Acked(part.epoch, part.part))
+
+    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @rule()
+    def standby_asks_again(self) -> None:
+        head = self.machine._flights.head
+        if head and self.wire is None and self.unreported is None and not self.acks:
+            self.feed(e.Lacking(head.epoch, head.part, None))
+
+    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @rule()
+    def standby_puts_off(self) -> None:
+        head = self.machine._flights.head
+        if head and head.sent and not self.acks:
+            self.feed(e.PutOff(head.epoch, head.part))
+
+    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @rule()
+    def connection_returns(self) -> None:
+        self.heard = self.now
+        self.feed(e.Welcomed(same_standby=True, has_image=True, has_replica=self.standby.committed is not None))
+
+    @precondition(lambda self: self.standby_alive)
+    @rule()
+    def standby_dies(self) -> None:
+        self.standby_alive = False
+        self.wire = None
+        self.acks = []
+
+    @precondition(lambda self: not self.standby_alive)
+    @rule(image=st.booleans())
+    def standby_is_replaced(self, image: bool) -> None:
+        self.standby, self.standby_alive, self.heard = Standby(), True, self.now
+        self.synced = False
+        self.feed(e.Welcomed(same_standby=False, has_image=image, has_replica=False))
+        if self.machine.state is p.State.CONNECTING:  # it wants a session of its own
+            self.feed(e.Welcomed(same_standby=True, has_image=image, has_replica=False))
+
+    @precondition(lambda self: self.prove_gone)
+    @rule()
+    def standby_is_looked_for(self) -> None:
+        self.prove_gone = 0
+        self.feed(e.StandbyGone(proved=not self.standby_alive, detail="looked"))
+
+    @precondition(lambda self: self.fencing)
+    @rule(works=st.booleans())
+    def standby_is_switched_off(self, works: bool) -> None:
+        self.fencing = False
+        if works:
+            self.standby_dies()
+            self.feed(e.StandbyOff(3, self.heard, "as its power switch says"))
+        else:
+            self.feed(e.StandbyStays("its power switch does not answer"))
+
+    @precondition(lambda self: self.standby_alive and self.standby.committed is not None and not self.said_last)
+    @rule()
+    def audit_fails(self) -> None:
+        self.standby = Standby(retired=True)
+        self.acks = []
+        self.feed(e.ReplicaRejected("digest differs"))
+        self.standby.retired = False
+        self.synced = False
+        if self.machine.state is p.State.CONNECTING:
+            self.feed(e.Welcomed(same_standby=True, has_image=False, has_replica=False))
+
+    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @rule()
+    def standby_is_told_to_end(self) -> None:
+        self.heard = self.now
+        self.feed(e.RetireWanted())
+
+    @precondition(lambda self: self.version > 12)
+    @rule()
+    def operator_confirms(self) -> None:
+        """Whether or not it is true."""
+        self.feed(e.StandbyOff(3, self.heard))
+
+    @rule()
+    def hypervisor_fails(self) -> None:
+        """Let a call of the hypervisor fail in a pause or a round."""
+        self.feed(e.StageFailed("harvest failed: Input/output error"))
+
+    @rule()
+    def guest_does_not_stop(self) -> None:
+        """Let the guest try in vain to stop for an epoch, while its users may wait for an answer."""
+        self.feed(e.StageFailed("suspend", trying_ns=2000 * MS, waits=self.shut))
+
+    @precondition(lambda self: self.version > 12)
+    @rule()
+    def guest_stops_late(self) -> None:
+        self.feed(e.CameToRest())
+
+    @precondition(lambda self: self.said_last and self.standby_alive)
+    @rule(ends=st.booleans())
+    def standby_retires(self, ends: bool) -> None:
+        self.standby = Standby(retired=True)
+        self.feed(e.Retired())
+        if self.machine.state is p.State.CONNECTING:
+            if ends:  # it was told to, by its operator
+                self.standby_dies()
+            else:
+                self.standby.retired = False
+                self.feed(e.Welcomed(same_standby=True, has_image=False, has_replica=False))
+
+    @precondition(lambda self: self.version > 12)
+    @rule()
+    def operator_stops(self) -> None:
+        self.feed(e.StopAsked())
+
+    # ---------------------------------------------------------------- what must hold
+
+    @invariant()
+    def no_dirt_is_lost(self) -> None:
+        if not self.synced or not self.standby_alive or self.standby.retired or self.said_last:
+            return
+        owned = self.log | self.pending | self.carried[0] | self.carried[1] | self.unsettled
+        replica = self.standby.committed or {}
+        for page, version in self.guest.items():
+            assert replica.get(page) == version or page in owned, f"page {page} is lost"
+
+    @invariant()
+    def held_while_protected(self) -> None:
+        if self.machine.state is p.State.PROTECTED:
+            assert self.shut
+
+    @invariant()
+    def held_beside_a_replica(self) -> None:
+        """A failover would take back answers that left while a standby could run the guest from an epoch."""
+        if self.standby_alive and self.standby.committed is not None:
+            assert self.shut
+
+
+class DepthOne(Driver):
+    depth = 1
+
+
+class RunWithout(Driver):
+    run_without = True
+
+
+class WithDisks(Driver):
+    has_disks = True
+
+
+class Punctual(WithDisks):
+    @invariant()
+    def nobody_spins(self) -> None:
+        """After a tick the next deadline lies ahead, so the driver does not spin."""
+        wanted = self.machine.deadline()
+        if wanted is not None and wanted <= self.now:
+            self.feed(e.Tick(self.heard))
+            wanted = self.machine.deadline()
+            assert wanted is None or wanted > self.now or self.machine._next.phase is Phase.LIVE
+
+
+class Hasty(p.Protection):
+    """A planted bug: output opens when the standby's host is to be switched off, and not once it is."""
+
+    def do(self, step: e.Instruction) -> None:
+        super().do(step)
+        if isinstance(step, e.FenceStandby):
+            self.open("its host will soon be off")
+
+
+@pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
+def test_output_that_opens_before_the_standby_is_off_is_found(planted: bool) -> None:
+    model = RunWithout()
+    if planted:
+        model.machine.__class__ = Hasty
+    model.meet(image=True)
+    with pytest.raises(AssertionError, match="opened beside a replica") if planted else nullcontext():
+        for _ in range(3):
+            model.time_passes(1000, heard=False)
+    assert model.fencing
+    assert model.shut
+
+
+TestDriver = Driver.TestCase
+TestPunctual = Punctual.TestCase
+TestDepthOne = DepthOne.TestCase
+TestRunWithout = RunWithout.TestCase
+TestWithDisks = WithDisks.TestCase
+for case in (TestDriver, TestPunctual, TestDepthOne, TestRunWithout, TestWithDisks):
+    case.settings = settings(max_examples=150, stateful_step_count=60, deadline=None, derandomize=True)
+del case  # or it would be collected as a test, again

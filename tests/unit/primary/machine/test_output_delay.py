@@ -1,0 +1,184 @@
+"""--hold-limit: how long the guest's output may wait, and what the engine does then."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from checkpointd.primary import machine as p
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.output_delay import AGAIN_NS, BACK_NS, MOMENT_NS, REST_NS, STEADY_NS
+from checkpointd.primary.machine.scheduler import Fixed
+from checkpointd.util.errors import UnfitError
+from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, ship_next
+
+LIMIT = BASE.hold_limit_ns
+
+
+def waits(machine: p.Protection, now: int, waiting_ns: int = LIMIT + MS) -> list[e.Instruction]:
+    """Tell the machine that the standby is heard, and that a packet has waited for so long."""
+    return machine.handle(e.Tick(now, waiting_ns=waiting_ns), now)
+
+
+def begin_anew(machine: p.Protection, now: int) -> list[e.Instruction]:
+    """Let the standby drop its replica, and take the next session."""
+    assert kinds(machine.handle(e.Retired(), now)) == [e.OpenOutput, e.Abandon, e.NewSession]
+    return machine.handle(e.Welcomed(same_standby=True, has_image=False, has_replica=False), now)
+
+
+def copy(machine: p.Protection, now: int) -> e.Pause:
+    """Let all memory be copied, and the epoch be taken that ends the copy. Its ack has not come."""
+    steps = machine.handle(e.Staged(0, 0, 0), now)
+    if not steps[1:]:  # no interval is over since the last epoch
+        now = machine.pacer.next_start
+        steps = machine.handle(e.Tick(now), now)
+    (pause,) = [step for step in steps if isinstance(step, e.Pause)]
+    machine.handle(e.Staged(pause.arena, 1, 0, closed=7), now)
+    return pause
+
+
+def ack(machine: p.Protection, pause: e.Pause, now: int) -> None:
+    machine.handle(e.Shipped(pause.epoch, pause.part), now)
+    machine.handle(e.Acked(pause.epoch, pause.part), now)
+    assert machine.state is p.State.PROTECTED
+
+
+def test_answers_that_have_waited_for_too_long_leave_once_the_replica_is_retired() -> None:
+    machine = protected(ack_timeout_ns=10_000 * MS)
+    ship_next(machine)
+    now = 5200 * MS
+    assert e.SayRetire not in kinds(waits(machine, now, LIMIT))
+    assert e.SayRetire in kinds(waits(machine, now))
+    assert machine.state is p.State.HOLDING
+    assert "--hold-limit" in machine.reason
+    assert machine.output.shut, "until the standby has answered"
+    assert e.LiveRound in kinds(begin_anew(machine, now)), "the copy begins at once"
+    assert not machine.output.shut
+    assert "--hold-limit" in machine.reason
+
+
+def test_a_new_engine_lets_the_users_wait_no_longer_than_any_other() -> None:
+    """A standby has the replica of the dead engine, and it may take minutes to bring that up to date."""
+    machine = p.Protection(BASE, 7, 0, output_shut=True)
+    machine.handle(e.Welcomed(same_standby=False, has_image=True, has_replica=True), 0)
+    assert kinds(waits(machine, LIMIT + MS)) == [e.Alarm, e.SayRetire]
+
+
+def test_the_standby_is_told_until_it_answers() -> None:
+    machine = protected()
+    waits(machine, MS)
+    told = [at for at in range(2, 2000, 50) if e.SayRetire in kinds(waits(machine, at * MS))]
+    assert len(told) == 3
+    machine.handle(e.Tick(2000 * MS), 4000 * MS)
+    assert not machine.standby_up
+    assert waits(machine, 4100 * MS) == [e.SayHello(resume=True)]
+    machine.handle(e.Welcomed(same_standby=True, has_image=False, has_replica=False), 4200 * MS)
+    assert kinds(waits(machine, 4300 * MS)) == [e.SayRetire], "its answer may be lost"
+
+
+@pytest.mark.parametrize(
+    ("changes", "waiting_ns"), [({"hold_limit_ns": 0}, 3600_000 * MS), ({"pace": Fixed(10_000 * MS)}, 30_000 * MS)]
+)
+def test_output_is_held_as_long_as_the_user_wants(changes: dict[str, Any], waiting_ns: int) -> None:
+    machine = protected(**changes)
+    assert e.SayRetire not in kinds(waits(machine, MS, waiting_ns))
+
+
+def test_a_standby_that_never_acks_holds_no_answer_for_longer_either() -> None:
+    """Such a standby counts as lost at each --ack-timeout, and is greeted again."""
+    machine = protected(ack_timeout_ns=1000 * MS)
+    ship_next(machine)
+    for now in range(200 * MS, 2 * LIMIT, 100 * MS):
+        steps = waits(machine, now, now - 100 * MS)
+        if e.SayRetire in kinds(steps):
+            break
+        if e.SayHello(resume=True) in steps:
+            machine.handle(e.Welcomed(same_standby=True, has_image=True), now)
+    assert now <= LIMIT + 500 * MS
+
+
+def test_a_silent_standby_cannot_retire_its_replica() -> None:
+    machine = protected()
+    steps = machine.handle(e.Tick(MS, waiting_ns=60_000 * MS), 60_000 * MS)
+    assert e.SayRetire not in kinds(steps)
+    assert machine.output.shut
+
+
+def test_a_standby_that_is_back_has_a_moment_to_send_its_acks() -> None:
+    machine = protected()
+    ship_next(machine)
+    silent = 6000 * MS
+    machine.handle(e.Tick(100 * MS), silent)
+    machine.handle(e.Welcomed(same_standby=True, has_image=True), silent + MS)
+    assert e.SayRetire not in kinds(waits(machine, silent + BACK_NS))
+    assert e.SayRetire in kinds(waits(machine, silent + BACK_NS + MS))
+
+
+def test_copies_that_come_to_nothing_become_rare() -> None:
+    """Before each copy the guest's users have waited for --hold-limit."""
+    machine = protected()
+    now = MS
+    for rests in (0, 1, 2, 4):
+        assert e.SayRetire in kinds(waits(machine, now))
+        assert (e.LiveRound in kinds(begin_anew(machine, now))) == (not rests)
+        if rests:
+            assert "--arena" in machine.reason
+            now += rests * REST_NS
+            assert machine.deadline() == now
+            assert kinds(machine.handle(e.Tick(now), now)) == [e.LiveRound]
+        copy(machine, now)
+        now += LIMIT
+
+
+def test_a_guest_that_was_protected_meanwhile_is_copied_at_once() -> None:
+    machine = protected()
+    waits(machine, MS)
+    begin_anew(machine, MS)
+    ack(machine, copy(machine, 200 * MS), 200 * MS)
+    now = 200 * MS + STEADY_NS
+    waits(machine, now)
+    assert e.LiveRound in kinds(begin_anew(machine, now))
+
+
+# -------------------------------------------------------------------- a disk on the network
+
+
+def stuck(machine: p.Protection, now: int) -> list[e.Instruction]:
+    """Let a pause be given up: the guest has not stopped, and a packet of it was held."""
+    return machine.handle(e.StageFailed("suspend", trying_ns=2000 * MS, waits=True), now)
+
+
+@pytest.mark.parametrize(("between", "is_proved"), [(60_000 * MS, True), (AGAIN_NS, False)])
+def test_a_guest_whose_disk_is_on_the_network_shows_it_twice(between: int, is_proved: bool) -> None:
+    """Once, it may have been a guest that was slow to stop, and did so just then."""
+    machine = protected()
+    first = 2100 * MS
+    assert kinds(stuck(machine, first))[-1] is e.SayRetire, "it is let go at once"
+    begin_anew(machine, first)
+    machine.handle(e.CameToRest(), first + MOMENT_NS)
+    assert str(machine.state) == "syncing"
+    ack(machine, copy(machine, first + between // 2), first + between // 2)
+    second = first + between
+    stuck(machine, second)
+    begin_anew(machine, second)
+    steps = machine.handle(e.CameToRest(), second + MOMENT_NS)
+    assert (e.SayRetire in kinds(steps)) == is_proved
+    if is_proved:
+        (finish,) = [step for step in machine.handle(e.Retired(), second + 2 * MOMENT_NS) if isinstance(step, e.Finish)]
+        assert finish.exit_code == UnfitError.exit_code, "systemd does not start another engine"
+        assert "dom0" in finish.text
+
+
+def test_a_guest_that_was_only_slow_to_stop_is_copied_again() -> None:
+    machine = protected()
+    stuck(machine, 2100 * MS)
+    begin_anew(machine, 2100 * MS)
+    machine.handle(e.CameToRest(), 2100 * MS + MOMENT_NS + MS)
+    assert str(machine.state) == "syncing"
+
+
+def test_a_guest_that_does_not_stop_and_has_sent_nothing_is_asked_again() -> None:
+    machine = protected()
+    steps = machine.handle(e.StageFailed("suspend", trying_ns=2000 * MS), 2100 * MS)
+    assert e.SayRetire not in kinds(steps)

@@ -1,0 +1,374 @@
+"""The interval: fixed, or chosen so that a target is kept, on recorded traces of what guests write (traces.py)."""
+
+from __future__ import annotations
+
+import math
+import random
+from dataclasses import dataclass
+
+import pytest
+
+from checkpointd.primary.machine.scheduler import (
+    LONGEST_NS,
+    SAVED,
+    SHORTEST_NS,
+    AddedLatency,
+    Early,
+    Fixed,
+    OnDemand,
+    Pace,
+    Pacer,
+    PauseShare,
+)
+from tests.support.traces import FIRST, Trace
+
+MS = 1_000_000
+S = 1_000_000_000
+# What an epoch takes in the model: at least, and for each dirty page. Of the order of what `checkpointd bench` finds.
+PAUSE, PAUSE_A_PAGE = 200_000, 600  # ns
+ACK, ACK_A_PAGE = 1_500_000, 8_000  # ns; 4 KiB at 0.5 GB/s
+SETTLED = 6.0  # s after the beginning or a change of load
+WINDOW = 2.0  # s, over which a target is looked at
+STEADY = 1.6  # most of unrest() in a window
+
+
+@dataclass(frozen=True)
+class Epoch:
+    at: float  # s
+    interval: float  # s, since the one before
+    pause: float  # s
+    ack: float  # s, from the end of the pause
+
+
+def test_lateness_is_not_made_up_in_a_burst() -> None:
+    pacer = Pacer(Fixed(100), 0)
+    pacer.start(0)
+    assert pacer.next_start == 100
+    pacer.start(250)
+    assert pacer.next_start == 350
+
+
+def test_waking_late_does_not_make_the_interval_longer() -> None:
+    pacer = Pacer(Fixed(1000), 0)
+    for beat in range(100):
+        assert pacer.next_start == 1000 * beat
+        pacer.start(1000 * beat + beat)
+    pacer.start(100_000 + 101)
+    assert pacer.next_start == 101_101
+
+
+def test_a_long_pause_makes_up_for_no_lateness() -> None:
+    pacer = Pacer(Fixed(100), 0)
+    pacer.start(0)
+    pacer.start(109)
+    pacer.taken(199, 90, 0)
+    assert pacer.next_start == 209
+
+
+def test_a_pause_longer_than_the_interval_leaves_the_guest_an_interval() -> None:
+    pacer = Pacer(Fixed(100), 0)
+    pacer.start(0)
+    pacer.taken(130, 130, 0)
+    assert pacer.next_start == 230
+
+
+def test_an_epoch_that_is_asked_for_waits_until_the_guest_has_run_as_long_as_it_stood_still() -> None:
+    pacer = Pacer(Fixed(1000), 0)
+    pacer.start(0)
+    pacer.taken(30, 30, 0)
+    pacer.ask(Early.OUTPUT_FULL, 40)
+    assert pacer.next_start == 60
+    pacer.ask(Early.OUTPUT_FULL, 50)
+    assert pacer.early[Early.OUTPUT_FULL] == 1, "it was to start then already"
+    pacer.start(60)
+    pacer.taken(65, 5, 0)
+    pacer.ask(Early.OUTPUT_FULL, 80)
+    assert pacer.next_start == 80, "now"
+
+
+def play(pace: Pace, trace: Trace, *, slower: float = 1.0, arena: int = 1 << 20) -> tuple[list[Epoch], int]:
+    """Epochs over the whole trace, and how often one did not fit; one is taken once the one before is acked. `slower`:
+    than the model's machine. `arena`: pages.
+    """
+    pacer = Pacer(pace, 0)
+    now = last = acked = overflows = 0
+    epochs = []
+    while now < trace.seconds * S:
+        dirty = trace.dirty(last / S, now / S)
+        if dirty > arena:
+            overflows += 1
+            pacer.too_large(now, dirty / arena)
+            last, now = now, now + ACK_A_PAGE * dirty  # copied while the guest runs
+            continue
+        pause = round(slower * (PAUSE + PAUSE_A_PAGE * dirty))
+        ack = round(slower * (ACK + ACK_A_PAGE * dirty))
+        pacer.start(now)
+        pacer.taken(now + pause, pause, dirty / arena)
+        epochs.append(Epoch(now / S, (now - last) / S, pause / S, ack / S))
+        last, acked = now, now + pause + ack
+        pacer.interval.acked(ack)
+        now = max(pacer.next_start, acked)
+    return epochs[1:], overflows
+
+
+def windows(epochs: list[Epoch], changes: list[float], length: float = WINDOW) -> list[list[Epoch]]:
+    """Spans of `length` s before which the load was the same for SETTLED s."""
+    end = epochs[-1].at
+    starts = [change + SETTLED for change in [0.0, *changes]]
+    ends = [*changes, end]
+    found = []
+    for start, stop in zip(starts, ends, strict=True):
+        for i in range(math.floor((stop - start) / length)):
+            begin = start + i * length
+            found.append([epoch for epoch in epochs if begin <= epoch.at < begin + length])
+    return found
+
+
+def share(epochs: list[Epoch]) -> float:
+    return sum(epoch.pause for epoch in epochs) / sum(epoch.interval for epoch in epochs)
+
+
+def latency(epochs: list[Epoch]) -> float:
+    """How long an answer waits on average. More answers are sent in a longer interval."""
+    whole = sum(epoch.interval for epoch in epochs)
+    return sum((one.interval / 2 + one.pause + one.ack) * one.interval for one in epochs) / whole
+
+
+def unrest(epochs: list[Epoch]) -> float:
+    """How far the longest of most intervals is from the shortest of most: one in ten at either end does not count."""
+    intervals = sorted(epoch.interval for epoch in epochs)
+    return intervals[len(intervals) * 9 // 10] / intervals[len(intervals) // 10]
+
+
+OLTP, IDLE, WRITER = (Trace.load(name) for name in ("oltp", "idle", "writer"))
+LOADS: dict[str, tuple[Trace, list[float]]] = {"oltp": (OLTP, []), "idle": (IDLE, []), "writer": (WRITER, [])} | {
+    "changing": (IDLE + WRITER + OLTP + WRITER + IDLE, [10.0, 20.0, 30.0, 40.0])
+}
+
+
+@pytest.mark.parametrize("load", LOADS)
+@pytest.mark.parametrize("target", [0.005, 0.02, 0.1])
+def test_the_guest_stands_still_no_more_than_it_is_to(load: str, target: float) -> None:
+    trace, changes = LOADS[load]
+    for window in windows(play(PauseShare(target), trace)[0], changes):
+        assert share(window) <= target
+        shortest = min(epoch.interval for epoch in window)
+        if shortest * S > 1.1 * SHORTEST_NS:  # else it cannot be more often
+            assert share(window) > target / 2, "its answers wait for nothing"
+        assert unrest(window) <= STEADY
+
+
+@pytest.mark.parametrize("target", [0.005, 0.02, 0.1])
+def test_a_load_that_begins_is_followed_within_seconds(target: float) -> None:
+    """Each epoch moves the interval by a quarter at most, so that no single one makes it jump."""
+    trace, changes = LOADS["changing"]
+    epochs, _ = play(PauseShare(target), trace)
+    for change in changes:
+        for second, most in enumerate([5.0, 1.5, 1.05, 1.05]):  # times the target
+            begin = change + second
+            assert share([one for one in epochs if begin <= one.at < begin + 1]) <= most * target
+
+
+@pytest.mark.parametrize("load", LOADS)
+@pytest.mark.parametrize("target_ms", [30, 60, 200])
+def test_what_it_sends_waits_no_longer_than_it_is_to(load: str, target_ms: int) -> None:
+    trace, changes = LOADS[load]
+    target = target_ms / 1000
+    for window in windows(play(AddedLatency(target_ms * MS), trace)[0], changes):
+        could = min(epoch.pause + epoch.ack for epoch in window) * 1.5  # of the shortest interval that makes sense
+        assert latency(window) <= max(target, 1.2 * could)
+        if could < target / 2:
+            assert latency(window) > target / 2, "it is stopped more often than need be"
+        assert unrest(window) <= STEADY
+
+
+@pytest.mark.parametrize("pace", [PauseShare(0.001), AddedLatency(5 * MS)])
+def test_a_target_that_cannot_be_kept_ends_at_a_bound_and_stays_there(pace: Pace) -> None:
+    epochs, _ = play(pace, WRITER * 12, slower=20)
+    for window in windows(epochs, [], 30.0)[-1:]:
+        intervals = [epoch.interval for epoch in window]
+        assert unrest(window) <= STEADY
+        assert min(intervals) >= SHORTEST_NS / S
+        assert max(intervals) <= 1.01 * LONGEST_NS / S
+
+
+@pytest.mark.parametrize("pace", [PauseShare(0.005), PauseShare(0.02), AddedLatency(1000 * MS)])
+def test_it_does_not_outgrow_the_arena(pace: Pace) -> None:
+    """A guest that writes 40,000 pages a second, never one again, and an arena of 8192, which the targets would fill in
+    more than a second.
+    """
+    writer = Trace([{FIRST: 200}] * (30 * 200))
+    epochs, overflows = play(pace, writer, arena=8192)
+    assert overflows == 0
+    assert len(epochs) > 100
+
+
+@pytest.mark.parametrize("pace", [PauseShare(0.001), AddedLatency(2000 * MS)])
+def test_a_burst_that_fills_the_arena_shortens_it(pace: Pace) -> None:
+    quiet, burst = Trace([{FIRST: 1}] * 4000), Trace([{FIRST: 200}] * 2000)
+    epochs, overflows = play(pace, quiet + burst, arena=8192)
+    assert 0 < overflows <= 3
+    assert all(epoch.interval < 8192 / 40_000 for epoch in epochs if epoch.at > 23)
+
+
+def test_a_map_that_has_changed_does_not_make_it_tiny() -> None:
+    """Every page is dirty then, once."""
+    interval = PauseShare(0.02).begin()
+    before = interval.ns
+    interval.overflowed(500)
+    assert interval.ns == before // 4
+
+
+def test_a_pause_for_nothing_counts() -> None:
+    interval = PauseShare(0.01).begin()
+    before = interval.ns
+    interval.paused(50 * MS, 0, interval.ns)
+    assert interval.ns > before
+
+
+def test_a_lost_load_shortens_it_within_seconds() -> None:
+    interval = AddedLatency(30 * MS).begin()
+    for _ in range(100):
+        interval.paused(MS, 0.1, interval.ns)
+        interval.acked(20_000 * MS)
+    assert interval.ns == LONGEST_NS
+    for _ in range(15):  # of what was expected
+        interval.acked(MS)
+    waited = 0
+    while interval.ns > 60 * MS:
+        interval.paused(MS, 0.1, interval.ns)
+        interval.acked(MS)
+        waited += interval.ns
+    assert waited < 30 * S
+
+
+def test_one_long_epoch_moves_it_little() -> None:
+    interval = PauseShare(0.02).begin()
+    for _ in range(100):
+        interval.paused(MS, 0, interval.ns)
+    before = interval.ns
+    interval.paused(100 * MS, 0, interval.ns)
+    assert interval.ns <= 1.25 * before
+    for _ in range(30):
+        interval.paused(MS, 0, interval.ns)
+    assert abs(interval.ns - before) <= 0.1 * before
+
+
+def test_epochs_are_not_taken_faster_than_they_are_acked() -> None:
+    """Where pause and ack alone take longer than what an answer may wait for."""
+    interval = AddedLatency(5 * MS).begin()
+    for _ in range(100):
+        interval.paused(10 * MS, 0, interval.ns)
+        interval.acked(40 * MS)
+    assert abs(interval.ns - 50 * MS) <= 5 * MS
+
+
+# ------------------------------------------------------------ on demand
+
+
+def answers(pace: Pace, sent: list[int], *, pages: int = 0, slower: float = 1.0) -> tuple[list[int], list[int]]:
+    """Return how many ns each packet waits that a guest sends at the times `sent`, and when the epochs start. The guest
+    writes `pages` new pages a second, and one epoch is taken once the one before is acked.
+    """
+    pacer = Pacer(pace, 0)
+    last = acked = 0
+    waits, starts = [], []
+    waiting: list[int] = []
+    packets = iter([*sent, None])
+    packet = next(packets)
+    while packet is not None or waiting:
+        start = max(pacer.next_start, acked)
+        if packet is not None and packet < start:
+            waiting.append(packet)
+            pacer.ask(Early.OUTPUT_WAITS, packet)
+            packet = next(packets)
+            continue
+        dirty = pages * (start - last) / S
+        pause = round(slower * (PAUSE + PAUSE_A_PAGE * dirty))
+        ack = round(slower * (ACK + ACK_A_PAGE * dirty))
+        pacer.start(start)
+        pacer.taken(start + pause, pause, dirty / 8192)
+        pacer.interval.acked(ack)
+        last, acked = start, start + pause + ack
+        waits += [acked - one for one in waiting]
+        waiting = []
+        starts.append(start)
+    return waits, starts
+
+
+def at_random(rate: float, seconds: int = 300) -> list[int]:
+    """Return moments that are independent of each other, `rate` a second on average."""
+    chance = random.Random(24)
+    return sorted(chance.randrange(seconds * S) for _ in range(round(rate * seconds)))
+
+
+ON_DEMAND = OnDemand(100 * MS, S)
+
+
+@pytest.mark.parametrize(("rate", "most_ms"), [(1, 12), (10, 32)])
+def test_an_epoch_starts_as_soon_as_output_waits(rate: int, most_ms: int) -> None:
+    waits, starts = answers(ON_DEMAND, at_random(rate))
+    assert sum(waits) / len(waits) < most_ms * MS
+    assert all(b - a >= 100 * MS for a, b in zip(starts, starts[1 + SAVED :], strict=False)), "no more at once"
+
+
+@pytest.mark.parametrize("slower", [1, 10])
+@pytest.mark.parametrize("pages", [0, 1000, 10_000, 40_000])
+@pytest.mark.parametrize("rate", [0.2, 1, 10, 100])
+def test_no_guest_answers_later_on_demand_than_at_a_fixed_interval(rate: float, pages: int, slower: float) -> None:
+    """Also one that writes so much that a second of it takes longer to send than an interval. 5%: the link is busy all
+    the time.
+    """
+    sent = at_random(rate)
+    on_demand, _ = answers(ON_DEMAND, sent, pages=pages, slower=slower)
+    fixed, _ = answers(Fixed(100 * MS), sent, pages=pages, slower=slower)
+    assert sum(on_demand) <= 1.05 * sum(fixed)
+
+
+def test_an_idle_guest_is_paused_once_in_the_longest_interval() -> None:
+    _, starts = answers(ON_DEMAND, [60 * S])
+    assert {b - a for a, b in zip(starts[-50:-1], starts[-49:-1], strict=False)} == {S}
+
+
+def test_a_guest_that_sends_something_after_each_pause_is_paused_no_more_than_without() -> None:
+    """For example, a guest that sends log lines about the pause to another host."""
+    pacer = Pacer(ON_DEMAND, 0)
+    for epoch in range(100):
+        assert pacer.next_start >= (epoch - 1) * 100 * MS
+        start = pacer.next_start + MS // 10  # threads wake a little late
+        pacer.start(start)
+        pacer.taken(start + 2 * MS, MS, 0.1)
+        pacer.ask(Early.OUTPUT_WAITS, start + 3 * MS)
+    assert pacer.next_start <= 100 * 100 * MS, "nor do its users wait for longer"
+
+
+def test_a_new_connection_has_its_first_answer_without_waiting_for_an_interval() -> None:
+    """Both sides speak in turns: a handshake of TCP, two of TLS, a request."""
+    pacer, now = Pacer(ON_DEMAND, 0), 10 * S
+    for _ in range(4):
+        pacer.start(now)
+        pacer.taken(now + MS, MS, 0)
+        pacer.ask(Early.OUTPUT_WAITS, now + 3 * MS)
+        now = pacer.next_start
+    assert now == 10 * S + 100 * MS, "the fifth waits"
+
+
+def test_output_that_waits_is_not_forgotten_when_an_epoch_fails() -> None:
+    pacer = Pacer(ON_DEMAND, 0)
+    pacer.start(0)
+    pacer.taken(MS, MS, 0)
+    pacer.ask(Early.OUTPUT_WAITS, 200 * MS)
+    pacer.start(200 * MS)
+    pacer.failed(201 * MS, MS)
+    assert pacer.next_start == 301 * MS
+
+
+@pytest.mark.parametrize("pause_ms", [1, 10, 100])
+def test_a_guest_that_answers_on_demand_stands_still_no_more_than_it_is_to(pause_ms: int) -> None:
+    pacer = Pacer(OnDemand(20 * MS, 100 * MS, share=0.05), 0)
+    for _ in range(200):
+        start = pacer.next_start
+        pacer.start(start)
+        pacer.taken(start + pause_ms * MS, pause_ms * MS, 0)
+        pacer.ask(Early.OUTPUT_WAITS, start + pause_ms * MS)
+    assert 200 * pause_ms * MS <= 0.05 * pacer.next_start

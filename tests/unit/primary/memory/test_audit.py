@@ -1,0 +1,78 @@
+"""Digests wait until it is known that their pages have not changed since the log was read."""
+
+from __future__ import annotations
+
+from checkpointd.native import Bitmap, DigestKey
+from checkpointd.primary.memory.audit import MOST, Audit
+from checkpointd.wire.frames import AUDIT_ENTRY
+
+KEY = DigestKey(bytes(32))
+PFNS = 4096
+WAIT = 10
+
+
+def entries(*pfns: int) -> bytes:
+    return b"".join(AUDIT_ENTRY.pack(pfn, pfn.to_bytes(16)) for pfn in pfns)
+
+
+def pages(*pfns: int) -> Bitmap:
+    bitmap = Bitmap(PFNS)
+    for pfn in pfns:
+        bitmap.add(pfn)
+    return bitmap
+
+
+def test_digests_go_out_later_without_those_of_pages_that_have_changed_since() -> None:
+    """A packet was put into page 2 after the log was read, and a disk has just done with page 4."""
+    audit = Audit(PFNS, unlogged={3}, wait_ns=WAIT)
+    audit.changed(pages(1))  # before
+    assert audit.epoch(entries(1, 2, 3, 4, 5), KEY, 0) == b""
+    audit.changed(pages(2))
+    assert audit.epoch(entries(6), KEY, 5) == b""
+    audit.changed(pages(4))
+    assert audit.epoch(entries(7), KEY, 14) == b"", "the last of them has not waited long enough"
+    assert audit.epoch(entries(8), KEY, 15) == entries(1, 5, 6)
+    assert audit.epoch(b"", KEY, 24) == b""
+    assert audit.epoch(b"", KEY, 40) == entries(8), "what changed before is forgotten with the others"
+
+
+def test_what_would_be_thrown_away_is_not_taken() -> None:
+    """Pages that were taken for nothing would wait for another turn, which may miss them as well."""
+    audit = Audit(PFNS, wait_ns=WAIT)
+    took: list[int] = []
+    gave: list[int] = []
+    for now in range(100):
+        taken = b""
+        if audit.gathers(KEY, now):
+            took.append(now)
+            taken = entries(now)
+        gave += [pfn for pfn, _ in AUDIT_ENTRY.iter_unpack(audit.epoch(taken, KEY, now))]
+    assert len(took) > 40
+    assert gave == took[: len(gave)]
+    assert len(took) - len(gave) <= WAIT + 1, "which wait yet"
+
+
+def test_an_audit_that_finds_nothing_clean_at_first_begins_later() -> None:
+    """An audit finds nothing clean after the first copy of a guest that writes to all of its memory, for one."""
+    audit = Audit(PFNS, wait_ns=WAIT)
+    for now in range(0, 5 * WAIT, 2 * WAIT):
+        assert audit.epoch(b"", KEY, now) == b""
+    assert audit.epoch(entries(1), KEY, 6 * WAIT) == b""
+    assert audit.epoch(entries(2), KEY, 8 * WAIT) == entries(1)
+    assert audit.epoch(b"", KEY, 10 * WAIT) == entries(2)
+
+
+def test_no_more_are_gathered_than_can_be_compared() -> None:
+    audit = Audit(PFNS, wait_ns=WAIT)
+    many = entries(*range(MOST // AUDIT_ENTRY.size))
+    audit.epoch(many, KEY, 0)
+    audit.epoch(entries(PFNS - 1), KEY, 1)
+    assert audit.epoch(b"", KEY, WAIT) == many
+
+
+def test_digests_of_one_session_are_nothing_in_the_next() -> None:
+    audit = Audit(PFNS, wait_ns=WAIT)
+    audit.epoch(entries(1), KEY, 0)
+    other = DigestKey(b"\1" * 32)
+    assert audit.epoch(entries(2), other, WAIT) == b""
+    assert audit.epoch(b"", other, 2 * WAIT) == entries(2)

@@ -1,0 +1,232 @@
+"""An engine begins with the key of its secondary, and with its guest's term. A guest that came here by an activation
+has that activation's term.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+from urllib.request import urlopen
+
+import pytest
+
+from checkpointd.daemon import lifecycle, registry
+from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.daemon.options import Endpoint
+from checkpointd.ha.ownership import Ownership, PeerAddress, Side
+from checkpointd.ha.store import EPOCH_BLOCK, OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
+from checkpointd.primary import main
+from checkpointd.util.domain import identity_of
+from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
+from checkpointd.wire.keys import KeyStore, loopback_pair
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+
+
+def guest(hypervisor: str) -> DomainInfo:
+    return DomainInfo(UUID, 4, "web", 1024, 1024, hypervisor, HostIdentity("boot", 0 if hypervisor == "xen" else 1, 1))
+
+
+@pytest.fixture
+def records(tmp_path: Path) -> OwnershipStore:
+    return OwnershipStore(tmp_path)
+
+
+class Toolstack:
+    """A hypervisor whose guest has ended (`reason`), or is just being created anew (None). Once somebody has seen to
+    that, and after `gap` looks more, it runs as another domain if it `returns`.
+    """
+
+    name = "xen"
+
+    def __init__(self, reason: EndReason | None, *, returns: bool, gap: int = 0) -> None:
+        self.reason, self.returns, self.gap = reason, returns, gap
+        self.settled: list[tuple[int, EndReason]] = []
+
+    def domains(self) -> list[DomainInfo]:
+        self.gap -= 1
+        runs = self.returns and self.gap < 0 and (self.settled or self.reason is None)
+        return [replace(guest("xen"), domid=5)] if runs else []
+
+    def find(self, *, domid: int | None = None, uuid: str | None = None) -> DomainInfo:
+        for found in self.domains():
+            if domid in (None, found.domid) and uuid in (None, found.uuid):
+                return found
+        raise NoSuchDomainError("no guest")
+
+    def records(self, state_dir: Path) -> OwnershipStore:
+        return OwnershipStore(state_dir)
+
+    def ended(self, uuid: str) -> tuple[DomainInfo, EndReason] | None:
+        return (guest("xen"), self.reason) if self.reason else None
+
+    def settle(self, info: DomainInfo, reason: EndReason) -> None:
+        self.settled.append((info.domid, reason))
+
+
+@pytest.fixture
+def find(tmp_path: Path, records: OwnershipStore, monkeypatch: pytest.MonkeyPatch) -> Callable[..., DomainInfo]:
+    """Find the guest as an engine does that comes after one that died."""
+    records.update(UUID, lambda old: replace(old, term=1, standby=Side.PEER))
+    monkeypatch.setattr(main, "GAP", 0.5)
+
+    def find(hypervisor: Any, **whom: Any) -> DomainInfo:
+        whom = whom or {"uuid": UUID}
+        options = PrimaryOptions(state_dir=tmp_path, run_dir=tmp_path, secondary=Endpoint("b", 1, 2), **whom)
+        return main._find(hypervisor, options, lambda: False)
+
+    return find
+
+
+@pytest.mark.parametrize("reason", [EndReason.REBOOT, EndReason.CRASH])
+def test_a_guest_that_came_back_without_an_engine_is_followed(
+    find: Callable[..., DomainInfo], reason: EndReason
+) -> None:
+    hypervisor = Toolstack(reason, returns=True)
+    assert find(hypervisor).domid == 5
+    assert hypervisor.settled == [(4, reason)]
+
+
+def test_one_that_a_toolstack_is_just_creating_anew_is_waited_for(find: Callable[..., DomainInfo]) -> None:
+    assert find(Toolstack(None, returns=True, gap=3)).domid == 5
+
+
+@pytest.mark.parametrize(("reason", "settled"), [(EndReason.POWEROFF, 1), (None, 0)])
+def test_one_that_has_ended_is_seen_to_and_not_there(
+    find: Callable[..., DomainInfo], reason: EndReason | None, settled: int
+) -> None:
+    hypervisor = Toolstack(reason, returns=False)
+    with pytest.raises(NoSuchDomainError):
+        find(hypervisor)
+    assert len(hypervisor.settled) == settled
+
+
+def test_one_whose_protection_had_ended_in_order_is_seen_to_as_well(
+    find: Callable[..., DomainInfo], records: OwnershipStore
+) -> None:
+    """xl's own process had gone by then, and nobody was left to see it reboot."""
+    records.update(UUID, lambda old: replace(old, standby=None))
+    assert find(Toolstack(EndReason.REBOOT, returns=True)).domid == 5
+
+
+def test_one_that_is_named_by_its_number_or_was_never_protected_is_nobodys_business(
+    find: Callable[..., DomainInfo],
+) -> None:
+    hypervisor = Toolstack(EndReason.REBOOT, returns=True)
+    with pytest.raises(NoSuchDomainError):
+        find(hypervisor, domid=4)
+    with pytest.raises(NoSuchDomainError):
+        find(hypervisor, uuid="11111111-2222-4333-8444-555555555555")
+    assert not hypervisor.settled
+
+
+def attached(tmp_path: Path, *unsafe: str, before: Ownership | None = None) -> Any:
+    """Attach an engine that ends before its HELLO, and return its domain. `before`: the record that it finds."""
+    hypervisor, nothing = Mock(), Mock()
+    hypervisor.attach.return_value.unsafe = list(unsafe)
+    hypervisor.attach.return_value.info = guest("xen")
+    hypervisor.volume_paths.return_value = {}
+    records = OwnershipStore(tmp_path)
+    if before is not None:
+        records.update(UUID, lambda _: before)
+    options = PrimaryOptions(domid=4, state_dir=tmp_path)
+    others = (records, nothing, nothing, nothing, nothing)
+    with (
+        patch.object(main, "_run_engine", side_effect=StateError("here the test ends")),
+        patch("checkpointd.primary.service.PrimaryService"),
+        pytest.raises(StateError, match="here the test ends"),
+    ):
+        main._protect(options, hypervisor, guest("xen"), *others, alone="")
+    hypervisor.attach.assert_called_with(4, output_limit=options.output_buffer)
+    return hypervisor.attach.return_value
+
+
+def test_the_first_term_is_one(records: OwnershipStore, tmp_path: Path) -> None:
+    attached(tmp_path)
+    record = records.load(UUID)
+    assert (record.term, record.owner, record.standby) == (1, Side.LOCAL, Side.PEER)
+    assert (record.domain, len(record.generations)) == (identity_of(guest("xen")), 1)
+
+
+def test_a_guest_activated_here_goes_on_in_its_term(records: OwnershipStore, tmp_path: Path) -> None:
+    before = Ownership(UUID, 1, Side.PEER, Side.LOCAL, 20_001, generations=("old",)).failed_over(2)
+    attached(tmp_path, before=before)
+    record = records.load(UUID)
+    assert (record.term, record.next_epoch) == (2, 20_001 + EPOCH_BLOCK)
+    assert record.generations[:2] == before.generations
+
+
+def test_protect_superseded_domain_keeps_its_term(records: OwnershipStore, tmp_path: Path) -> None:
+    """The old guest's engine must stay in its term, so that it is refused."""
+    attached(tmp_path)
+    attached(tmp_path, before=records.load(UUID).superseded())
+    assert records.load(UUID).term == 1
+
+
+def test_protect_another_secondary_while_one_may_have_a_replica_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="checkpointd standalone web --force"):
+        attached(tmp_path, before=Ownership(UUID, 1, standby=Side.PEER, peer=PeerAddress("b", 1, "key")))
+
+
+@pytest.mark.parametrize(
+    ("standby", "domain", "held"),
+    [
+        (Side.PEER, "the domain before the reboot", True),
+        (Side.PEER, identity_of(guest("xen")), False),  # its engine has died, and the output is as that left it
+        (Side.PEER, "", True),  # the record was restored
+        (None, "the domain before the reboot", False),  # it gets its address by DHCP as it boots
+    ],
+)
+def test_a_guest_that_has_rebooted_is_silent_while_a_standby_may_start_the_old_one(
+    tmp_path: Path, standby: Side | None, domain: str, *, held: bool
+) -> None:
+    before = Ownership(UUID, 1, standby=standby, next_epoch=10_001, domain=domain)
+    assert attached(tmp_path, before=before).output.hold.called == held
+
+
+def test_what_an_unsafe_option_lets_pass_is_said_at_the_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """The warning comes before anything else can go wrong."""
+    attached(tmp_path, "xvda: a writable disk is not replicated")
+    assert [(record.levelname, record.message) for record in caplog.records] == [
+        ("WARNING", "xvda: a writable disk is not replicated")
+    ]
+
+
+def test_the_key_of_this_machines_own_secondary_is_none_of_another_ones(tmp_path: Path) -> None:
+    """An operator who tried both daemons on one machine goes on with two, and may call the other one by any name."""
+    loopback_pair(tmp_path / "keys")
+    options = PrimaryOptions(domid=4, state_dir=tmp_path, run_dir=tmp_path, secondary=Endpoint("standby.lan", 1, 2))
+    with pytest.raises(KeyFileError, match=r"standby\.lan"):
+        main.initiator_keys(options)
+    key = KeyStore(tmp_path / "other").own().public
+    KeyStore(tmp_path / "keys" / "primary").trust("B", key)
+    assert main.initiator_keys(options)[1].key == key
+
+
+def test_a_metrics_port_that_nobody_asked_for_costs_no_protection(tmp_path: Path) -> None:
+    """The domain's own is in use, as one may be after a reboot."""
+    options = PrimaryOptions(secondary=Endpoint("b", 1, 2), run_dir=tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as taken, ExitStack() as stack:
+        address = taken.getsockname()
+        about: dict[str, Any] = {"metrics": str, "ready": list, "orders": {"status": dict}}
+        lifecycle.serve(stack, options, "4", address, role="primary", domid=4, **about)
+        (daemon,) = registry.running(tmp_path)
+        assert daemon.http is not None
+        with urlopen(f"{daemon.http}/readyz") as answer:
+            assert answer.status == 200
+
+
+def test_serve_metrics_address_of_another_host_runs_without_http(tmp_path: Path) -> None:
+    options = PrimaryOptions(secondary=Endpoint("b", 1, 2), run_dir=tmp_path)
+    with ExitStack() as stack:
+        lifecycle.serve(
+            stack, options, "4", ("192.0.2.1", 9), role="primary", domid=4, metrics=str, ready=list, orders={}
+        )
+        (daemon,) = registry.running(tmp_path)
+        assert daemon.http is None

@@ -1,0 +1,62 @@
+"""The thread that asks for an epoch as soon as one is wanted."""
+
+from __future__ import annotations
+
+import os
+import queue
+from collections.abc import Iterator
+
+import pytest
+
+from checkpointd.primary.machine.events import EpochWanted
+from checkpointd.primary.machine.scheduler import Early
+from checkpointd.primary.triggers import OutputWatch
+
+SOON = 30.0  # s; it takes microseconds
+
+
+@pytest.fixture
+def waits() -> Iterator[int]:
+    fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+    yield fd
+    os.close(fd)
+
+
+def test_each_signal_asks_for_one_epoch(waits: int) -> None:
+    reported: queue.SimpleQueue[EpochWanted | OSError] = queue.SimpleQueue()
+    os.eventfd_write(waits, 1)  # before anybody looks
+    watch = OutputWatch({waits: Early.OUTPUT_WAITS}, reported.put)
+    watch.start()
+    for _ in range(3):
+        assert reported.get(timeout=SOON) == EpochWanted(Early.OUTPUT_WAITS)
+        os.eventfd_write(waits, 1)
+    assert reported.get(timeout=SOON)
+    watch.close()
+    assert reported.empty()
+
+
+def test_an_output_that_cannot_be_watched_is_told(waits: int) -> None:
+    """Without this error answers would wait for the longest interval, and nobody would know why."""
+    reported: queue.SimpleQueue[EpochWanted | OSError] = queue.SimpleQueue()
+    file = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+    watch = OutputWatch({file: Early.OUTPUT_WAITS}, reported.put)
+    watch.start()
+    assert isinstance(reported.get(timeout=SOON), OSError)
+    watch.close()
+    os.close(file)
+
+
+def test_it_can_be_closed_before_it_has_started(waits: int) -> None:
+    OutputWatch({waits: Early.OUTPUT_WAITS}, print).close()
+
+
+def test_it_tells_which_signal_has_come(waits: int) -> None:
+    reported: queue.SimpleQueue[EpochWanted | OSError] = queue.SimpleQueue()
+    disks = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+    watch = OutputWatch({waits: Early.OUTPUT_WAITS, disks: Early.DISKS_FULL}, reported.put)
+    watch.start()
+    for fd, why in (disks, Early.DISKS_FULL), (waits, Early.OUTPUT_WAITS):
+        os.eventfd_write(fd, 1)
+        assert reported.get(timeout=SOON) == EpochWanted(why)
+    watch.close()
+    os.close(disks)

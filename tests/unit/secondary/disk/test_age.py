@@ -1,0 +1,83 @@
+"""The reported age of a disk replica is the time at which its content was current on the primary."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.block.superblock import Epoch, journal_of
+from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
+from checkpointd.secondary.disk.scan import look
+from checkpointd.secondary.disk.store import REFRESH
+from tests.support.chaos.power_cuts import MemoryLog
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+UUID = "12345678-1234-4234-8234-123456789abc"
+SIZE = 64 << 10
+WRITE = Write("xvda", 0, 512, b"x" * 512)
+
+
+class Standby:
+    """A journal and a volume with epoch 1, which was current at time 100."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.now = directory, 100.0
+        (directory / "xvda").write_bytes(bytes(SIZE))
+        make_journal(journal_of(directory, UUID), SIZE)
+        with self.open() as store:
+            store.copy()
+            store.finish(Epoch(1, 1))
+
+    def open(self) -> closing[DiskStore]:
+        journal, volume = DirectFile(journal_of(self.directory, UUID)), DirectFile(self.directory / "xvda")
+        return closing(DiskStore(journal, {"xvda": volume}, MemoryLog(), untouched=True, clock=lambda: self.now))
+
+    def reported(self) -> tuple[int, float]:
+        left = look(journal_of(self.directory, UUID), {"xvda": str(self.directory / "xvda")})
+        assert left is not None
+        return left.epoch.number, left.time
+
+
+@pytest.fixture
+def standby(tmp_path: Path) -> Standby:
+    return Standby(tmp_path)
+
+
+def test_age_late_sync_reports_commit_time(standby: Standby) -> None:
+    with standby.open() as store:
+        standby.now = 101
+        store.admit([WRITE])
+        store.commit(Epoch(1, 2))
+        standby.now = 900
+        store.sync()
+        assert store.time == 101
+    assert standby.reported() == (2, 101)
+
+
+def test_age_later_sessions_without_commit_is_unchanged(standby: Standby) -> None:
+    with standby.open() as store:
+        store.hand_over()
+    for standby.now in (500, 600):
+        with standby.open() as store:
+            store.admit([WRITE])
+            store.sync(final=True)
+        assert standby.reported() == (1, 100)
+
+
+def test_age_idle_guest_advances_without_changing_the_epoch(standby: Standby) -> None:
+    with standby.open() as store:
+        standby.now += REFRESH + 1
+        store.commit(Epoch(1, 2))
+        store.sync()
+        standby.now += 1
+        store.commit(Epoch(1, 3))
+        store.sync()
+    assert standby.reported() == (1, 100 + REFRESH + 1)
+    with standby.open() as store:
+        store.commit(Epoch(1, 4))
+        store.sync(final=True)
+    assert standby.reported() == (1, standby.now)

@@ -1,0 +1,332 @@
+"""A resync keeps the last consistent disks bootable, on real files. test_store.py has the same under power cuts."""
+
+from __future__ import annotations
+
+import errno
+import tracemalloc
+from dataclasses import replace
+from random import Random
+from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.block.superblock import Epoch, journal_of
+from checkpointd.cli.status import of_disks
+from checkpointd.native.write_log import REGION_BYTES
+from checkpointd.secondary.disk import DirectFile, JournalFullError, files, regions, replica, undo
+from checkpointd.secondary.disk.recovery import Recovered, recover
+from checkpointd.secondary.disk.regions import Regions
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.util import failpoints
+from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.errors import StateError
+from checkpointd.wire.resync_state import ResumePoint, Span
+from tests.support.fakes.disk_writes import written, zeroed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+UUID = "12345678-1234-4234-8234-123456789abc"
+AREA = 64 << 10  # bytes
+PIECE = 2 * AREA  # bytes in one part of a resync, so that it never fits the journal
+SIZE = 4 * PIECE
+INFO = DomainInfo(UUID, 4, "web", 1000, 1000, "fake", HostIdentity("boot", 1, 1), disks={"xvda": SIZE})
+OLD = Random(0).randbytes(SIZE)
+
+
+class Secondary:
+    """The disks of one guest on a secondary, through several processes and sessions."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.volume = directory, directory / "xvda"
+        self.log = journal_of(directory, UUID).with_suffix(".undo")
+        self.volume.write_bytes(bytes(SIZE))
+        self.limit = 4 * SIZE
+        self.epoch = 0
+        self.disks = self._process()
+
+    def _process(self) -> GuestDisks:
+        return GuestDisks(
+            UUID, self.directory, AREA, Budget(1 << 30), lambda _: {"xvda": self.volume}, undo_limit=self.limit
+        )
+
+    def restart(self) -> None:
+        self.disks.close()
+        self.disks = self._process()
+        self.disks.recall("web", {"xvda": str(self.volume)})
+
+    def begin(self, *, former_primary: bool = False) -> None:
+        self.epoch += 1
+        self.disks.begin(INFO, 1, self.epoch, untouched=not former_primary, booted=former_primary)
+
+    def send(self, offset: int, data: bytes, point: ResumePoint | None = None, *, final: bool = False) -> None:
+        self.disks.admit(self.epoch, [written(0, offset, data, self.epoch)], (), point, final=final, alone=True)
+        if final:
+            self.disks.commit(self.epoch)
+        assert self.disks.sync(), self.disks.trouble
+
+    def protect(self, limit: int | None = None) -> None:
+        """Make OLD epoch 1, and begin the next session in a new process with this bound for the undo log."""
+        self.begin()
+        self.send(0, OLD, final=True)
+        self.limit = limit or self.limit
+        self.restart()
+        self.begin()
+
+    def recover(self) -> Recovered:
+        self.disks.close()
+        with recover(self.directory, UUID, {"xvda": self.volume}) as recovered:
+            return recovered
+
+    @property
+    def status(self) -> dict[str, Any]:
+        return self.disks.status() or {}
+
+    @property
+    def status_text(self) -> str:
+        return "\n".join(of_disks({"state": "syncing", "disks": self.status}))
+
+    def contains(self, content: bytes) -> bool:
+        """Compare here, because pytest takes minutes to print the difference."""
+        return self.volume.read_bytes() == content
+
+
+@pytest.fixture
+def secondary(tmp_path: Path) -> Iterator[Secondary]:
+    made = Secondary(tmp_path)
+    yield made
+    failpoints.arm("")
+    made.disks.close()
+
+
+def noise(seed: int, size: int = PIECE) -> bytes:
+    return Random(seed).randbytes(size)
+
+
+def test_recover_after_several_interrupted_resyncs_restores_the_last_consistent_epoch(secondary: Secondary) -> None:
+    secondary.protect()
+    when = secondary.status["time"]
+    for attempt in (1, 2, 3):
+        secondary.send(attempt * AREA, noise(attempt))  # overlaps the attempt before
+        secondary.restart()
+        assert "would roll its disks back to epoch 1" in secondary.status_text
+        secondary.begin()
+    assert not secondary.contains(OLD)
+    for _ in range(2):  # the operator may repeat the command
+        assert secondary.recover() == (Epoch(1, 1), when, True)
+        assert secondary.contains(OLD)
+    assert secondary.log.stat().st_size == 0
+
+
+def test_recover_with_an_acknowledged_epoch_unsynced_before_the_resync_restores_that_epoch(
+    secondary: Secondary,
+) -> None:
+    secondary.protect()
+    secondary.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=True, alone=False)
+    secondary.disks.commit(2)
+    secondary.epoch = 3
+    secondary.send(0, noise(1))
+    assert secondary.recover().epoch == (1, 2)
+    assert secondary.contains(b"x" * 512 + OLD[512:])
+
+
+def test_recover_on_a_former_primary_restores_what_the_guest_left(secondary: Secondary) -> None:
+    secondary.volume.write_bytes(OLD)
+    for attempt in (1, 2):
+        secondary.begin(former_primary=attempt == 1)
+        secondary.send(attempt * AREA, noise(attempt))
+        secondary.restart()
+    assert "the state in which the guest left them" in secondary.status_text
+    assert secondary.recover() == (Epoch(0, 0), None, True)
+    assert secondary.contains(OLD)
+
+
+def test_recover_after_an_incomplete_first_copy_is_refused(secondary: Secondary) -> None:
+    secondary.begin()
+    secondary.send(0, noise(1))
+    assert secondary.log.stat().st_size == 0
+    with pytest.raises(StateError, match=r"first copy .* did not complete"):
+        secondary.recover()
+
+
+@pytest.mark.parametrize("content", [bytes(SIZE), OLD, noise(9, SIZE)], ids=["blank", "backup", "foreign"])
+def test_volume_exchanged_during_a_resync_is_neither_rolled_back_nor_resumed(
+    secondary: Secondary, content: bytes
+) -> None:
+    secondary.protect()
+    secondary.send(0, noise(1), ResumePoint(1, (Span(1, 5),)))
+    secondary.disks.close()
+    secondary.volume.write_bytes(content)
+    with pytest.raises(StateError, match="exchanged"):
+        secondary.recover()
+    assert secondary.contains(content)
+
+
+@pytest.mark.parametrize("point", ["disk.undo-logged", "disk.mid-apply", "disk.copy-written", "disk.copy-complete"])
+def test_recover_after_crashes_in_the_resync_and_the_rollback_restores_the_epoch(
+    secondary: Secondary, point: str
+) -> None:
+    secondary.protect()
+    secondary.send(0, noise(1))
+    failpoints.arm(f"{point}=fail")
+    with pytest.raises(failpoints.InjectedFault):
+        secondary.send(AREA, noise(2), final=True)
+    for crash in ("disk.mid-apply", "disk.mid-rollback"):
+        failpoints.arm(f"{crash}=fail")
+        with pytest.raises(failpoints.InjectedFault):
+            secondary.recover()
+    assert secondary.recover().consistent
+    assert secondary.contains(OLD)
+
+
+def test_undo_log_after_a_complete_resync_takes_no_space(secondary: Secondary) -> None:
+    secondary.protect()
+    secondary.send(0, noise(1))
+    assert secondary.status["undo_log_bytes"] == secondary.log.stat().st_size > PIECE
+    secondary.send(PIECE, noise(2), final=True)
+    assert (secondary.status["undo_log"], secondary.log.stat().st_size) == ("none", 0)
+    assert secondary.recover().epoch == (1, 2)
+    assert secondary.contains(noise(1) + noise(2) + OLD[2 * PIECE :])
+
+
+def test_undo_log_with_unchanged_or_rewritten_sectors_does_not_grow(secondary: Secondary) -> None:
+    secondary.protect()
+    for attempt in range(1, 5):
+        secondary.send(0, noise(attempt, 512) + OLD[512:PIECE])
+    assert secondary.status["undo_log_bytes"] == 4096
+
+
+def test_undo_log_that_forgets_logged_sectors_still_restores_the_oldest_content(
+    secondary: Secondary, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(undo, "REMEMBERED", 0)
+    monkeypatch.setattr(undo, "_RECORD", 1)
+    secondary.protect()
+    for attempt in (1, 2, 3):
+        secondary.send(0, noise(attempt))
+    secondary.disks.admit(2, [zeroed(0, 0, SIZE, 2)], final=False, alone=True)
+    secondary.disks.sync()
+    assert secondary.recover().consistent
+    assert secondary.contains(OLD)
+
+
+@pytest.mark.parametrize("cause", ["limit", "file system", "bad sector"])
+def test_undo_log_overflow_is_reported_and_a_boot_can_be_forced(
+    secondary: Secondary, cause: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    secondary.protect(limit=PIECE + AREA if cause == "limit" else None)
+    secondary.send(0, noise(1))
+    assert secondary.status["undo_log"] == "active"
+    with monkeypatch.context() as broken:
+        if cause == "file system":
+            broken.setattr(files, "RESERVE", 1 << 62)
+        if cause == "bad sector":
+            broken.setattr(DirectFile, "read", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+        secondary.send(PIECE, noise(2))
+    secondary.send(2 * PIECE, noise(3))
+    assert sum("can no longer be rolled back" in message for message in caplog.messages) == 1
+    assert secondary.log.stat().st_size == 0
+    secondary.restart()
+    assert "INCONSISTENT" in secondary.status_text
+    for _ in range(2):  # a mixture must not pass for an epoch the second time
+        assert not secondary.recover().consistent
+    assert secondary.contains(noise(1) + noise(2) + noise(3) + OLD[3 * PIECE :])
+
+
+def test_resync_that_completes_after_an_overflow_is_consistent(secondary: Secondary) -> None:
+    secondary.protect(limit=AREA)
+    secondary.send(0, noise(1))
+    assert secondary.status["undo_log"] == "overflowed"
+    secondary.send(PIECE, noise(2), final=True)
+    assert secondary.status["undo_log"] == "none"
+    assert secondary.recover().consistent
+
+
+@pytest.mark.parametrize("damage", ["removed", "truncated", "header", "data"])
+def test_recover_with_a_damaged_undo_log_writes_nothing_and_reports_inconsistency(
+    secondary: Secondary, damage: str
+) -> None:
+    secondary.protect()
+    secondary.send(0, noise(1))
+    secondary.send(PIECE, noise(2))
+    secondary.disks.close()
+    log = bytearray(secondary.log.read_bytes())
+    log[8 if damage == "header" else 1000] ^= damage in ("header", "data")
+    secondary.log.write_bytes(log[:-4096] if damage == "truncated" else log)
+    if damage == "removed":
+        secondary.log.unlink()
+    assert not secondary.recover().consistent
+    assert secondary.contains(noise(1) + noise(2) + OLD[2 * PIECE :])
+
+
+# ---------------------------------------------------------------- resume points
+
+
+def test_resume_point_is_replaced_before_another_source_writes(secondary: Secondary) -> None:
+    """Otherwise the first source would skip regions that the second one has changed."""
+    first, second = ResumePoint(1, (Span(1, 5),)), ResumePoint(2, (Span(1, 0),))
+    secondary.protect()
+    secondary.disks.admit(2, [written(0, 0, noise(1), 2)], (), first, final=False, alone=True)
+    secondary.begin()
+    with pytest.raises(JournalFullError):
+        secondary.send(0, noise(2, 512), second)
+    secondary.disks.sync()
+    failpoints.arm("disk.mid-apply=fail")
+    with pytest.raises(failpoints.InjectedFault):
+        secondary.send(0, noise(2, 512), second)
+    secondary.restart()
+    secondary.begin()
+    assert secondary.disks.greeting is not None
+    assert secondary.disks.greeting.resume == second
+
+
+@pytest.mark.parametrize("alone", [True, False])
+def test_resync_that_fits_the_journal_goes_to_the_volumes_unless_a_failover_needs_them(
+    secondary: Secondary, alone: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replica, "COPIED", 4096)
+    secondary.protect()
+    for part in range(3):
+        secondary.disks.admit(2, [written(0, part * 4096, noise(part, 4096), 2)], final=False, alone=alone)
+    assert secondary.status["state"] == ("copying" if alone else "whole")
+
+
+def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: Secondary) -> None:
+    """The guest's new recorder does not recognize the resume point, and must not have to compare all regions."""
+    disks, info = secondary.disks, replace(INFO, disks={"xvda": 4 * REGION_BYTES})
+    disks.begin(info, 1, 1)
+    disks.admit(1, [zeroed(0, 0, 4 * REGION_BYTES)], final=True, alone=True)
+    disks.commit(1)
+    disks.begin(info, 1, 2)
+    assert disks.greeting is not None
+    points = disks.greeting.baselines[0].points
+    disks.admit(2, [written(0, REGION_BYTES, noise(1, 512), 2)], final=False, alone=True)  # still fits the journal
+    disks.admit(2, [written(0, 3 * REGION_BYTES, noise(2), 2)], final=False, alone=True)
+    disks.sync()
+    secondary.restart()
+    secondary.disks.begin(info, 1, 3)
+    assert secondary.disks.greeting is not None
+    assert secondary.disks.greeting.baselines == {0: (points, b"\0\1\0\1")}
+
+
+# ---------------------------------------------------------------- memory
+
+
+def test_regions_with_writes_scattered_by_the_guest_take_bounded_memory_and_complete() -> None:
+    count = 10 * regions.PARTIAL
+    copy = Regions({"xvda": count * REGION_BYTES})
+    tracemalloc.start()
+    try:
+        for region in range(count):
+            copy.written(0, (region + 1) * REGION_BYTES - 512, 512)
+        taken, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert taken < 600 * regions.PARTIAL
+    assert copy.lacking == count * (REGION_BYTES - 512)
+    for region in range(count):
+        copy.written(0, region * REGION_BYTES, REGION_BYTES - 512)
+    assert copy.lacking == 0

@@ -1,0 +1,248 @@
+"""Whatever becomes of an arriving part, its memory is given back, once, and not before the part is done with."""
+
+from __future__ import annotations
+
+import random
+import struct
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+from weakref import WeakSet
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from checkpointd.daemon.metrics import SecondaryMetrics
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.native import DigestKey
+from checkpointd.secondary.machine import State
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.content import Part
+from checkpointd.secondary.receive.receiver import Intake
+from checkpointd.secondary.replica.worker import ReplicaWorker
+from checkpointd.stream.records import RecordType
+from checkpointd.stream.writer import record
+from checkpointd.wire.compression import ZSTD, Codec, Reduced
+from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd, seal
+from checkpointd.wire.messages import Hello
+from tests.support.fakes.disk_writes import no_disks, no_record
+
+NR_PFNS = 600
+SEED = bytes(range(32))
+KEY = DigestKey(SEED)
+INFO = DomainInfo(
+    "11111111-2222-4333-8444-555555555555", 4, "web", NR_PFNS, NR_PFNS, "embedded", HostIdentity("b", 0, 0)
+)
+TAIL = record(RecordType.HVM_CONTEXT, b"registers" * 9)
+LIMIT = 100_000  # some parts, not all
+METRICS = SecondaryMetrics(list(State)).domain(INFO.uuid)
+
+
+class Secondary:
+    """An intake with a real replica, whose thread works when the test says so, and a machine that acks whole parts."""
+
+    def __init__(self) -> None:
+        self.budget = Budget(LIMIT)
+        self.others = Reservation(self.budget)  # of other guests
+        self.jobs: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
+        # The standby machine:
+        self.session = SimpleNamespace(number=0)
+        self.state = State.SYNCING
+        self.committed: int | None = None
+        self.pending: list[int] = []
+        self.taking = self.fencing = False
+        self.held: list[ev.PartWhole] = []
+
+        anything: Any = SimpleNamespace(do=lambda work, then: self.jobs.append((work, then)))
+        nothing = lambda *_, **__: None  # noqa: E731
+        restorer: Any = SimpleNamespace(
+            begin=nothing, prepare=nothing, committed=nothing, discard=nothing, forget=nothing
+        )
+        machine: Any = self
+        self.worker = ReplicaWorker(
+            self.budget, restorer, anything, INFO.uuid, no_disks(), no_record(), image_dir=None, keeper=None
+        )
+        admit, commit = self.worker.admit, self.worker.commit
+        self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap
+        self.worker.commit = lambda part: commit(self.reserved(part))  # type: ignore[method-assign]  # a tap
+        self.intake = Intake(
+            machine, self.worker, anything, self.budget, METRICS, handle=self.handle, send=nothing, alarm=nothing
+        )
+
+    def reserved(self, part: Part) -> Part:
+        assert part.memory.size > 0, "it is still in use"
+        return part
+
+    def handle(self, event: ev.Event) -> None:
+        match event:
+            case ev.PartWhole() if self.fencing:
+                self.held.append(event)
+            case ev.PartWhole(_, epoch, part, final) if self.taking:
+                self.intake.acked(epoch, part, final=final)
+                if final:
+                    self.pending.append(epoch)
+                    self.intake.commit(epoch)
+            case ev.EpochGivenUp():
+                self.held.clear()
+            case ev.CommitDone(epoch) if epoch in self.pending:
+                self.pending.remove(epoch)
+                self.committed, self.state = epoch, State.STANDBY
+            case ev.CommitFailed(epoch) if epoch in self.pending:
+                self.drop(keep_pages=False)
+            case ev.MemoryShort() if self.state is State.STANDBY:
+                self.drop(keep_pages=True)
+
+    def drop(self, *, keep_pages: bool) -> None:
+        self.pending.clear()
+        self.committed, self.state = None, State.SYNCING
+        self.taking &= keep_pages
+        self.intake.drop(keep_pages=keep_pages)
+
+    def begin(self, session: int, first_epoch: int) -> None:
+        self.session.number, self.taking = session, True
+        self.held.clear()
+        hello = Hello(session, 1, INFO, 1, SEED, b"", first_epoch, resume=False)
+        self.intake.begin(hello)
+        self.jobs.append((lambda: self.worker.begin(hello, "192.0.2.1"), lambda _: None))
+
+    def suspend(self) -> None:
+        self.taking = False
+        self.intake.suspend()
+
+    def resume(self) -> None:
+        """The engine has said HELLO in the same session, which is answered once no fence is under way."""
+        if self.fencing:
+            self.fence()
+        self.taking = self.intake.assembler is not None
+
+    def fence(self) -> None:
+        """Begin a fence, or let the one under way fail."""
+        self.fencing = not self.fencing
+        if not self.fencing:
+            held, self.held = self.held, []
+            for event in held:
+                if event.session == self.session.number:
+                    self.handle(event)
+
+    def work(self) -> None:
+        if self.jobs:
+            work, then = self.jobs.pop(0)
+            then(work())
+
+    def close(self) -> None:
+        """The jobs are waited for, and what came of them is heard afterwards."""
+        done = [(then, work()) for work, then in self.jobs]
+        self.worker.close()
+        self.intake.forget()
+        for then, result in done:
+            then(result)
+
+
+class Engine:
+    """Ships epochs of a few parts, again and again, as long as they are not acked."""
+
+    def __init__(self, dice: random.Random, secondary: Secondary) -> None:
+        self.dice = dice
+        self.secondary = secondary
+        self.session = 0
+        self.epoch = 1
+        self.begin()
+
+    def begin(self) -> None:
+        self.session += 1
+        self.secondary.begin(self.session, self.epoch)
+        self.next_part()
+
+    def next_part(self) -> None:
+        self.frames: list[tuple[Header, bytes]] = []
+
+    def give_up(self) -> None:
+        self.epoch += 1
+        self.next_part()
+
+    def ship(self) -> None:
+        """Send the next frame of the part that the secondary waits for."""
+        assembler = self.secondary.intake.assembler
+        epoch, part = assembler.under_way if assembler else (self.epoch, 0)
+        if not self.frames or epoch > self.epoch:
+            self.epoch = max(self.epoch, epoch)
+            self.frames = [*self.part(self.epoch, part if epoch == self.epoch else 0)]
+        try:
+            self.secondary.intake.frame(*self.frames.pop(0))
+        except FrameError:
+            self.secondary.suspend()
+
+    def part(self, epoch: int, number: int) -> Iterator[tuple[Header, bytes]]:
+        content = random.Random(f"{epoch} {number}")  # the same each time that it is shipped
+        final = content.random() < 0.5
+        sequence = octets = 0
+        for _ in range(content.randrange(1, 5)):
+            kind, payload, length = self.pages(content)
+            yield self.sealed(kind, payload, epoch, number, sequence)
+            sequence, octets = sequence + 1, octets + length
+        if final:
+            yield self.sealed(Kind.CONTEXT, TAIL, epoch, number, sequence)
+            sequence, octets = sequence + 1, octets + len(TAIL)
+        yield self.sealed(Kind.PART_END, PartEnd(sequence, final, octets).pack(), epoch, number, sequence)
+
+    def pages(self, content: random.Random) -> tuple[Kind, bytes, int]:
+        pfns = content.sample(range(NR_PFNS), content.randrange(1, 5))
+        head = struct.pack(f"<II{len(pfns)}Q", len(pfns), 0, *pfns)
+        page_data = record(RecordType.PAGE_DATA, head + content.randbytes(64) * 64 * len(pfns))
+        if self.dice.random() < 0.5:
+            return Kind.PAGES, page_data, len(page_data)
+        digest = KEY.digest(page_data) if self.dice.random() < 0.9 else bytes([1] * 16)  # not what was staged
+        reduced = Reduced(digest, len(page_data), len(page_data), ZSTD, Codec().compress(page_data))
+        return Kind.REDUCED, reduced.pack(), len(page_data)
+
+    def sealed(self, kind: Kind, payload: bytes, epoch: int, part: int, sequence: int) -> tuple[Header, bytes]:
+        return seal(Header(kind, self.session, 1, epoch, part, sequence), payload, KEY), payload
+
+
+@pytest.fixture(scope="module")
+def reservations() -> Iterator[WeakSet[Reservation]]:
+    """All reservations that somebody still refers to."""
+    known: WeakSet[Reservation] = WeakSet()
+    begin = Reservation.__init__
+
+    def noted(self: Reservation, budget: Budget) -> None:
+        begin(self, budget)
+        known.add(self)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Reservation, "__init__", noted)
+        yield known
+
+
+@settings(max_examples=60, deadline=None)
+@given(seed=st.integers(0, 2**32))
+def test_no_way_of_a_part_leaks_its_memory_or_gives_it_back_twice(
+    reservations: WeakSet[Reservation], seed: int
+) -> None:
+    dice = random.Random(seed)
+    reservations.clear()
+    secondary = Secondary()
+    engine = Engine(dice, secondary)
+    steps: dict[Callable[[], object], float] = {
+        engine.ship: 60,
+        secondary.work: 40,
+        lambda: secondary.intake.query(engine.epoch, dice.randrange(3)): 10,
+        secondary.intake.tick: 5,
+        secondary.intake.heard: 5,
+        lambda: secondary.others.resize(dice.randrange(LIMIT)): 3,
+        secondary.others.release: 3,
+        secondary.fence: 2,
+        secondary.intake.leave: 1,
+        engine.give_up: 1,
+        engine.begin: 1,
+        secondary.suspend: 1,
+        secondary.resume: 2,
+        lambda: secondary.drop(keep_pages=dice.random() < 0.5): 0.3,
+    }
+    for step in dice.choices([*steps], [*steps.values()], k=600):
+        step()
+        assert secondary.budget.used == sum(each.size for each in reservations) <= LIMIT
+    secondary.close()
+    assert secondary.budget.used == secondary.others.size

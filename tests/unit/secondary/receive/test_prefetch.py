@@ -1,0 +1,70 @@
+"""Frames on their way to the replica's thread before their part is whole: few at a time, none that was thrown away."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from checkpointd.secondary.receive.prefetch import AT_ONCE, Prefetch
+
+
+class Jobs:
+    """Jobs that wait for the thread until the test has them done."""
+
+    def __init__(self) -> None:
+        self.waiting: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
+
+    def do(self, work: Callable[[], Any], then: Callable[[Any], None]) -> None:
+        self.waiting.append((work, then))
+
+    def one(self) -> None:
+        work, then = self.waiting.pop(0)
+        then(work())
+
+
+class Bench:
+    def __init__(self) -> None:
+        self.jobs = Jobs()
+        self.worked: list[tuple[int, Any]] = []
+        self.frames: deque[tuple[int, Any]] = deque()
+        self.prefetch = Prefetch(
+            self.jobs,  # type: ignore[arg-type]  # a fake
+            lambda epoch, content: self.worked.append((epoch, content)),
+            lambda: self.frames.popleft() if self.frames else None,
+        )
+
+    def arrives(self, epoch: int, content: bytes) -> None:
+        self.frames.append((epoch, content))
+        self.prefetch.go_on()
+
+
+@pytest.fixture
+def bench() -> Bench:
+    return Bench()
+
+
+def test_a_few_frames_at_a_time_in_order(bench: Bench) -> None:
+    frames = [(7, bytes([number])) for number in range(2 * AT_ONCE)]
+    for number, frame in enumerate(frames, 1):
+        bench.arrives(*frame)
+        assert len(bench.jobs.waiting) == min(number, AT_ONCE)
+    for left in range(len(frames) - 1, -1, -1):
+        bench.jobs.one()
+        assert len(bench.jobs.waiting) == min(left, AT_ONCE)
+    assert bench.worked == frames
+
+
+def test_what_was_thrown_away_is_not_worked_on(bench: Bench) -> None:
+    """However long the thread is busy with something else, the frames given out are all of it that is still held."""
+    for epoch in range(100):
+        bench.arrives(epoch, bytes(1))
+        bench.frames.clear()
+    assert len(bench.jobs.waiting) == AT_ONCE
+    bench.arrives(100, b"new")
+    for _ in range(AT_ONCE + 1):
+        bench.jobs.one()
+    assert bench.worked == [*((epoch, bytes(1)) for epoch in range(AT_ONCE)), (100, b"new")]
+    assert bench.jobs.waiting == []

@@ -1,0 +1,149 @@
+"""An image on disk that an unfinished activation left is taken up by the next life, if it is certainly that epoch."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from checkpointd.ha.failover_log import Activations
+from checkpointd.ha.ownership import Activation, Phase
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo, NothingWholeError
+from checkpointd.native import Bitmap, DigestKey
+from checkpointd.secondary.machine.events import GuestStarted, StartFailed
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.content import CONTEXT, DEVICES, ZERO
+from checkpointd.secondary.replica import ImageFiles, Replica, State
+from checkpointd.secondary.replica.manifest import ImageManifest
+from checkpointd.secondary.replica.worker import ReplicaWorker
+from checkpointd.stream.libxl import LibxlType
+from checkpointd.stream.writer import record
+from checkpointd.util.proc import HostIdentity, boot_id
+from tests.support.fakes.disk_writes import no_disks, no_record
+from tests.support.fakes.parts import part
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+NR_PFNS = 128
+INFO = DomainInfo(UUID, 4, "web", NR_PFNS, 2, "fake", HostIdentity("boot", 1, 1), {"nic": "a", "n": 3})
+QEMU = record(LibxlType.EMULATOR_CONTEXT, b"qemu")
+KEPT = ImageManifest(INFO, b"static", 8, b"registers", QEMU, bytes(Bitmap(NR_PFNS)))
+
+
+def test_it_comes_back_as_it_was(tmp_path: Path) -> None:
+    path = tmp_path / "kept"
+    KEPT.write(path)
+    assert ImageManifest.read(path) == KEPT
+    assert path.stat().st_mode & 0o077 == 0, "registers are the guest's own"
+
+
+def test_one_of_an_earlier_release_is_read(tmp_path: Path) -> None:
+    """Such a release knew no disks, or no device models."""
+    path = tmp_path / "kept"
+    KEPT.write(path)
+    fields = json.loads(path.read_text())
+    del fields["disks"], fields["devices"]
+    path.write_text(json.dumps(fields))
+    assert ImageManifest.read(path) == replace(KEPT, devices=b"")
+
+
+@pytest.mark.parametrize("spoil", [{"boot_id": "before"}, {"context": "!"}, {"epoch": None}])
+def test_of_another_boot_or_spoilt_it_is_none(tmp_path: Path, spoil: dict[str, Any]) -> None:
+    path = tmp_path / "kept"
+    assert ImageManifest.read(path) is None
+    KEPT.write(path)
+    path.write_text(json.dumps(json.loads(path.read_text()) | spoil))
+    assert ImageManifest.read(path) is None
+
+
+class Restorer:
+    """Has nothing of an earlier life, and starts whatever it is given."""
+
+    def __init__(self) -> None:
+        self.started: list[tuple[DomainInfo, int | None, bytes, bytes, bytes, bool]] = []
+
+    def begin(self, info: DomainInfo, static_records: bytes) -> None:
+        self.static = static_records
+
+    def resume(self, left: Activation) -> int:
+        raise NothingWholeError("nothing is here")
+
+    def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
+        assert replica.state is State.WHOLE
+        page = b"".join(bytes(contents) for _, contents in replica.pages())
+        self.started.append((info, replica.epoch, replica.context, replica.devices, page, paused))
+        return replace(info, domid=9)
+
+    def discard(self) -> None: ...
+
+
+def worker(folder: Path, restorer: Restorer) -> ReplicaWorker:
+    return ReplicaWorker(
+        Budget(1 << 20),
+        cast("Any", restorer),
+        Activations(OwnershipStore(folder)),
+        UUID,
+        no_disks(),
+        no_record(),
+        image_dir=folder,
+        keeper=None,
+    )
+
+
+def committed(folder: Path) -> Replica:
+    """A replica as a process that died has left it."""
+    replica = Replica(UUID, NR_PFNS, Budget(1 << 20), directory=folder)
+    epoch = part(8, 0, {CONTEXT: b"registers", DEVICES: QEMU, ZERO: [(5).to_bytes(8, "little")]})
+    replica.admit(epoch)
+    replica.commit(epoch, DigestKey(bytes(32)))
+    return replica
+
+
+def manifest_of(replica: Replica) -> Path:
+    assert replica.files is not None
+    return replica.files.manifest
+
+
+def unfinished(folder: Path, epoch: int = 8) -> None:
+    Activations(OwnershipStore(folder)).begin(Activation(UUID, "web", "192.0.2.1", 2, epoch, Phase.FEEDING, boot_id()))
+
+
+def test_the_image_is_the_epoch_once_more(tmp_path: Path) -> None:
+    replica = committed(tmp_path)
+    replace(KEPT, populated=bytes(replica.populated)).write(manifest_of(replica))
+    unfinished(tmp_path)
+    restorer = Restorer()
+    done = worker(tmp_path, restorer).resume(paused=True)
+    assert done == GuestStarted(9)
+    assert restorer.started == [(INFO.in_term(2), 8, b"registers", QEMU, bytes(4096), True)]
+    assert restorer.static == b"static"
+    assert not manifest_of(replica).exists()
+    replica.close()
+
+
+@pytest.mark.parametrize("spoil", ["epoch", "size", "none"])
+def test_an_image_that_may_be_another_is_not_taken_up(tmp_path: Path, spoil: str) -> None:
+    replica = committed(tmp_path)
+    replace(KEPT, populated=bytes(replica.populated)).write(manifest_of(replica))
+    unfinished(tmp_path, epoch=9 if spoil == "epoch" else 8)
+    if spoil == "size":
+        (tmp_path / f"{UUID}.image").write_bytes(b"")
+    if spoil == "none":
+        manifest_of(replica).unlink()
+    restorer = Restorer()
+    done = worker(tmp_path, restorer).resume(paused=False)
+    assert isinstance(done, StartFailed)
+    assert done.text == "nothing is here"
+    assert restorer.started == []
+    if spoil != "size":
+        replica.close()
+
+
+def test_an_image_that_changes_is_no_epoch_any_more(tmp_path: Path) -> None:
+    KEPT.write(ImageFiles(tmp_path, UUID).manifest)
+    replica = committed(tmp_path)
+    assert not manifest_of(replica).exists()
+    replica.close()

@@ -1,0 +1,227 @@
+"""Parts that come reduced, on the replica's thread: what is reserved for them, and what comes of failures."""
+
+from __future__ import annotations
+
+import random
+import struct
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
+from checkpointd.native import DigestKey
+from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.content import CONTEXT, PAGES, REDUCED, Part, ReducedPages
+from checkpointd.secondary.receive.decompressor import NotHeldError
+from checkpointd.secondary.replica import NoRoomError
+from checkpointd.secondary.replica.worker import ReplicaWorker
+from checkpointd.stream.records import RecordType
+from checkpointd.stream.writer import record
+from checkpointd.wire.compression import ZSTD, Codec, Reduced
+from checkpointd.wire.messages import Hello
+from tests.support.fakes.disk_writes import no_disks, no_record
+
+UUID = "11111111-2222-4333-8444-555555555555"
+NR_PFNS = 2048
+SEED = bytes(range(32))
+KEY = DigestKey(SEED)
+MIB = 1 << 20
+FRAME = 50  # pages
+TAIL = record(RecordType.HVM_CONTEXT, b"registers" * 9)
+
+
+INFO = DomainInfo(UUID, 4, "web", NR_PFNS, NR_PFNS, "embedded", HostIdentity("b", 0, 0))
+
+
+def page_data_of(count: int, first: int = 0) -> bytes:
+    words = struct.pack(f"<{count}Q", *range(first, first + count))
+    data = random.Random(first).randbytes(count * 3500) + bytes(count * 596)
+    return record(RecordType.PAGE_DATA, struct.pack("<II", count, 0) + words + data)
+
+
+def reduced_pages(page_data: bytes, *, length: int | None = None, digest: bytes = b"") -> ReducedPages:
+    """Pages reduced by the codec. `length` and `digest` are true unless they are given."""
+    body = Codec().compress(page_data)
+    length = len(page_data) if length is None else length
+    return ReducedPages(Reduced(digest or KEY.digest(page_data), length, length, ZSTD, body).pack())
+
+
+class Bench:
+    def __init__(self, limit: int) -> None:
+        self.budget = Budget(limit)
+        self.started: list[tuple[DomainInfo, DomainInfo]] = []  # what was said at last to begin(), and to start()
+        self.described: Any = None
+        restorer: Any = SimpleNamespace(
+            begin=self.describe,
+            committed=lambda *_: None,
+            start=self.start,
+            discard=lambda: None,
+            forget=lambda _: None,
+        )
+        nothing: Any = None
+        self.worker = ReplicaWorker(
+            self.budget, restorer, nothing, UUID, no_disks(), no_record(), image_dir=None, keeper=None
+        )
+        self.hello = Hello(7, 1, INFO, 1, SEED, b"", 1, resume=False)
+        self.worker.begin(self.hello, "192.0.2.1")
+        self.parts: list[Part] = []
+
+    def describe(self, info: DomainInfo, static_records: bytes) -> None:
+        self.described = info
+
+    def start(self, info: DomainInfo, replica: object, *, paused: bool) -> DomainInfo:
+        self.started.append((self.described, info))
+        return info
+
+    def part(self, epoch: int, number: int, first: int, count: int, *, final: bool, reduced: bool) -> Part:
+        """Pages of noise with some order in it, as the assembler would hand them over."""
+        records = [page_data_of(min(FRAME, first + count - at), at) for at in range(first, first + count, FRAME)]
+        part = Part(epoch, number, final, Reservation(self.budget), {CONTEXT: TAIL if final else b""})
+        if reduced:
+            part[REDUCED].extend(map(reduced_pages, records))
+        else:
+            part[PAGES].extend(records)
+        assert part.memory.resize(sum(map(len, records)))
+        self.parts.append(part)
+        return part
+
+    def close(self) -> None:
+        self.worker.drop(keep_pages=False)
+        for part in self.parts:
+            part.memory.release()
+        assert self.budget.used == 0
+
+
+@pytest.fixture
+def bench() -> Iterator[Bench]:
+    bench = Bench(6 * MIB)
+    yield bench
+    bench.close()
+
+
+def committed(bench: Bench) -> None:
+    first = bench.part(1, 0, 0, 8, final=True, reduced=False)
+    bench.worker.admit(first)
+    bench.worker.commit(first)
+    first.memory.release()
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_an_epoch_is_started_as_the_guest_was_when_it_was_taken(bench: Bench, whole: bool) -> None:
+    """A disk was detached while it had no engine, say: the memory of before knows it yet."""
+    committed(bench)
+    changed = replace(INFO, config={"disks": "none"})
+    bench.worker.begin(replace(bench.hello, session=8, info=changed), "192.0.2.1")
+    if whole:
+        part = bench.part(2, 0, 0, 8, final=True, reduced=False)
+        bench.worker.admit(part)
+        bench.worker.commit(part)
+    bench.worker.start(2, paused=False)
+    was = changed if whole else INFO
+    assert bench.started == [(was, was.in_term(2))]
+
+
+@pytest.mark.parametrize("reduced", [False, True], ids=["as it is", "reduced"])
+def test_a_live_part_that_fits_as_it_is_fits_reduced(bench: Bench, reduced: bool) -> None:
+    """The reduced form gives its memory back before the pages need theirs. Otherwise the committed epoch would be given
+    up to make room.
+    """
+    committed(bench)
+    live = bench.part(2, 0, 0, 700, final=False, reduced=reduced)
+    bench.worker.admit(live)
+    live.memory.release()
+    assert bench.budget.used == 700 * 4096  # in the overlay
+
+
+def test_a_part_that_did_not_fit_may_come_again(bench: Bench) -> None:
+    committed(bench)
+    other = 2_300_000  # too much for both the part and what it is laid into
+    others = Reservation(bench.budget)
+    assert others.resize(other)
+    live = bench.part(2, 0, 0, 500, final=False, reduced=True)
+    with pytest.raises(NoRoomError):
+        bench.worker.admit(live)
+    assert (len(live[REDUCED]), len(live[PAGES])) == (0, 500 // FRAME)
+    others.release()
+    bench.worker.admit(live)
+    live.memory.release()
+    assert bench.budget.used == 500 * 4096
+
+
+def test_a_part_that_is_not_what_was_staged_leaves_no_trace(bench: Bench) -> None:
+    """The second frame is wrong. The pages that the first one was expanded to go with the part."""
+    committed(bench)
+    part = bench.part(2, 0, 0, 8, final=False, reduced=True)
+    part[REDUCED].append(reduced_pages(page_data_of(3), digest=bytes([1] * 16)))
+    before = bench.worker.digests(0, 64)
+    with pytest.raises(NotHeldError, match="differ from what the primary staged"):
+        bench.worker.admit(part)
+    assert bench.worker.digests(0, 64) == before
+
+
+def test_what_was_prefetched_is_not_made_twice(bench: Bench) -> None:
+    committed(bench)
+    part = bench.part(2, 0, 0, 8, final=True, reduced=True)
+    (arrived,) = part[REDUCED]
+    bench.worker.prefetch(8, 2, arrived)  # of another session
+    assert arrived.record is None
+    bench.worker.prefetch(7, 2, arrived)
+    made = arrived.record
+    assert made is not None
+    bench.worker.admit(part)
+    assert part[PAGES][-1] is made
+    bench.worker.commit(part)
+
+
+def test_an_image_that_cannot_be_looked_at_is_not_said_to_be_empty(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An earlier process may have left the image. If its primary believed that nothing is here, nothing would be sent
+    for it.
+    """
+    monkeypatch.setattr(
+        "checkpointd.secondary.replica.worker.Replica", Mock(side_effect=NoRoomError("too many open files"))
+    )
+    assert bench.worker.digests(0, 3) == b"\xff" * 48
+
+
+def test_prefetching_what_will_fail_fails_when_it_is_due(bench: Bench) -> None:
+    committed(bench)
+    part = bench.part(2, 0, 0, 8, final=True, reduced=True)
+    part[REDUCED][0] = bad = reduced_pages(page_data_of(3), length=8)
+    bench.worker.prefetch(7, 2, bad)
+    assert bad.record is None
+    with pytest.raises(NotHeldError, match="octets, not 8"):
+        bench.worker.admit(part)
+
+
+def test_a_disk_without_room_for_what_a_failover_adds_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    nothing: Any = None
+    restorer: Any = SimpleNamespace(look=lambda *_: "")
+    disk = ReplicaWorker(
+        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), image_dir=tmp_path / "images", keeper=None
+    )
+    assert "out of order" in disk.look(INFO)
+    (tmp_path / "images").mkdir()
+    assert disk.look(INFO) == ""
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=MIB))
+    assert "is full" in disk.look(INFO)
+
+
+def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An embedded guest lives in the memory of its replica, which has no place for pages that are zeros."""
+    able: Any = SimpleNamespace(lacks=lambda _: "")
+    restorer = EmbeddedRestorer(able)
+    nothing: Any = None
+    memory = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), image_dir=None, keeper=None)
+    memory.octets = 3 * MIB  # of the guest's 8
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 5 * MIB)
+    assert memory.look(INFO) == ""
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 4 * MIB)
+    assert "4 MiB of memory left, and the guest may come to take 5 MiB more" in memory.look(INFO)
