@@ -16,9 +16,8 @@ from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Ownership, PeerAddress, Side
 from checkpointd.ha.store import DaemonLock, Epochs, HeldError
-from checkpointd.hypervisor.base import Contact, EndReason
+from checkpointd.hypervisor.base import Allowances, Contact, EndReason
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.hypervisor.xen.devices import Allowances
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import (
     DomainBusyError,

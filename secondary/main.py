@@ -10,8 +10,8 @@ from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.history import Change, History
 from checkpointd.daemon.lifecycle import serve, stop_on_signal
 from checkpointd.ha.store import DaemonLock
+from checkpointd.hypervisor.base import Allowances
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.hypervisor.xen.devices import Allowances
 from checkpointd.wire.keys import KeyStore, loopback_pair
 from checkpointd.wire.sockets import is_loopback, new_context, raise_file_limit
 

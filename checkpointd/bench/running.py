@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING
 from checkpointd.bench.engine import PAGE, SUSPEND_TIMEOUT_NS, BenchError, Engine
 from checkpointd.bench.lib import ffi
 from checkpointd.daemon.signals import ending_orderly
-from checkpointd.hypervisor.base import EXTENT_PAGES
+from checkpointd.hypervisor.base import EXTENT_PAGES, Allowances
 from checkpointd.hypervisor.capacity import most_mapped
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.hypervisor.xen.devices import Allowances
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -148,7 +148,7 @@ def _xen_uuid(run_dir: Path, guest: str) -> str:
 
     if not versions.is_dom0():
         return guest
-    from checkpointd.hypervisor.xen.devices import Allowances
+    from checkpointd.hypervisor.base import Allowances
     from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 
     domains = XenHypervisor(run_dir, Allowances(disk=False, output=False, untested=True)).domains()

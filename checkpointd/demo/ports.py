@@ -1,8 +1,7 @@
-"""Finds ports of this machine for daemons that are still to be started.
+"""Allocates TCP and UDP ports for daemons that the demo or a test is about to start.
 
-A port that was found free a moment ago may be another process's by the time the daemon binds it. So each process that
-starts daemons reserves a block of ports for as long as it lives, and hands them out in turn. The blocks lie below the
-range from which the kernel takes ports for connections (32768 to 60999 unless it was told otherwise).
+Another process may take a free port before the daemon binds it. So each process reserves a block of ports for its
+lifetime, and hands them out in order. The blocks are below the kernel's ephemeral range (32768 to 60999 by default).
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ HOST = "127.0.0.1"
 
 
 def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
-    """Return the next port of this process's block, except those that a stranger has bound."""
+    """Return the next port of this process's block that no other process has bound."""
     for port in itertools.islice(_block()[1], SIZE):
         if (probe := _bound(port, kind)) is not None:
             probe.close()
@@ -36,7 +35,7 @@ def _block() -> tuple[socket.socket, Iterator[int]]:
     """Reserve a block of ports for this process. Returns a socket and an endless iterator of the block's ports. The
     socket keeps the first port of the block bound, so that other processes know that the block is taken.
     """
-    # Begin at the pid: then a block is seldom taken again while its last daemons are still ending.
+    # Start at the pid, so that a block is rarely reused while its last daemons are still exiting.
     for number in range(os.getpid(), os.getpid() + BLOCKS):
         first = FIRST + number % BLOCKS * SIZE
         if (holder := _bound(first, socket.SOCK_STREAM)) is not None:

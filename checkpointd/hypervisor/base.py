@@ -42,6 +42,16 @@ EXTENT_PAGES = 512  # CK_EXTENT_PAGES in hypervisor.h
 
 
 @dataclass(frozen=True, slots=True)
+class Allowances:
+    """The dangers that the user accepts, each by an option."""
+
+    disk: bool  # --unsafe-disk: writable disks, which are not replicated
+    output: bool  # --unsafe-output: networks whose output cannot be held
+    untested: bool  # --unsafe-untested-xen: a release of Xen that the adapter was never tested on
+    settings: tuple[str, ...] = ()  # a secondary's allow-guest-settings (toolstack/permissions.py)
+
+
+@dataclass(frozen=True, slots=True)
 class Contact:
     """What a Guard needs to tell a session's secondary that the engine was lost (docs/wire-protocol.md, 4.8)."""
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from checkpointd.hypervisor.base import Allowances
 from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.devices import Allowances
 
 if TYPE_CHECKING:
     from pathlib import Path

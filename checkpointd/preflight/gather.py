@@ -20,11 +20,11 @@ from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha import start_gate
 from checkpointd.ha.fencing.command import unusable
-from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.base import Allowances, EndReason
 from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.xen import inspection, versions
-from checkpointd.hypervisor.xen.devices import Allowances, devices_of
+from checkpointd.hypervisor.xen.devices import devices_of
 from checkpointd.net import shared_link
 from checkpointd.preflight.client import TIMEOUT, ask
 from checkpointd.preflight.facts import DomainFacts, Engine, Facts, Wanted

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, Allowances
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY
-from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH, Allowances
+from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH
 from checkpointd.hypervisor.xen.devices import judge as judge_devices
 from checkpointd.hypervisor.xen.disks.nbd_server import RING
 from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M, reasons, reconnects

@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.daemon.signals import ending_orderly
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, Allowances
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.hypervisor.xen.devices import Allowances
 from checkpointd.snapshot.live_save import save
 from checkpointd.snapshot.writer import Limits, refuse_disks
 from checkpointd.stream import files

@@ -24,7 +24,7 @@ LIMIT = 1 << 20  # bytes
 ENGINE = f"""
 import sys
 from pathlib import Path
-from checkpointd import faults
+from checkpointd.util import failpoints
 from checkpointd.net.buffer import NetworkOutput, open_left
 
 path = Path(sys.argv[1])
@@ -37,7 +37,7 @@ for step in sys.argv[2:]:
         open_left(path)
     else:
         getattr(output, step)()
-    faults.point(step)
+    failpoints.point(step)
 """
 
 # What an earlier engine has left, what this one does, at which point it is killed, and what is so then: is the

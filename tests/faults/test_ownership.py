@@ -249,7 +249,7 @@ def test_volume_after_a_crash_boots_unless_it_was_restored_in_place(hosts: Hosts
 
 def reboot_without_primary(alpha: Host, beta: Host) -> Daemon:
     """Reboot the guest while the secondary has a replica and no primary can drop it. Returns the secondary."""
-    alpha.patch("from checkpointd import start_gate; start_gate.REBOOT_PATIENCE = 0")
+    alpha.patch("from checkpointd.ha import start_gate; start_gate.REBOOT_PATIENCE = 0")
     guest, primary, secondary = protected(alpha, beta)
     primary.kill()
     alpha.order("reboot")
@@ -310,7 +310,7 @@ PLANTED: dict[str, tuple[str, Callable[[Host, Host], object], str]] = {
         "the only copy was overwritten",
     ),
     "gate-open-during-reboot": (
-        "import sys; from checkpointd import start_gate\n"
+        "import sys; from checkpointd.ha import start_gate\n"
         "if '\"rebooting\": true' in sys.orig_argv[-1]: start_gate.wait = start_gate.admit = lambda *a, **k: None",
         reboot_without_primary,
         "the guest runs with open output",

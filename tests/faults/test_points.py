@@ -18,11 +18,11 @@ PASSAGES = 30
 # A thread passes a point and then prints a line, beside a main thread that would take the process's signals.
 PROGRAM = f"""
 import os, threading
-from checkpointd import faults
+from checkpointd.util import failpoints
 
 def work():
     for _ in range({PASSAGES}):
-        faults.point("here")
+        failpoints.point("here")
         os.write(1, b"x")
 
 thread = threading.Thread(target=work)

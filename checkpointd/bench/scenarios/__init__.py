@@ -22,7 +22,7 @@ __path__.append(str(_OF_DEVELOPERS))
 # In the order in which they are run and reported.
 NAMES: tuple[str, ...] = ("pause", "whole", "copy", "shipping", "wire", "latency", "loss", "guests", "failover")
 if _OF_DEVELOPERS.is_dir():
-    NAMES += ("commit", "emulator", "fixed", "leg", "network")
+    NAMES += ("commit", "emulator", "fixed", "nbd_server", "network")
 # Those that measure a guest of the user's, which runs on this host.
 OF_A_GUEST = ("domain", "remus")
 

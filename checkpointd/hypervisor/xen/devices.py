@@ -26,6 +26,7 @@ from checkpointd.util.errors import UnfitError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from checkpointd.hypervisor.base import Allowances
     from checkpointd.net.checks import Obstacles
 
 DISK: Final = "vbd"
@@ -56,16 +57,6 @@ class Reader(Protocol):
     def list(self, path: str) -> list[str]:
         """Return the names of a node's children. Empty if there is no such node."""
         ...
-
-
-@dataclass(frozen=True, slots=True)
-class Allowances:
-    """The dangers that the user accepts, each by an option."""
-
-    disk: bool  # --unsafe-disk: writable disks, which are not replicated
-    output: bool  # --unsafe-output: networks whose output cannot be held
-    untested: bool  # --unsafe-untested-xen: a release of Xen that the adapter was never tested on
-    settings: tuple[str, ...] = ()  # a secondary's allow-guest-settings (toolstack/permissions.py)
 
 
 @dataclass(frozen=True, slots=True)

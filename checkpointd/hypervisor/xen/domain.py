@@ -12,8 +12,8 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.hypervisor.base import Configuration, DomainInfo, EndReason
-from checkpointd.hypervisor.xen.devices import Allowances, changed, devices_of, refuse_or_list, unheld
+from checkpointd.hypervisor.base import Allowances, Configuration, DomainInfo, EndReason
+from checkpointd.hypervisor.xen.devices import changed, devices_of, refuse_or_list, unheld
 from checkpointd.hypervisor.xen.disks.mirror import XenDisks
 from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M
 from checkpointd.hypervisor.xen.lib import EMULATORS, Store, check, ffi, lib

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.ha.failover_log import Activations
-    from checkpointd.hypervisor.xen.devices import Allowances
+    from checkpointd.hypervisor.base import Allowances
 
 VOLUMES: Final = "volumes"  # the field of DomainInfo.config by which the other host compares its volumes
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices

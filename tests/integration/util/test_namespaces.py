@@ -22,7 +22,7 @@ LOOK = """
 import json, os, sys
 from pathlib import Path
 from checkpointd.util.proc import HostIdentity, ProcessWatch, identify
-from checkpointd.daemon import roster
+from checkpointd.daemon import registry
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 run_dir, host = Path(sys.argv[1]), HostIdentity(**json.loads(sys.argv[2]))
@@ -30,7 +30,7 @@ print(json.dumps({
     "gone": ProcessWatch(host).gone(0),
     "alive": EmbeddedFence(host).probe(1.0).alive,
     "guests": [info.domid for info in EmbeddedHypervisor("primary", run_dir).domains()],
-    "daemons": [entry.id for entry in roster.running(run_dir)],
+    "daemons": [entry.id for entry in registry.running(run_dir)],
     "itself": ProcessWatch(identify()).gone(0),
 }))
 """

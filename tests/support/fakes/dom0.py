@@ -6,10 +6,9 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.base import Allowances, DomainInfo
 from checkpointd.hypervisor.xen import lib as xen
 from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.devices import Allowances
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.util.proc import HostIdentity

@@ -22,7 +22,7 @@ def compile_fake_p2m(directory: Path) -> Any:
     text = source.read_text(encoding="ascii")
     return compile_fake_xen(
         directory / "fake_p2m.so",
-        [source, *adapter("p2m", "invalidation", "aside", "hypercall", "libs")],
+        [source, *adapter("p2m", "invalidation", "async_call", "hypercall", "libs")],
         declared["types"](text) + declared["functions"](text),
     )
 

@@ -11,8 +11,7 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from checkpointd.hypervisor.base import Domain, DomainInfo
-from checkpointd.hypervisor.xen.devices import Allowances
+from checkpointd.hypervisor.base import Allowances, Domain, DomainInfo
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.lib import Store, check, ffi, lib, open_libs
 from checkpointd.stream.records import RecordType, split_records

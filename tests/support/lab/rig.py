@@ -323,7 +323,7 @@ with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as card:
 """
 _WAIT_PROTECTED = """
 import json, os, pathlib, sys, time
-from checkpointd.daemon import roster
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import ask
 from checkpointd.util.errors import CheckpointdError
 deadline = time.monotonic() + {limit}
@@ -332,7 +332,7 @@ while time.monotonic() < deadline:
     if not os.path.exists("/proc/{pid}"):
         sys.exit("the daemon has ended")
     try:
-        for entry in roster.running(pathlib.Path("/run/checkpointd")):
+        for entry in registry.running(pathlib.Path("/run/checkpointd")):
             if entry.pid == {pid}:
                 said = ask(entry, "status")
                 if said["state"] == "protected" and (said["acked_epoch"] or 0) >= {epochs}:

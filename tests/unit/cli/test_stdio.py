@@ -67,7 +67,7 @@ def test_nobody_to_complain_to_does_not_change_the_exit_code(tmp_path: Path) -> 
 def test_no_file_takes_the_place_of_a_closed_stream(tmp_path: Path, streams: str) -> None:
     """A log that goes to descriptor 2 would be written into it."""
     code = (
-        "import os, sys; from checkpointd.cli import streams; streams.prepare(); "
+        "import os, sys; from checkpointd.cli import stdio; stdio.prepare(); "
         f"sys.exit(os.open({str(tmp_path / 'record')!r}, os.O_CREAT))"
     )
     assert started(tmp_path, streams, sys.executable, "-c", code).returncode > 2

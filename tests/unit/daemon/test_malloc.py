@@ -12,7 +12,7 @@ PAGES = FRAMES * FRAME // 4096
 # Page faults of frames that come and go, in the rounds after the first.
 PROGRAM = f"""
 import resource, sys
-from checkpointd.daemon import heap
+from checkpointd.daemon import malloc
 
 def frames():
     held = [bytearray(b"x") * {FRAME} for _ in range({FRAMES})]
@@ -20,7 +20,7 @@ def frames():
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
 
-kept = heap.keep() if sys.argv[1] == "keep" else None
+kept = malloc.keep() if sys.argv[1] == "keep" else None
 frames()
 before = faults()
 for _ in range({ROUNDS}):

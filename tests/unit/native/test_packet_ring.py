@@ -161,11 +161,11 @@ def test_an_empty_ring_starts_over_so_that_little_memory_is_used(make_ring: Call
 @pytest.mark.slow
 @pytest.mark.parametrize("sanitizer", ["thread", "address,undefined"])
 def test_threads_do_not_disturb_each_other(sanitizer: str, tmp_path: Path) -> None:
-    """tests/support/stress/packet_ring.c checks order, content and release of each frame."""
+    """tests/support/stress/packet_ring_stress.c checks order, content and release of each frame."""
     root = ROOT
     program, ring = tmp_path / "threads", root / "checkpointd" / "csrc"
     compiler = ["gcc", "-O1", "-g", "-std=gnu11", "-Wall", "-Wextra", "-Werror", "-pthread", f"-fsanitize={sanitizer}"]
-    sources = [str(root / "tests/support/stress/packet_ring.c"), str(ring / "packet_ring.c")]
+    sources = [str(root / "tests/support/stress/packet_ring_stress.c"), str(ring / "packet_ring.c")]
     subprocess.run([*compiler, f"-I{ring}", *sources, "-o", program], check=True)
     ended = subprocess.run([program], capture_output=True, text=True, check=False)
     assert (ended.returncode, ended.stderr) == (0, ""), ended.stdout + ended.stderr

@@ -148,7 +148,7 @@ PLANTED = {
 
 @pytest.mark.parametrize("planted", PLANTED)
 def test_the_engine_has_what_the_guest_knows_at_each_cut(tmp_path: Path, planted: str) -> None:
-    """tests/support/stress/write_log.c has the guest, a writer that is killed and stopped, and the engine."""
+    """tests/support/stress/write_log_stress.c has the guest, a writer that is killed and stopped, and the engine."""
     root = ROOT
     program, csrc = tmp_path / "sides", root / "checkpointd" / "csrc"
     flags, (sound, wrong) = PLANTED[planted]
@@ -156,7 +156,7 @@ def test_the_engine_has_what_the_guest_knows_at_each_cut(tmp_path: Path, planted
     assert sound in recorder
     (tmp_path / "write_log.c").write_text(recorder.replace(sound, wrong) if sound else recorder)
     compiler = ["gcc", "-O2", "-g", "-std=gnu11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-pthread", *flags]
-    source = str(root / "tests/support/stress/write_log.c")
+    source = str(root / "tests/support/stress/write_log_stress.c")
     subprocess.run([*compiler, f"-I{tmp_path}", f"-I{csrc}", source, "-o", program], check=True)
     ended = subprocess.run([program, "1", CUTS], capture_output=True, text=True, check=False)
     assert (ended.returncode, ended.stderr) == (planted != "sound", ""), ended.stdout + ended.stderr

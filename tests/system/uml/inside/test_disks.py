@@ -72,9 +72,9 @@ class Guest:
         self.disks.end()
         dm.create_linear(DEVICE, self.below)
         program = (
-            "from checkpointd.hypervisor.xen.disks import keeper, nbd\n"
-            f"keeper.RING, nbd.DEAD_TIMEOUT = {ring}, 3\n"
-            "keeper.main()"
+            "from checkpointd.hypervisor.xen.disks import nbd_server\nfrom checkpointd.block import nbd_device\n"
+            f"nbd_server.RING, nbd_device.DEAD_TIMEOUT = {ring}, 3\n"
+            "nbd_server.main()"
         )
         monkeypatch.setattr(module, "Leg", partial(Leg, command=[sys.executable, "-c", program]))
         self.disks, self.has = self.attach(), 0

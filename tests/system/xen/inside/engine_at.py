@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from checkpointd.hypervisor.xen.devices import Allowances
+from checkpointd.hypervisor.base import Allowances
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.lib import Store, check, ffi, lib, open_libs
 from checkpointd.native import Bitmap

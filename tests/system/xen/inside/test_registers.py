@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from checkpointd.hypervisor.base import Allowances
 from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.devices import Allowances
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.lib import Store, check, ffi, open_libs
 

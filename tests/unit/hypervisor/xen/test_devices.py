@@ -6,15 +6,8 @@ import re
 
 import pytest
 
-from checkpointd.hypervisor.xen.devices import (
-    Allowances,
-    Device,
-    changed,
-    devices_of,
-    interfaces_of,
-    judge,
-    refuse_or_list,
-)
+from checkpointd.hypervisor.base import Allowances
+from checkpointd.hypervisor.xen.devices import Device, changed, devices_of, interfaces_of, judge, refuse_or_list
 from checkpointd.net.checks import Obstacle
 from checkpointd.util.errors import HypervisorError
 

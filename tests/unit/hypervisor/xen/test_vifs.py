@@ -15,8 +15,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.hypervisor.base import EndReason
-from checkpointd.hypervisor.xen.devices import Allowances, Device
+from checkpointd.hypervisor.base import Allowances, EndReason
+from checkpointd.hypervisor.xen.devices import Device
 from checkpointd.hypervisor.xen.vifs import vifs_among
 from checkpointd.net import state, tc
 from checkpointd.util.errors import UnfitError

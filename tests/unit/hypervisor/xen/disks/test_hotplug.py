@@ -103,7 +103,7 @@ class Dom0:
 def dom0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dom0:
     made = Dom0(tmp_path)
     monkeypatch.setenv("PATH", f"{made.store.programs}:{os.environ['PATH']}")
-    monkeypatch.setattr(hotplug, "tables", made.mapper)
+    monkeypatch.setattr(hotplug, "dm", made.mapper)
     # tests/system/uml/inside/test_change_tracking.py has the kernel's dm-era.
     monkeypatch.setattr(dm_era, "create", lambda _device, volume, *_: volume)
     monkeypatch.setattr(dm_era, "remove", made.mapper.remove)
