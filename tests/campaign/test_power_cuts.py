@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.chaos.power_cuts import DiskStory, on_disk
+from tests.support.chaos.power_cuts import PowerCutScenario, on_disk
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def test_the_disks_are_a_whole_epoch_or_marked(errors: float) -> None:
     cuts, seeds = 0, count()
     while cuts < 10_000:
-        story = DiskStory(next(seeds), errors=errors)
+        story = PowerCutScenario(next(seeds), errors=errors)
         story.play()
         cuts += story.cuts
 
@@ -30,6 +30,6 @@ def test_the_disks_are_a_whole_epoch_or_marked(errors: float) -> None:
 def test_the_disks_are_a_whole_epoch_on_real_files(tmp_path: Path) -> None:
     cuts, seeds = 0, count()
     while cuts < 500:
-        story = DiskStory(next(seeds), on_disk(tmp_path))
+        story = PowerCutScenario(next(seeds), on_disk(tmp_path))
         story.play()
         cuts += story.cuts

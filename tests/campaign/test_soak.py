@@ -11,7 +11,7 @@ import pytest
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded.kv import Load, UdpTransport
 from tests.support.docs.report import commit, machine, write_section
-from tests.support.oracles.resources import Vitals, status_of, vitals
+from tests.support.oracles.resources import ResourceUsage, resource_usage, status_of
 
 KV, DIRTY = 4, 5  # domids
 INTERVAL_MS = 20
@@ -30,24 +30,24 @@ class Watch:
 
     def __init__(self, daemons: list[Daemon]) -> None:
         self.daemons = daemons
-        self.samples: dict[str, list[Vitals]] = {daemon.name: [] for daemon in daemons}
+        self.samples: dict[str, list[ResourceUsage]] = {daemon.name: [] for daemon in daemons}
 
     def sample(self) -> None:
         for daemon in self.daemons:
             assert daemon.process.poll() is None, f"{daemon.name} has ended\n{daemon.tail()}"
-            self.samples[daemon.name].append(vitals(daemon.pid))
+            self.samples[daemon.name].append(resource_usage(daemon.pid))
 
-    def growth(self, name: str) -> Vitals:
+    def growth(self, name: str) -> ResourceUsage:
         """The growth after the warm-up: the median of the second half less that of the first."""
         samples = self.samples[name]
         warm = samples[int(len(samples) * WARM_UP) :]
         halves = warm[: len(warm) // 2], warm[len(warm) // 2 :]
-        return Vitals(
+        return ResourceUsage(
             *(
                 round(statistics.median(part[1]) - statistics.median(part[0]))
                 for part in (
                     [[getattr(sample, field) for sample in half] for half in halves]
-                    for field in ("rss_kib", "own_kib", "descriptors", "threads")
+                    for field in ("rss_kib", "anonymous_kib", "descriptors", "threads")
                 )
             )
         )
@@ -94,7 +94,7 @@ def test_soak(tmp_path: Path, epochs: int) -> None:
             write_section("soak", _report(watch, done, seconds, answered))
         for name in watch.samples:
             growth = watch.growth(name)
-            assert growth.own_kib <= GROWTH_MAX_KIB, f"{name}: {growth}"
+            assert growth.anonymous_kib <= GROWTH_MAX_KIB, f"{name}: {growth}"
             if long:  # by then the audit has touched each page of the replicas
                 assert growth.rss_kib <= GROWTH_MAX_KIB, f"{name}: {growth}"
             assert growth.descriptors <= 0, f"{name}: {growth}"
@@ -108,7 +108,7 @@ def _report(watch: Watch, done: list[int], seconds: float, answered: int) -> str
         start, end = samples[int(len(samples) * WARM_UP)], samples[-1]
         rows.append(
             f"| {name} | {start.rss_kib} | {end.rss_kib} | {growth.rss_kib:+d} "
-            f"| {end.own_kib} | {growth.own_kib:+d} "
+            f"| {end.anonymous_kib} | {growth.anonymous_kib:+d} "
             f"| {start.descriptors} | {max(s.descriptors for s in samples)} | {end.descriptors} "
             f"| {start.threads} | {end.threads} |\n"
         )
@@ -123,11 +123,11 @@ def _report(watch: Watch, done: list[int], seconds: float, answered: int) -> str
         "|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n" + "".join(rows) + "\n"
         "Anonymous memory after each tenth of the run, KiB: a leak climbs, a queue that was once long is a step.\n\n"
         + "".join(
-            f"- {name}: {', '.join(str(sample.own_kib) for sample in _tenths(samples))}\n"
+            f"- {name}: {', '.join(str(sample.anonymous_kib) for sample in _tenths(samples))}\n"
             for name, samples in watch.samples.items()
         )
     )
 
 
-def _tenths(samples: list[Vitals]) -> list[Vitals]:
+def _tenths(samples: list[ResourceUsage]) -> list[ResourceUsage]:
     return [samples[len(samples) * tenth // 10 - 1] for tenth in range(1, 11)]

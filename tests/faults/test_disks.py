@@ -17,7 +17,7 @@ from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
 from checkpointd.secondary.disk.monitor import VolumeMonitor
 from tests.support.oracles.resources import value_of
-from tests.support.processes import end, until
+from tests.support.processes import send_signal, until
 from tests.support.rigs.pair import Engine, Guest, Pair, Standby
 
 LOAD = "disk:300@1"  # 300 writes a second, all over the disk; a busy machine's standby has to keep up with its copy
@@ -164,7 +164,7 @@ def test_a_guest_that_writes_all_over_its_disk_goes_on_elsewhere(pair: Pair) -> 
     until(lambda: toolstack.look(activated).step > step + 300, "a guest that writes there")
     run_dir = pair.directory / "run"
     assert not prove_guest(run_dir, activated.domid).difference
-    end(activated.host.pid, signal.SIGKILL)
+    send_signal(activated.host.pid, signal.SIGKILL)
     hypervisor = EmbeddedHypervisor("secondary", run_dir)
     until(lambda: not hypervisor.domains(), "its end")
     state = str(pair.directory / "state")

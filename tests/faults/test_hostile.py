@@ -19,7 +19,7 @@ from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.keys import loopback_pair
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, dealer, new_context
 from tests.support.oracles.leaks import nothing_leaks
-from tests.support.oracles.resources import get, metrics_of, status_of, url_of, vitals
+from tests.support.oracles.resources import get, metrics_of, resource_usage, status_of, url_of
 from tests.support.processes import until
 from tests.support.rigs.pair import MS, Pair
 
@@ -49,7 +49,7 @@ class Protected:
         self.primary.state("protected")
         # By then all that a protection takes has been taken, on the other side too.
         self.quiet = self.epochs(QUIET_EPOCHS)
-        self.before = {daemon.name: vitals(daemon.pid) for daemon in self.daemons}
+        self.before = {daemon.name: resource_usage(daemon.pid) for daemon in self.daemons}
         self.said = self.primary.catch_up()
 
     @property
@@ -85,12 +85,12 @@ class Protected:
 
         def has_ended_them() -> bool:
             """A connection's descriptor goes first, and then its thread."""
-            now = vitals(daemon.pid)
+            now = resource_usage(daemon.pid)
             return now.descriptors <= before.descriptors and now.threads <= before.threads
 
         until(has_ended_them, f"the descriptors and threads of {daemon.name} back at {before}")
-        after = vitals(daemon.pid)
-        assert after.own_kib - before.own_kib <= GROWTH_MAX_KIB, (before, after)
+        after = resource_usage(daemon.pid)
+        assert after.anonymous_kib - before.anonymous_kib <= GROWTH_MAX_KIB, (before, after)
 
 
 @pytest.fixture
@@ -131,7 +131,7 @@ def test_strangers_at_both_ports(protected: Protected) -> None:
                     silent.sendall(GREETING[: number % 64])
         for _ in range(ROUNDS):
             visit(generator.choice(ports), junk(generator))
-        peak = vitals(protected.secondary.pid).descriptors
+        peak = resource_usage(protected.secondary.pid).descriptors
         attacked = protected.epochs(QUIET_EPOCHS)
     assert protected.figures()["checkpointd_heartbeat_rtt_seconds_count"] > beats
     # Reported and not judged: on a busy machine they are what the scheduler makes of them.

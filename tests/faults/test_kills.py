@@ -21,7 +21,7 @@ from tests.support.chaos.kill_plans import (
     steady,
 )
 from tests.support.chaos.kills import play
-from tests.support.oracles.kv_history import Seen, surviving, unexplained
+from tests.support.oracles.kv_history import Reply, surviving_history, unexplained_replies
 
 SEED = 41
 
@@ -79,8 +79,8 @@ def test_answers_that_history_does_not_contain_are_found() -> None:
     """The judge himself: an answer of an epoch that was lost with its host, and one that nobody gave."""
     first = (0, {1: b"a 1 set k v", 2: b"b 1 set k w", 3: b"a 2 get k"})
     second = (2, {3: b"b 2 get k"})
-    history = surviving([first, second])
-    assert unexplained([Seen(b"a 1", 1), Seen(b"b 1", 2), Seen(b"b 2", 3)], history) == []
-    assert len(unexplained([Seen(b"a 2", 3)], history)) == 1
-    assert len(unexplained([Seen(b"b 2", 4)], history)) == 1
-    assert unexplained([Seen(b"a 2", 3)], surviving([first])) == []
+    history = surviving_history([first, second])
+    assert unexplained_replies([Reply(b"a 1", 1), Reply(b"b 1", 2), Reply(b"b 2", 3)], history) == []
+    assert len(unexplained_replies([Reply(b"a 2", 3)], history)) == 1
+    assert len(unexplained_replies([Reply(b"b 2", 4)], history)) == 1
+    assert unexplained_replies([Reply(b"a 2", 3)], surviving_history([first])) == []

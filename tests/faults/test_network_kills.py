@@ -15,7 +15,7 @@ import pytest
 
 from checkpointd.net import state, tc
 from checkpointd.net.buffer import NetworkOutput, open_left
-from tests.support.processes import stops
+from tests.support.processes import wait_stopped
 from tests.support.rigs.network import Network, frame, next_text
 
 LIMIT = 1 << 20  # bytes
@@ -99,7 +99,7 @@ def kill_at(path: Path, steps: list[str], point: str, guest: socket.socket) -> N
     """
     command = [sys.executable, "-c", ENGINE, str(path), *steps]
     with subprocess.Popen(command, env={**os.environ, "CHECKPOINTD_FAULTS": f"{point}=stop"}) as process:
-        assert stops(process.pid), "the engine has not come to this point"
+        assert wait_stopped(process.pid), "the engine has not come to this point"
         guest.send(frame(b"as it is killed"))
         process.kill()
     guest.send(frame(b"afterwards"))

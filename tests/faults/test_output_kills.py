@@ -22,7 +22,7 @@ from checkpointd.net import state as notes
 from checkpointd.net import tc
 from checkpointd.wire.messages import EngineLost, LeftGuest, Retire, Retired
 from tests.support.fakes.file_domain import DOMID, UUID
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import Network, frame, next_text
 from tests.support.rigs.wire import SESSION, Rig, answer, said, wire_rig
 from tests.support.rigs.xen_primary import Side, side_in
@@ -141,7 +141,7 @@ def test_an_engine_that_dies_as_it_begins_leaves_the_output_open(place: Place, p
     for _ in range(ROUNDS):
         engine = place.side.engine(faults=f"{point}=kill")
         place.side.order(engine, f"output {VIF}")
-        engine.wait(PATIENCE)
+        engine.wait(TIMEOUT)
         place.opened()
 
 
@@ -214,7 +214,7 @@ def test_an_opening_that_is_interrupted_is_finished(place: Place, point: str) ->
         place.ask(engine, f"output {VIF}")
         place.ask(engine, "hold")
         place.side.order(engine, "open")
-        engine.wait(PATIENCE)
+        engine.wait(TIMEOUT)
         place.opened()
 
 

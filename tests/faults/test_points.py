@@ -12,7 +12,7 @@ import pytest
 
 from checkpointd.util import failpoints
 from checkpointd.util.errors import UsageError
-from tests.support.processes import stops
+from tests.support.processes import wait_stopped
 
 PASSAGES = 30
 # A thread passes a point and then prints a line, beside a main thread that would take the process's signals.
@@ -46,7 +46,7 @@ def stopping() -> Iterator[subprocess.Popen[bytes]]:
 
 def test_the_thread_that_stops_its_process_does_not_go_on(stopping: subprocess.Popen[bytes]) -> None:
     for passed in range(PASSAGES):
-        assert stops(stopping.pid)
+        assert wait_stopped(stopping.pid)
         # Take the news, or the next wait would see this stop again.
         os.waitid(os.P_PID, stopping.pid, os.WSTOPPED)
         assert stopping.stdout is not None

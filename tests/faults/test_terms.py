@@ -9,8 +9,15 @@ import pytest
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import RefusedError
 from tests.support.chaos.kills import stale_engine_refused
-from tests.support.processes import PATIENCE, until
-from tests.support.rigs.installation import ACTING, SILENCE, Installation, outcome, said, wait_ended
+from tests.support.processes import TIMEOUT, until
+from tests.support.rigs.installation import (
+    FAILOVER_STATES,
+    PEER_TIMEOUT,
+    Installation,
+    check_exit,
+    reported,
+    wait_failover,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +38,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installat
 
 def all_proved(on: Installation) -> list[str]:
     """The activated guest answers, has kept its word, and is what its inputs make it."""
-    wrong = [] if on.clients.all_answered(PATIENCE) else ["not every client is answered"]
+    wrong = [] if on.clients.all_answered(TIMEOUT) else ["not every client is answered"]
     places = [place for place, _ in on.hosts()]
     wrong += [] if places == ["secondary"] else [f"guests live at {places}"]
     return wrong + on.clients.finish() + on.prove_guest("secondary") + on.prove_answers()
@@ -45,10 +52,10 @@ def test_both_daemons_restarted_after_an_activation(installation: Installation) 
     assert on.guest is not None
     on.named("primary").kill()
     on.guest.kill()
-    assert outcome(on) is not None
-    assert on.clients.all_answered(PATIENCE)
+    assert wait_failover(on) is not None
+    assert on.clients.all_answered(TIMEOUT)
     assert on.named("secondary").stop() == 0
-    assert on.clients.all_answered(PATIENCE), "the guest does not need the secondary"
+    assert on.clients.all_answered(TIMEOUT), "the guest does not need the secondary"
     on.start_secondary()
     assert on.standby()["state"] == "active"
     assert on.standby()["term"] == 2
@@ -74,7 +81,7 @@ def test_an_old_guest_that_still_lives_is_stopped_by_its_engine(installation: In
     secondary.state("failed")  # the address is the old guest's: two of them never answer
     assert [place for place, _ in on.hosts()] == ["primary"]
 
-    assert wait_ended(on.start_primary(), RefusedError.exit_code) == []
+    assert check_exit(on.start_primary(), RefusedError.exit_code) == []
     view = on.look()
     assert view.paused, "the returning engine stops its guest"
     assert view.shut
@@ -99,8 +106,8 @@ def test_a_secondary_without_a_session_never_acts(installation: Installation) ->
     for daemon in (on.named("secondary"), on.named("primary"), on.guest):
         daemon.kill()
     secondary = on.start_secondary()
-    assert on.clients.silent(2 * SILENCE)
-    assert not said(secondary, *ACTING)
+    assert on.clients.silent(2 * PEER_TIMEOUT)
+    assert not reported(secondary, *FAILOVER_STATES)
     assert on.hosts() == []
     assert on.clients.give_up() == []
     assert on.prove_answers() == []

@@ -13,26 +13,26 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 # s; for what should be there in a moment, on a machine that is ten times slower than it should be
-PATIENCE = 60.0
+TIMEOUT = 60.0
 # s; between two looks at what tells of itself by no event: at first, and after a while
-LOOK_EVERY, LOOK_AT_LEAST_EVERY = 0.002, 0.02
+POLL_INTERVAL, MAX_POLL_INTERVAL = 0.002, 0.02
 
 
-class NotSeenError(Exception):
+class WaitTimeoutError(Exception):
     """A test has waited in vain."""
 
 
-def until(there: Callable[[], object], what: str, timeout: float = PATIENCE) -> None:
+def until(there: Callable[[], object], what: str, timeout: float = TIMEOUT) -> None:
     """Look until it is there: only for what can be seen but not waited for."""
-    deadline, wait = time.monotonic() + timeout, LOOK_EVERY
+    deadline, wait = time.monotonic() + timeout, POLL_INTERVAL
     while not there():
         if time.monotonic() > deadline:
-            raise NotSeenError(f"{what}: not within {timeout:.0f} s")
+            raise WaitTimeoutError(f"{what}: not within {timeout:.0f} s")
         time.sleep(wait)
-        wait = min(1.1 * wait, LOOK_AT_LEAST_EVERY)
+        wait = min(1.1 * wait, MAX_POLL_INTERVAL)
 
 
-def stops(child: int, timeout: float = PATIENCE) -> bool:
+def wait_stopped(child: int, timeout: float = TIMEOUT) -> bool:
     """Wait until a child of ours has stopped (SIGSTOP): True; False if it has ended instead.
 
     The child is not reaped, and the news of its stop stays for others to see.
@@ -51,7 +51,7 @@ def stops(child: int, timeout: float = PATIENCE) -> bool:
     try:
         return found.get(timeout=timeout)
     except queue.Empty:
-        raise NotSeenError(f"process {child} did not stop within {timeout:.0f} s") from None
+        raise WaitTimeoutError(f"process {child} did not stop within {timeout:.0f} s") from None
 
 
 PTRACE_SEIZE = 0x4206  # <sys/ptrace.h>
@@ -59,7 +59,7 @@ WALL = 0x40000000  # __WALL of <linux/wait.h>: threads, too
 
 
 @contextmanager
-def held_back(pid: int) -> Iterator[None]:
+def delayed_exit(pid: int) -> Iterator[None]:
     """Once killed, the child `pid` is not gone before this ends, as one whose memory the kernel takes its time to take
     back: a thread that is traced stays until its tracer has seen it end. It needs more threads than one.
     """
@@ -72,7 +72,7 @@ def held_back(pid: int) -> Iterator[None]:
     try:
         yield
     finally:
-        end(pid)
+        send_signal(pid)
         os.waitpid(thread, WALL)
 
 
@@ -97,13 +97,13 @@ def with_environment(assignment: str) -> list[int]:
     return found
 
 
-def command(pid: int) -> str:
+def command_line(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
     except OSError:
         return ""
 
 
-def end(pid: int, number: int = signal.SIGKILL) -> None:
+def send_signal(pid: int, number: int = signal.SIGKILL) -> None:
     with suppress(ProcessLookupError):
         os.kill(pid, number)

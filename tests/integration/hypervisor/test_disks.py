@@ -13,7 +13,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.native.write_log import REGION_BYTES, RecordsLostError
-from tests.support.oracles.shadow_disk import Shadow
+from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.rigs.adapters import dying_engine
 from tests.support.rigs.host_processes import PATIENCE, wait_step
 
@@ -43,7 +43,7 @@ def epoch(table: Table, disks: Disks) -> tuple[int, int]:
     return closed, step
 
 
-def copy(table: Table, disks: Disks, shadow: Shadow, since: int = 0) -> tuple[int, int]:
+def copy(table: Table, disks: Disks, shadow: ShadowDisk, since: int = 0) -> tuple[int, int]:
     """Copy the disk while the guest writes. Returns how many bytes were recorded meanwhile, and the last epoch."""
     disks.recorder.begin()
     disks.watch()
@@ -66,7 +66,7 @@ def test_each_epoch_has_what_the_guest_knows_to_be_written_and_nothing_later(ada
     info = adapter.guest(LOAD, disk=SIZE)
     assert info.disks == {"disk": SIZE}
     domain, table = adapter.attach(info)
-    disks, shadow = disks_of(domain), Shadow(tmp_path / "shadow", SIZE)
+    disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
     wait_step(info, 300)
     recorded, _ = copy(table, disks, shadow)
     assert recorded >= SIZE
@@ -81,7 +81,7 @@ def test_each_epoch_has_what_the_guest_knows_to_be_written_and_nothing_later(ada
 def test_a_new_engine_copies_only_what_was_written_since(adapter: Adapter, tmp_path: Path) -> None:
     info = adapter.guest(disk=SIZE)
     domain, table = adapter.attach(info)
-    shadow = Shadow(tmp_path / "shadow", SIZE)
+    shadow = ShadowDisk(tmp_path / "shadow", SIZE)
     _, closed = copy(table, disks_of(domain), shadow)
     domain.close()
     adapter.ask(info, "a 1 set k v")
@@ -96,7 +96,7 @@ def test_a_new_engine_copies_only_what_was_written_since(adapter: Adapter, tmp_p
 def test_a_copy_rests_where_the_engine_says(adapter: Adapter, tmp_path: Path) -> None:
     info = adapter.guest(disk=SIZE)
     domain, table = adapter.attach(info)
-    disks, shadow = disks_of(domain), Shadow(tmp_path / "shadow", SIZE)
+    disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
     disks.recorder.begin()
     disks.recorder.rest_at(SIZE // 2)
     disks.watch()
@@ -131,7 +131,7 @@ def test_the_death_of_an_engine_ends_recording_and_the_guest_writes_on(adapter: 
         pass
     wait_step(info, toolstack.look(info).step + 1000)
     domain, table = adapter.attach(info)
-    disks, shadow = disks_of(domain), Shadow(tmp_path / "shadow", SIZE)
+    disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
     assert (disks.recorder.lost, disks.recorder.copy_left) == (False, 0)
     copy(table, disks, shadow)
     closed, step = epoch(table, disks)
@@ -144,7 +144,7 @@ def test_a_record_that_is_half_full_is_told_and_a_full_one_does_not_stop_the_gue
 ) -> None:
     info = adapter.guest("disk:2000@1", disk=SIZE)
     domain, table = adapter.attach(info)
-    disks, shadow = disks_of(domain), Shadow(tmp_path / "shadow", SIZE)
+    disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
     copy(table, disks, shadow)
     if select.select([disks], [], [], 0)[0]:
         os.eventfd_read(disks.fileno())  # the copy has filled it, too

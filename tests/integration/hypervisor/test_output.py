@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.hypervisor.embedded.lib import ffi
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.adapters import silent, talk, wait_held
 from tests.support.rigs.host_processes import free_port, wait_step
 
@@ -89,7 +89,7 @@ def taken_off(output: OutputBuffer) -> None:
     until(lambda: output.stats().held_packets == 0, "the packet taken off")
 
 
-def waits(output: OutputBuffer, timeout: float = PATIENCE) -> bool:
+def waits(output: OutputBuffer, timeout: float = TIMEOUT) -> bool:
     return bool(select.select([output], [], [], timeout)[0])
 
 

@@ -15,7 +15,7 @@ from checkpointd.native.library import ffi
 from checkpointd.native.netbuf import Gate
 from checkpointd.net import tc
 from checkpointd.net.base import OutputStats
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import CLIENT, CLIENT_MAC, GUEST_MAC, Network, network
 
 KIND = b"\x88\xb5"  # an ethertype for experiments (IEEE 802), which nobody else here uses
@@ -32,7 +32,7 @@ class Guest:
             Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1", encoding="ascii")
         self.take_in("vif1.0")
         self.card, self.client = net.guest.wire(), net.client.wire()
-        self.client.settimeout(PATIENCE)
+        self.client.settimeout(TIMEOUT)
         self.client.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 64 << 20)  # whatever is released at once
 
     def take_in(self, name: str) -> tc.Tap:
@@ -92,7 +92,7 @@ def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(guest: Guest) -> None
     for first, last in ((1, 1), (2, 5), (6, 6), (7, 10)):
         guest.gate.release(last)
         assert guest.received(3 * (last - first + 1)) == [f"{n} {i}" for n in range(first, last + 1) for i in range(3)]
-        assert guest.gate.flush(PATIENCE)
+        assert guest.gate.flush(TIMEOUT)
         assert guest.stats.held_packets == 3 * (10 - last)
     assert guest.stats.released_packets == 31
 
@@ -101,7 +101,7 @@ def test_the_first_frame_of_an_epoch_tells_that_output_waits(guest: Guest) -> No
     guest.gate.hold()
     for _ in range(2):
         guest.send("waits")
-        assert select.select([guest.gate], [], [], PATIENCE)[0]
+        assert select.select([guest.gate], [], [], TIMEOUT)[0]
         os.read(guest.gate.fileno(), 8)
         guest.pause()
 
@@ -158,7 +158,7 @@ def test_interfaces_come_and_go_while_others_send(guest: Guest) -> None:
                 guest.net.dom0.ip(f"link delete {tc.name_of(tap.index)}")
             guest.gate.open()
             assert guest.received(2) == ["first", "third"]
-            assert guest.gate.flush(PATIENCE)
+            assert guest.gate.flush(TIMEOUT)
             if how == "deleted":
                 assert guest.gate.dropped() == {"vif1.0": 0, "vif1.1": 1}
                 guest.gate.remove("vif1.1")
@@ -173,7 +173,7 @@ def test_a_tap_that_was_down_carries_frames_again(guest: Guest) -> None:
     guest.wait_held(1)
     guest.net.dom0.ip(f"link set {tap} down")
     guest.gate.open()
-    assert guest.gate.flush(PATIENCE)
+    assert guest.gate.flush(TIMEOUT)
     assert guest.gate.dropped() == {"vif1.0": 1}
     guest.net.dom0.ip(f"link set {tap} up")
     guest.send("carried")

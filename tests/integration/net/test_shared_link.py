@@ -13,7 +13,7 @@ import zmq
 from checkpointd.net.shared_link import Interface, describe, sharing
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, bound_port, dealer, new_context, router
-from tests.support.processes import PATIENCE
+from tests.support.processes import TIMEOUT
 from tests.support.rigs.network import CLIENT, CLIENT6, Network, network
 
 TC_PRIO_INTERACTIVE = 6  # <linux/pkt_sched.h>
@@ -44,7 +44,7 @@ def test_connection_at_both_ends_has_priority_only_for_control(traffic: Traffic,
             with router(context, "127.0.0.1", 0, keys, traffic) as server:
                 port = bound_port(server)
                 with dealer(context, Endpoint("127.0.0.1", keys.public, port, port), keys, traffic):
-                    assert zap.poll(int(PATIENCE * 1000))
+                    assert zap.poll(int(TIMEOUT * 1000))
                     assert marks(port) == [expected, expected]
     finally:
         context.term()

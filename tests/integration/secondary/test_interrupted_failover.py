@@ -29,7 +29,7 @@ from tests.support import ROOT
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.fakes.xl import FakeDomains, install
 from tests.support.fakes.xl_guest import INFO, STATIC, UUID, tail
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 from tests.support.rigs import xen_secondary
 from tests.support.rigs.secondary import LIMIT_S, Engine
 from tests.support.rigs.xen_secondary import XenStandby
@@ -61,7 +61,7 @@ class Scene:
                 engine.protect(EPOCH, fill=3)
             finally:
                 engine.close()
-            assert life.wait(PATIENCE) == -signal.SIGKILL
+            assert life.wait(TIMEOUT) == -signal.SIGKILL
 
     @contextmanager
     def process(self, point: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -217,7 +217,7 @@ def test_memory_and_disk_of_a_guest_that_is_built_anew_are_of_one_epoch(scene: S
             engine.wait(m.Committed, EPOCH)
         finally:
             engine.close()
-        assert life.wait(PATIENCE) == -signal.SIGKILL
+        assert life.wait(TIMEOUT) == -signal.SIGKILL
     runs = image or point == "xl.sealed"
     with scene.next_life() as next_life:
         domain = told(next_life, State.ACTIVE if runs else State.FAILED)
@@ -276,7 +276,7 @@ def test_the_whole_last_acked_epoch_runs_in_the_next_life(scene: Scene, point: s
 def test_two_lives_that_die_are_followed_by_one_that_finishes(scene: Scene) -> None:
     scene.protect_and_die("xl.sealed")
     with scene.process("xl.unnoted") as life:
-        assert life.wait(PATIENCE) == -signal.SIGKILL
+        assert life.wait(TIMEOUT) == -signal.SIGKILL
     with scene.next_life() as last:
         told(last, State.ACTIVE)
         assert scene.pauses == 0

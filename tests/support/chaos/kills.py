@@ -41,25 +41,25 @@ from tests.support.chaos.kill_plans import (
     Plan,
     Victims,
 )
-from tests.support.processes import PATIENCE, end, state_of, stops, until
+from tests.support.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
 from tests.support.rigs.installation import (
-    ACTING,
     DOMID,
+    FAILOVER_STATES,
     NEVER,
-    SILENCE,
+    PEER_TIMEOUT,
     Installation,
-    boots,
-    outcome,
+    check_exit,
+    reported,
     resume,
-    said,
-    wait_ended,
+    wait_booted,
+    wait_failover,
 )
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 ENGINE_RESTART = "300ms"  # where no engine is to come back
-SETTLED = 1.2 * SILENCE  # s; by then a secondary that wants to act has begun to
+SETTLED = 1.2 * PEER_TIMEOUT  # s; by then a secondary that wants to act has begun to
 MOMENTS = 1.5  # s; random kills come within this time after the guest is protected
 MOST_BETWEEN = 0.03  # s between two kills of one set, in random order
 
@@ -118,10 +118,10 @@ class _Scene:
 
     def ends_active(self, known_acked: int | None = None) -> None:
         """The secondary runs the guest."""
-        takeover = outcome(self.on)
+        takeover = wait_failover(self.on)
         if takeover is None:
             # Nothing was committed: then nothing must run.
-            never = not said(self.on.named(SECONDARY), "standby", *ACTING)
+            never = not reported(self.on.named(SECONDARY), "standby", *FAILOVER_STATES)
             self.check(never, "a replica was there, and was not activated")
             if HOST in self.plan.victims:
                 self.ends_lost()
@@ -140,7 +140,7 @@ class _Scene:
 
     def ends_alive(self, namespace: str) -> None:
         """Check that one guest, there, answers every client, and that no client has seen what did not happen."""
-        self.check(self.on.clients.all_answered(PATIENCE), "not every client is answered again")
+        self.check(self.on.clients.all_answered(TIMEOUT), "not every client is answered again")
         places = [place for place, _ in self.on.hosts()]
         self.check(places == [namespace], f"guests live at {places}")
         self.report.wrong += self.on.clients.finish()
@@ -161,10 +161,10 @@ class _Scene:
             self.report.wrong += self.on.prove_standbys_disk()
         self._conclude(lived[-1])
 
-    def ends_protected(self, since: int, acting: tuple[str, ...] = ACTING) -> None:
+    def ends_protected(self, since: int, acting: tuple[str, ...] = FAILOVER_STATES) -> None:
         """The guest was never lost, and is protected again. `acting`: states in which the secondary never was."""
         self.on.named(PRIMARY).state("protected", since=since)
-        self.check(not said(self.on.named(SECONDARY), *acting), "the secondary acted")
+        self.check(not reported(self.on.named(SECONDARY), *acting), "the secondary acted")
         self.ends_alive("primary")
 
     def _replica_as_well(self) -> None:
@@ -213,7 +213,7 @@ class _Epoch(_Scene):
             self._host_lost()
             self.on.start_secondary()
             self.ends_lost()
-            self.check(not said(self.on.named(SECONDARY), *ACTING), "the secondary acted")
+            self.check(not reported(self.on.named(SECONDARY), *FAILOVER_STATES), "the secondary acted")
         else:
             if victims == GUEST:
                 self._host_lost()
@@ -248,7 +248,7 @@ class _Epoch(_Scene):
             struck = None
         else:
             struck = self.on.named(plan.stands)
-            assert stops(struck.pid), f"{struck.name} ended before it was stopped\n{struck.tail()}"
+            assert wait_stopped(struck.pid), f"{struck.name} ended before it was stopped\n{struck.tail()}"
         known: int | None = None
         if struck is not self.on.primary:
             known = self.on.rig.status(PRIMARY).get("acked_epoch")
@@ -280,11 +280,11 @@ class _Epoch(_Scene):
             case _:
                 self.check(self.on.clients.silent(SETTLED), "an answer left a host that stood")
                 resume(struck.pid)
-                self.check(not said(self.on.named(SECONDARY), *ACTING), "the secondary acted")
+                self.check(not reported(self.on.named(SECONDARY), *FAILOVER_STATES), "the secondary acted")
                 self.ends_alive("primary")
 
     def _host_lost(self) -> None:
-        self.report.wrong += wait_ended(self.on.named(PRIMARY), HostLostError.exit_code)
+        self.report.wrong += check_exit(self.on.named(PRIMARY), HostLostError.exit_code)
 
     def _engine_restarted(self) -> None:
         """The guest goes on alone, its output shut if it was, until a new engine takes it up."""
@@ -309,20 +309,20 @@ class _Activation(_Scene):
         self.on.clients.start()
         struck = self.on.start_secondary(faults=f"{plan.point}@{plan.passage}=stop")
         self.on.start_primary().state("protected")
-        self.check(self.on.clients.all_answered(PATIENCE), "no answers under protection")
+        self.check(self.on.clients.all_answered(TIMEOUT), "no answers under protection")
         self.kill(plan.trigger)
         if PRIMARY not in plan.trigger:
-            self.report.wrong += wait_ended(self.on.named(PRIMARY), HostLostError.exit_code)
+            self.report.wrong += check_exit(self.on.named(PRIMARY), HostLostError.exit_code)
         if plan.point.startswith("host."):
             stopped = self.on.waiting_host_stopped()
         else:
             stopped = struck.pid
-            assert stops(stopped), f"the secondary ended before it was stopped\n{struck.tail()}"
+            assert wait_stopped(stopped), f"the secondary ended before it was stopped\n{struck.tail()}"
         new_host = self.on.waiting_host()
         self.kill(plan.victims)
         if NEW_HOST in plan.victims:
             assert new_host, "no new host to kill"
-            end(new_host)
+            send_signal(new_host)
         if plan.returns:
             self.on.start_primary().ready()  # it has attached, and cannot be heard yet
         if state_of(stopped) == "T":
@@ -343,10 +343,10 @@ class _Activation(_Scene):
         """
         primary = self.on.named(PRIMARY)
         until(
-            lambda: primary.ended(0) or said(primary, "protected") or _active(self.on),
+            lambda: primary.ended(0) or reported(primary, "protected") or _active(self.on),
             "the end of the race between engine and standby",
         )
-        if said(primary, "protected"):
+        if reported(primary, "protected"):
             self.ends_protected(0, ("activating", "active"))  # a fence that has not begun is called off
             return
         code = primary.wait()
@@ -371,7 +371,7 @@ class _Activation(_Scene):
             self._old_engine_refused()
         else:
             self.on.start_primary()
-            self.report.wrong += wait_ended(self.on.named(PRIMARY), NoSuchDomainError.exit_code)
+            self.report.wrong += check_exit(self.on.named(PRIMARY), NoSuchDomainError.exit_code)
         self.ends_lost()
 
     def _old_engine_refused(self) -> None:
@@ -390,11 +390,11 @@ def stale_engine_refused(on: Installation, *, domid: int = DOMID + 1) -> list[st
     """
     assert on.info is not None
     words = "--uuid", on.info.uuid, "--memory", "4MiB"
-    if boots(on.rig.guest(domid, *words)):
+    if wait_booted(on.rig.guest(domid, *words)):
         return ["the start gate has admitted a stale guest"]
     stale = on.rig.guest_is_up(on.rig.guest(domid, *words, "--state-dir", str(on.rig.directory / "no-state")))
     error = SplitBrainError if on.hypervisor("secondary").domains() else RefusedError
-    wrong = wait_ended(on.start_primary(domid=domid), error.exit_code)
+    wrong = check_exit(on.start_primary(domid=domid), error.exit_code)
     stale.kill()
     return wrong
 

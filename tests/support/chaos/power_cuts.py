@@ -1,9 +1,9 @@
 """Disks that lose power, again and again, under a real DiskStore.
 
-A DiskStory plays one guest's disks through many lives of the store. In each life the store takes up what the last one
-has left, and goes on with random epochs, copies, rollbacks and takeovers. Then, at a random write or sync, the power
-goes, or only the store's process is killed. A power cut keeps or loses whatever was not synced, sector by sector. The
-story keeps books of its own: what the guest's disks contained at each epoch, and what the store has promised.
+A PowerCutScenario plays one guest's disks through many lives of the store. In each life the store takes up what the
+last one has left, and goes on with random epochs, copies, rollbacks and takeovers. Then, at a random write or sync, the
+power goes, or only the store's process is killed. A power cut keeps or loses whatever was not synced, sector by sector.
+The story keeps books of its own: what the guest's disks contained at each epoch, and what the store has promised.
 
 Whenever a store takes up an interrupted copy, the story checks its resume point against the volumes, and rolls a clone
 of the files back to check the undo log.
@@ -200,7 +200,7 @@ class SessionFailedError(Exception):
     """A copy could not begin, so the secondary closes the store."""
 
 
-class DiskStory:
+class PowerCutScenario:
     """One guest's disks. `seed` decides all that happens, `files` makes files of what is on the disks."""
 
     def __init__(

@@ -24,21 +24,21 @@ ON_DISK = b"on disk"
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Reply:
     """One answer that left the guest: to which request, executed in which step."""
 
     request: bytes  # "ID SEQ"
     step: int
 
 
-class Witness:
+class RecordingTransport:
     """A kv transport that notes each answer. Once hung up it is silent at once, without patience."""
 
     def __init__(self, address: str) -> None:
         self._udp = UdpTransport(address)
         self._news = threading.Condition()
         self._hung_up = False
-        self.seen: list[Seen] = []
+        self.seen: list[Reply] = []
 
     def send(self, data: bytes) -> None:
         if self._hung_up:
@@ -50,7 +50,7 @@ class Witness:
         if data is not None:
             client, sequence, step, *_ = data.split(b" ", 3)
             with self._news:
-                self.seen.append(Seen(client + b" " + sequence, int(step)))
+                self.seen.append(Reply(client + b" " + sequence, int(step)))
                 self._news.notify_all()
         return data
 
@@ -75,7 +75,7 @@ class Clients:
 
     def __init__(self, address: str, number: int, seed: int, *, disk: bool = False) -> None:
         """`disk`: they have the guest save keys on its disk, too."""
-        self._witnesses = [Witness(address) for _ in range(number)]
+        self._witnesses = [RecordingTransport(address) for _ in range(number)]
         self._loads = [
             Load(witness, seed=seed + n, pause=PAUSE, keys=KEYS, disk=disk) for n, witness in enumerate(self._witnesses)
         ]
@@ -87,7 +87,7 @@ class Clients:
             load.start()
 
     @property
-    def seen(self) -> list[Seen]:
+    def seen(self) -> list[Reply]:
         """Every answer that any of them got."""
         return [seen for witness in self._witnesses for seen in list(witness.seen)]
 
@@ -134,7 +134,7 @@ class Clients:
             witness.close()
 
 
-def surviving(lives: Iterable[tuple[int, Mapping[int, bytes]]]) -> dict[int, bytes]:
+def surviving_history(lives: Iterable[tuple[int, Mapping[int, bytes]]]) -> dict[int, bytes]:
     """The input that each step of a guest consumed, in the history that survived all failovers. `lives`: for each host
     that the guest lived on, the first one first, the step at which it was activated there and its inputs by step.
     """
@@ -145,8 +145,8 @@ def surviving(lives: Iterable[tuple[int, Mapping[int, bytes]]]) -> dict[int, byt
     return history
 
 
-def read_lives(paths: Iterable[Path]) -> list[tuple[int, dict[int, bytes]]]:
-    """The input logs of a guest's hosts, as surviving() takes them."""
+def read_input_logs(paths: Iterable[Path]) -> list[tuple[int, dict[int, bytes]]]:
+    """The input logs of a guest's hosts, as surviving_history() takes them."""
     logs = [inputlog.read(path) for path in paths]
     return [
         (log.base_step, {e.step: ON_DISK if e.kind == lib.STEP_DISK_DONE else e.data for e in log.entries()})
@@ -154,7 +154,7 @@ def read_lives(paths: Iterable[Path]) -> list[tuple[int, dict[int, bytes]]]:
     ]
 
 
-def unexplained(seen: Iterable[Seen], history: Mapping[int, bytes]) -> list[str]:
+def unexplained_replies(seen: Iterable[Reply], history: Mapping[int, bytes]) -> list[str]:
     """The answers that this history does not contain.
 
     Output commit and "one runner" in one: an answer of an epoch that was lost, and an answer of a second guest, each

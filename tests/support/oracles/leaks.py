@@ -14,18 +14,18 @@ from pathlib import Path
 import zmq
 
 # s; threads and sockets of libzmq end a moment after they are closed. Only a leak waits so long.
-PATIENCE = 10.0
+TIMEOUT = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Census:
+class ResourceSnapshot:
     """All threads, descriptors and children of this process, each with a name that helps to find its owner."""
 
     threads: frozenset[str]
     descriptors: frozenset[str]
     children: frozenset[str]
 
-    def __sub__(self, before: Census) -> str:
+    def __sub__(self, before: ResourceSnapshot) -> str:
         """Name all that was gained since `before`; "" if nothing was."""
         gained = {
             "threads": self.threads - before.threads,
@@ -35,12 +35,12 @@ class Census:
         return "; ".join(f"{kind}: {sorted(what)}" for kind, what in gained.items() if what)
 
 
-def census() -> Census:
+def snapshot() -> ResourceSnapshot:
     descriptors = set()
     for number in os.listdir("/proc/self/fd"):
         with suppress(OSError):  # the one that lists the directory
             descriptors.add(f"{number} {os.readlink(f'/proc/self/fd/{number}')}")
-    return Census(
+    return ResourceSnapshot(
         frozenset(f"{thread.name} {thread.ident}" for thread in threading.enumerate()),
         frozenset(descriptors),
         frozenset(_children(os.getpid())),
@@ -70,9 +70,9 @@ def _send_once_without_copying() -> None:
 def nothing_leaks() -> Iterator[None]:
     """Fails with the names of what the block left behind."""
     _send_once_without_copying()
-    before = census()
+    before = snapshot()
     yield
-    deadline = time.monotonic() + PATIENCE
-    while gained := census() - before:
+    deadline = time.monotonic() + TIMEOUT
+    while gained := snapshot() - before:
         assert time.monotonic() < deadline, f"left behind: {gained}"
         time.sleep(0.01)  # nothing tells when libzmq's threads have ended

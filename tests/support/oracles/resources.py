@@ -21,21 +21,21 @@ _SAMPLE = re.compile(r"^(\w+)(?:\{([^}]*)\})? (\S+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
-class Vitals:
+class ResourceUsage:
     """Memory, descriptors and threads of one process at one moment."""
 
     rss_kib: int  # with what it has mapped of guests and replicas, as far as it was touched
-    own_kib: int  # of it anonymous: what a leak of objects or buffers makes grow
+    anonymous_kib: int  # of it anonymous: what a leak of objects or buffers makes grow
     descriptors: int
     threads: int
 
 
-def vitals(pid: int) -> Vitals:
+def resource_usage(pid: int) -> ResourceUsage:
     process = Path(f"/proc/{pid}")
     status = dict(_KIB.findall((process / "status").read_text()))
-    return Vitals(
+    return ResourceUsage(
         rss_kib=int(status["VmRSS"]),
-        own_kib=int(status["RssAnon"]),
+        anonymous_kib=int(status["RssAnon"]),
         descriptors=len(os.listdir(process / "fd")),
         threads=len(os.listdir(process / "task")),
     )

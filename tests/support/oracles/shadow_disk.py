@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from checkpointd.native.write_log import Recorder
 
 
-class Shadow:
+class ShadowDisk:
     """A file that gets all records of a guest's one disk."""
 
     def __init__(self, path: Path, size: int) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from checkpointd.native.write_log import RecordsLostError
 from checkpointd.util.errors import NativeError
 from tests.support.fakes.disks import records
-from tests.support.processes import LOOK_EVERY, command
+from tests.support.processes import POLL_INTERVAL, command_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -28,7 +28,7 @@ def leg_of(word: str) -> tuple[int, int] | None:
     parents = {}
     for path in Path("/proc").glob("[0-9]*/task/[0-9]*/children"):
         with suppress(OSError):  # it has ended
-            if word in command(int(path.parts[2])):
+            if word in command_line(int(path.parts[2])):
                 parents.update(dict.fromkeys(map(int, path.read_text(encoding="ascii").split()), int(path.parts[2])))
     # The keeper has a parent of the same program, and the leg has no child.
     return next(((keeper, leg) for leg, keeper in parents.items() if keeper in parents), None)
@@ -57,7 +57,7 @@ class Load:
         half = len(self.content[disk]) // 2
         while not self._ended.is_set():
             if self.writes >= self.limit:
-                self._ended.wait(LOOK_EVERY)
+                self._ended.wait(POLL_INTERVAL)
                 continue
             count = random.randrange(1, MOST)
             at = number % 2 * half + random.randrange(half // BLOCK - count) * BLOCK

@@ -14,7 +14,7 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.spawn import run_module
 from tests.support.processes import until
-from tests.support.rigs.installation import boots
+from tests.support.rigs.installation import wait_booted
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -70,7 +70,7 @@ class Host(Rig):
         """Boot the guest, and return its process once it runs or has exited."""
         words = ("--namespace", self.namespace, "--name", NAME, "--uuid", UUID, "--memory", "2MiB", "--disk", disk)
         guest = self.guest(4, *words, "--listen", self.address, *arguments)
-        boots(guest)
+        wait_booted(guest)
         return guest
 
     def boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:

@@ -17,8 +17,16 @@ from checkpointd.hypervisor.embedded.replay import moment, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.util.errors import OwnershipError
-from tests.support.oracles.kv_history import Clients, read_lives, surviving, unexplained
-from tests.support.processes import PATIENCE, NotSeenError, command, end, state_of, until, with_environment
+from tests.support.oracles.kv_history import Clients, read_input_logs, surviving_history, unexplained_replies
+from tests.support.processes import (
+    TIMEOUT,
+    WaitTimeoutError,
+    command_line,
+    send_signal,
+    state_of,
+    until,
+    with_environment,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,15 +37,15 @@ if TYPE_CHECKING:
 DOMID = 4
 GUEST = ("--memory", "4MiB", "--disk", "4MiB")
 INTERVAL = "20ms"  # many epochs a second, so that the n-th passage of a point comes soon
-SILENCE = 1.0  # s; twenty heartbeats are missed, on a machine that others use too, before a standby acts
+PEER_TIMEOUT = 1.0  # s; twenty heartbeats are missed, on a machine that others use too, before a standby acts
 NEVER = "1h"  # an engine restart that is not to be given up within a test
 CLIENTS = 3
 GRACE = 10.0  # s; for processes that were killed, or whose creator was, to be gone
-ACTING = ("fencing", "activating", "active")  # states of a secondary that takes over
+FAILOVER_STATES = ("fencing", "activating", "active")  # states of a secondary that takes over
 
 
 @dataclass(frozen=True, slots=True)
-class Takeover:
+class FailoverEpochs:
     """An activation, as the secondary's status tells it."""
 
     epoch: int  # the committed one that it activated
@@ -78,15 +86,15 @@ class Installation:
                 transport.send(b"operator 1 poweroff")
             until(lambda: not self.hosts(), "the guest's end")
         words = *GUEST, "--listen", self._address, "--namespace", namespace, "--uuid", self.info.uuid
-        if not boots(self.rig.guest(DOMID, *words)):
-            command = "failover" if self.records(namespace).load(self.info.uuid).replicas else "standalone"
-            forced = self.rig.start(command, command, self.info.uuid, "--force", "--namespace", namespace)
+        if not wait_booted(self.rig.guest(DOMID, *words)):
+            command_line = "failover" if self.records(namespace).load(self.info.uuid).replicas else "standalone"
+            forced = self.rig.start(command_line, command_line, self.info.uuid, "--force", "--namespace", namespace)
             assert forced.wait() == 0, forced.tail()
             self.rig.guest_is_up(self.rig.guest(DOMID, *words))
 
     def start_secondary(self, *arguments: str, faults: str = "") -> Daemon:
         self.secondary = self.rig.secondary(
-            *("--silence", f"{SILENCE * 1000:.0f}ms", "--engine-restart", self._engine_restart),
+            *("--silence", f"{PEER_TIMEOUT * 1000:.0f}ms", "--engine-restart", self._engine_restart),
             *arguments,
             faults=faults,
         ).ready()
@@ -105,7 +113,7 @@ class Installation:
     def waiting_host(self) -> int:
         """The process that is to become, or became, the host of the activated guest; 0 if there is none."""
         for pid in with_environment(f"CHECKPOINTD_RUN_DIR={self.rig.run_dir}"):
-            words = command(pid)
+            words = command_line(pid)
             if "checkpointd.hypervisor.embedded.incoming" in words or "--namespace secondary" in words:
                 return pid
         return 0
@@ -186,18 +194,18 @@ class Installation:
         return _wrong("guest", prove_guest(self.rig.run_dir, DOMID, namespace=namespace))
 
     def prove_answers(self) -> list[str]:
-        return unexplained(self.clients.seen, surviving(read_lives(self.logs())))
+        return unexplained_replies(self.clients.seen, surviving_history(read_input_logs(self.logs())))
 
     def close(self) -> list[str]:
         """End everything; the command lines of processes that had not gone by themselves after GRACE."""
         self.clients.close()
         self.rig.close()
         mark = f"CHECKPOINTD_RUN_DIR={self.rig.run_dir}"
-        with suppress(NotSeenError):
+        with suppress(WaitTimeoutError):
             until(lambda: not with_environment(mark), "the end of all", GRACE)
-        strays = {pid: command(pid) for pid in with_environment(mark)}
+        strays = {pid: command_line(pid) for pid in with_environment(mark)}
         for pid in strays:
-            end(pid)
+            send_signal(pid)
         return list(strays.values())
 
     def __enter__(self) -> Self:
@@ -207,20 +215,20 @@ class Installation:
         self.close()
 
 
-def boots(guest: Daemon) -> bool:
+def wait_booted(guest: Daemon) -> bool:
     """Wait until a guest runs, or the start gate has refused it."""
     until(lambda: b" runs: " in guest.log.read_bytes() or guest.process.poll() is not None, "the guest's boot")
     assert guest.process.poll() in (None, OwnershipError.exit_code), guest.tail()
     return guest.process.poll() is None
 
 
-def said(daemon: Daemon, *states: str, since: int = 0) -> bool:
+def reported(daemon: Daemon, *states: str, since: int = 0) -> bool:
     """Whether the daemon has said, until now, that it was in one of these states."""
     daemon.catch_up()
     return any(word.split()[-1].removeprefix("STATUS=") in states for word in daemon.said[since:])
 
 
-def outcome(installation: Installation) -> Takeover | None:
+def wait_failover(installation: Installation) -> FailoverEpochs | None:
     """Wait until the secondary has taken over, or has said that it has nothing to activate (None)."""
     secondary = installation.named("secondary")
 
@@ -232,24 +240,24 @@ def outcome(installation: Installation) -> Takeover | None:
 
     try:
         until(settled, "the secondary's decision")
-    except NotSeenError as error:
-        raise NotSeenError(f"{error}: {installation.standby()}\n{secondary.tail()}") from None
+    except WaitTimeoutError as error:
+        raise WaitTimeoutError(f"{error}: {installation.standby()}\n{secondary.tail()}") from None
     standby = installation.standby()
     if standby["state"] != "active":
         return None
-    return Takeover(int(standby["committed_epoch"]), standby["acked_epoch"])
+    return FailoverEpochs(int(standby["committed_epoch"]), standby["acked_epoch"])
 
 
 def _wrong(what: str, verdict: Verdict) -> list[str]:
     return [] if verdict.equal else [f"{what} at step {verdict.step}: {verdict.difference}"]
 
 
-def wait_ended(daemon: Daemon, code: int) -> list[str]:
+def check_exit(daemon: Daemon, code: int) -> list[str]:
     """Wait until the daemon ends without being told to; a complaint if its exit code is another."""
-    found = daemon.wait(PATIENCE)
+    found = daemon.wait(TIMEOUT)
     return [] if found == code else [f"{daemon.name} ended with {found}, not {code}\n{daemon.tail()}"]
 
 
 def resume(pid: int) -> None:
     """Let a stopped process go on."""
-    end(pid, signal.SIGCONT)
+    send_signal(pid, signal.SIGCONT)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.support.fakes import file_domain
 from tests.support.fakes.file_domain import SERVER, FileDomain
-from tests.support.processes import PATIENCE, state_of, until
+from tests.support.processes import TIMEOUT, state_of, until
 from tests.support.rigs.wire import SESSION, Rig
 
 LONG = 600.0  # s; a limit of silence that no test comes near
@@ -54,7 +54,7 @@ class Side:
 
     def says(self, engine: subprocess.Popen[str]) -> str:
         assert engine.stdout is not None
-        assert select.select([engine.stdout], [], [], PATIENCE)[0], "the engine says nothing"
+        assert select.select([engine.stdout], [], [], TIMEOUT)[0], "the engine says nothing"
         return engine.stdout.readline().strip()
 
     def order(self, engine: subprocess.Popen[str], line: str) -> None:
@@ -76,7 +76,7 @@ class Side:
     def close(self) -> None:
         for engine in self.engines:
             engine.kill()
-            engine.wait(PATIENCE)
+            engine.wait(TIMEOUT)
             for pipe in (engine.stdin, engine.stdout):
                 assert pipe is not None
                 pipe.close()

@@ -25,7 +25,7 @@ from tests.support.lab.machine import Machine
 from tests.support.lab.paths import LabError, Place
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Living, Rig
 from tests.support.lab.switch import Wire
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 
 JUDGED = 3  # power failures in a campaign
 TELLERS = 3
@@ -188,4 +188,4 @@ def lose_host_a(rig: Rig, wire: Wire, delay: float) -> tuple[float, list[int]]:
 
 def shut_down(rig: Rig) -> None:
     rig.b.ssh(f"xl shutdown -w {DATABASE.name}", timeout=FAILOVER_LIMIT)
-    until(lambda: not rig.state(rig.b, DATABASE.name), "xl has not destroyed the domain", PATIENCE)
+    until(lambda: not rig.state(rig.b, DATABASE.name), "xl has not destroyed the domain", TIMEOUT)

@@ -18,7 +18,7 @@ from tests.support.lab.disks import STORED, Recorders, found, goes_on
 from tests.support.lab.guests import STORE, STORE_UUID, STORED_TO, Guest
 from tests.support.lab.paths import SUITES
 from tests.support.lab.rig import FAILOVER_LIMIT, FOLLOWED, PROTECT_LIMIT, Living, Rig
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -73,7 +73,7 @@ def start_is_refused(rig: Rig, host: Machine, hint: str) -> None:
 
 def shut_down(rig: Rig, host: Machine) -> None:
     host.ssh(f"xl shutdown -w {STORED.name}", timeout=FAILOVER_LIMIT)
-    until(lambda: not rig.state(host, STORED.name), "xl has not destroyed the domain", PATIENCE)
+    until(lambda: not rig.state(host, STORED.name), "xl has not destroyed the domain", TIMEOUT)
 
 
 def sum_of_the_rest(host: Machine) -> str:

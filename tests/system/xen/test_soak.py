@@ -42,7 +42,7 @@ TENTHS = 10
 @dataclass(frozen=True, slots=True)
 class Vitals:
     rss_kib: int
-    own_kib: int  # of it anonymous
+    anonymous_kib: int  # of it anonymous
     descriptors: int
     threads: int
     mappings: int
@@ -152,7 +152,7 @@ def test_half_an_hour(rig: Rig, kind: str) -> None:
     assert all(tick.ok for tick in seen)
     for name, taken in samples.items():
         grown = growth(taken)
-        assert grown.own_kib <= GROWTH_MAX_KIB, f"{name}: {grown}"
+        assert grown.anonymous_kib <= GROWTH_MAX_KIB, f"{name}: {grown}"
         assert grown.rss_kib <= GROWTH_MAX_KIB, f"{name}: {grown}"
         assert grown.descriptors <= 0, f"{name}: {grown}"
         assert grown.threads <= 0, f"{name}: {grown}"
@@ -180,7 +180,7 @@ def report(samples: dict[str, list[Vitals]], rooms: dict[str, list[Room]], epoch
     for name, taken in samples.items():
         tenth = len(taken) // TENTHS
         course = [
-            round(statistics.median(one.own_kib for one in taken[begin : begin + tenth]))
+            round(statistics.median(one.anonymous_kib for one in taken[begin : begin + tenth]))
             for begin in range(0, tenth * TENTHS, tenth)
         ]
         lines.append(f"- {name}: {', '.join(map(str, course))}")

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from checkpointd.daemon.signals import ending_a_daemon, ending_orderly
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
@@ -58,7 +58,7 @@ def test_a_daemon_says_who_ends_it_and_what_follows(number: signal.Signals, capl
     ended = threading.Event()
     with signals_by_default(number), ending_a_daemon(ended.set, "the guest goes on unprotected"):
         signal.raise_signal(number)
-        assert ended.wait(PATIENCE)
+        assert ended.wait(TIMEOUT)
     assert logged(caplog, f"asked to end by {number.name}: the guest goes on unprotected")
 
 

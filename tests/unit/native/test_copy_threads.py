@@ -14,7 +14,7 @@ import pytest
 from checkpointd.native import Helpers
 from checkpointd.native.library import ffi, lib
 from tests.support.fakes.hypervisor import NR_PFNS, ZERO, Guest, staged, text, words_of
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 
 EPOCHS = 30
 
@@ -95,10 +95,10 @@ def test_one_who_is_kept_from_his_processor_is_done_without_for_some_pauses() ->
         who.add(threading.get_ident())
         if threading.current_thread() is not threading.main_thread():
             came.set()
-            assert gone.wait(PATIENCE)
+            assert gone.wait(TIMEOUT)
             time.sleep(0.1)  # a hundred times what is waited for; more is no less
         elif wanted:
-            assert came.wait(PATIENCE)
+            assert came.wait(TIMEOUT)
             gone.set()
 
     def pause() -> int:

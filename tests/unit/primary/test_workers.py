@@ -30,7 +30,7 @@ from checkpointd.wire import frames
 from checkpointd.wire.frames import AUDIT_ENTRY, NO_DIGEST, Header, Kind, PartEnd
 from checkpointd.wire.messages import EVERYTHING
 from tests.support.fakes.hypervisor import EXTENT, KEY, PAGE, SECOND, Guest, text
-from tests.support.oracles.resources import vitals
+from tests.support.oracles.resources import resource_usage
 
 PFNS = 200
 PATIENCE = 30.0  # s
@@ -371,11 +371,11 @@ def test_digests_take_memory_only_where_there_are_some(bench: Bench) -> None:
     payload = bytes(8) + b"\1" * 16
     header = frames.seal(Header(Kind.DIGESTS, 7, 1, flags=1), payload, bench.session.key)
     bench.link.answers = [(header, payload)]
-    before = vitals(os.getpid()).own_kib
+    before = resource_usage(os.getpid()).anonymous_kib
     bench.shipper.fetch_known(bench.session, 1 << 24)
     known = bench.known()
     assert known[:17] == b"\1" * 16 + b"\0"
-    assert vitals(os.getpid()).own_kib - before < len(known) / 1024 / 4
+    assert resource_usage(os.getpid()).anonymous_kib - before < len(known) / 1024 / 4
 
 
 def test_digests_that_do_not_fit_are_given_up(bench: Bench) -> None:

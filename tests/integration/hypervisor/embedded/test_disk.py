@@ -18,7 +18,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded.replay import moment, replay
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
-from tests.support.oracles.shadow_disk import Shadow
+from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until
 from tests.support.rigs.adapters import Table
 from tests.support.rigs.embedded_guests import capture, client_of
@@ -36,9 +36,9 @@ SIZE = 8 << 20  # bytes
 LOAD = "disk:2000@1"
 
 
-def copied(domain: Domain, path: Path) -> tuple[Disks, Shadow, int]:
+def copied(domain: Domain, path: Path) -> tuple[Disks, ShadowDisk, int]:
     """Record the guest's writes from now on, and copy its disk. Returns the last epoch that the copy has."""
-    disks, shadow = domain.disks, Shadow(path, SIZE)
+    disks, shadow = domain.disks, ShadowDisk(path, SIZE)
     assert disks is not None
     disks.recorder.begin()
     disks.watch()

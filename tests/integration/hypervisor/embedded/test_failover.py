@@ -26,7 +26,7 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, UsageError
-from tests.support.processes import command, until
+from tests.support.processes import command_line, until
 from tests.support.rigs.embedded_guests import capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, stop_host, wait_exit, wait_step
 
@@ -266,7 +266,7 @@ def test_the_operator_of_an_activated_guest_finds_it_and_gives_it_orders(
     transports[-1].send(b"c 1 reboot")
     until(lambda: [found.domid for found in secondary.hypervisor.domains()] == [5], "its next domain")
     assert secondary.hypervisor.find(uuid=info.uuid).activated_in == 2, "it lives in the same term"
-    assert "checkpointd guest --domid 5 --namespace secondary" in command(started.host.pid)
+    assert "checkpointd guest --domid 5 --namespace secondary" in command_line(started.host.pid)
     guest("destroy", "--domid", "5", code=UsageError.exit_code)  # which of the two?
     guest("destroy", "--domid", "5", "--namespace", "secondary")
     wait_exit(started.host.pid)

@@ -15,7 +15,7 @@ from checkpointd.hypervisor.xen.recovery.cleanup import Seen, release, undo
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 from checkpointd.util.proc import identify
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID, FileDomain
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.xen_primary import Side
 
 
@@ -26,7 +26,7 @@ def dead(side: Side) -> states.EngineState:
     assert process.stdin is not None
     state = states.EngineState(UUID, DOMID, identify(process.pid), SERVER)
     process.stdin.close()
-    process.wait(PATIENCE)
+    process.wait(TIMEOUT)
     for name in (f"ioreq-{SERVER}", "log", "asked"):
         side.domain.set(name)
     states.store(side.run_dir, state)
@@ -165,14 +165,14 @@ def test_release_refuses_while_an_engine_lives_and_kills_it_only_if_forced(side:
     done = release(side.run_dir, DOMID, side.domain, force=True)
     assert done[0] == f"killed engine {engine.pid}"
     assert "resumed the guest" in done
-    assert engine.wait(PATIENCE) == -signal.SIGKILL
+    assert engine.wait(TIMEOUT) == -signal.SIGKILL
 
 
 def test_a_watcher_that_keeps_a_domain_is_named(side: Side) -> None:
     engine = side.engine()
     os.kill(side.watchers[0], signal.SIGSTOP)
     engine.kill()
-    engine.wait(PATIENCE)
+    engine.wait(TIMEOUT)
     with pytest.raises(DomainBusyError, match=r"watcher, which hangs, .* --force` ends it"):
         release(side.run_dir, DOMID, side.domain)
     assert "resumed the guest" in release(side.run_dir, DOMID, side.domain, force=True)

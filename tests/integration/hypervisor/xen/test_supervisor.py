@@ -25,7 +25,7 @@ from checkpointd.util.errors import OwnershipError
 from checkpointd.util.proc import ProcessWatch, identify
 from checkpointd.wire.messages import End, EngineLost, EngineLostHeard, LeftGuest, Message, Refused, Retire, Retired
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID
-from tests.support.processes import PATIENCE, held_back, until
+from tests.support.processes import TIMEOUT, delayed_exit, until
 from tests.support.rigs.wire import SESSION, Rig, answer, said, wire_rig
 from tests.support.rigs.xen_primary import Side
 
@@ -62,7 +62,7 @@ def test_a_killed_engines_guest_runs_again_within_a_second(side: Side, whom: str
 def test_a_guest_does_not_wait_until_its_killed_engine_is_unmapped(side: Side) -> None:
     engine = side.engine()
     identity = identify(engine.pid)
-    with held_back(engine.pid):
+    with delayed_exit(engine.pid):
         engine.kill()
         until(side.released, "release")
         with closing(ProcessWatch(identity)) as watch:
@@ -99,13 +99,13 @@ def test_a_stopped_engine_is_killed_after_its_limit(side: Side) -> None:
     engine = side.engine(limit=2 * TICK)
     engine.send_signal(signal.SIGSTOP)
     until(side.released, "release")
-    assert engine.wait(PATIENCE) == -signal.SIGKILL
+    assert engine.wait(TIMEOUT) == -signal.SIGKILL
 
 
 def test_an_engine_that_says_bye_leaves_its_guest_as_it_wants(side: Side) -> None:
     engine = side.engine()
     side.order(engine, "bye")
-    assert engine.wait(PATIENCE) == 0
+    assert engine.wait(TIMEOUT) == 0
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
     assert side.domain.has("suspended")
 
@@ -118,7 +118,7 @@ def test_an_engine_that_ends_by_a_fault_is_told_of(rig: Rig, side: Side) -> None
     assert said(rig, EngineLost)[-1] == EngineLost(UUID, LeftGuest.STRANDED, f"engine {engine.pid} died")
     assert side.domain.has("suspended"), "nothing is undone before it is gone"
     side.order(engine, "end")
-    assert engine.wait(PATIENCE) in (0, -signal.SIGKILL)  # killed, if this took longer than it has
+    assert engine.wait(TIMEOUT) in (0, -signal.SIGKILL)  # killed, if this took longer than it has
     heard = len(said(rig, EngineLost))
     until(lambda: len(said(rig, EngineLost)) > heard, "words of the watcher afterwards")
 
@@ -233,7 +233,7 @@ def test_a_watcher_that_comes_late_leaves_the_next_engines_work_alone(side: Side
     with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE) as process:
         dead = identify(process.pid)
         process.kill()
-    watcher = Watcher(dead, DOMID, UUID, side.run_dir, None, side.domain, limit=PATIENCE, dial=NOBODY)
+    watcher = Watcher(dead, DOMID, UUID, side.run_dir, None, side.domain, limit=TIMEOUT, dial=NOBODY)
     states.store(side.run_dir, states.EngineState(UUID, DOMID, identify(), SERVER))
     for name in ("suspended", "asked", "log", f"ioreq-{SERVER}"):
         side.domain.set(name)

@@ -23,7 +23,7 @@ from checkpointd.demo.rig import Daemon
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
 from tests.support.lab import requirements
-from tests.support.processes import PATIENCE, state_of, until
+from tests.support.processes import TIMEOUT, state_of, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -219,7 +219,7 @@ class Machine(Closing):
             return
         power.communicate()
         for program in self.programs:
-            program.daemon.process.wait(PATIENCE)
+            program.daemon.process.wait(TIMEOUT)
             program.daemon.notify.close()
         self.programs.clear()
         for kind in ("link", "users"):
@@ -262,7 +262,7 @@ class Machine(Closing):
         """The oldest program of this name that lives."""
         return next((p for p in self.programs if p.name == name and p.code is None), None)
 
-    def call(self, name: str, *arguments: str, timeout: float = PATIENCE) -> tuple[int, str]:
+    def call(self, name: str, *arguments: str, timeout: float = TIMEOUT) -> tuple[int, str]:
         """Run such a command to its end: its exit code, and what it said."""
         program = self.start(name, *arguments)
         try:

@@ -21,7 +21,7 @@ from checkpointd.util.errors import OwnershipError, SplitBrainError
 from tests.support.chaos.operators.deployment import NAMESPACE, Estate, Guest
 from tests.support.chaos.operators.ledger import Ledger
 from tests.support.chaos.operators.machines import is_gone, run
-from tests.support.processes import NotSeenError, until
+from tests.support.processes import WaitTimeoutError, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -51,7 +51,7 @@ def wait(condition: Callable[[], object], timeout: float = SETTLE) -> bool:
     """Return whether `condition` becomes true within `timeout` s."""
     try:
         until(condition, "", timeout)
-    except NotSeenError:
+    except WaitTimeoutError:
         return False
     return True
 

@@ -10,7 +10,7 @@ import pytest
 
 from checkpointd.net.checks import policers_of
 from checkpointd.net.garp import announce, request
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import GUEST_MAC, Host
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def test_announce_on_vlan_aware_bridge_reaches_only_the_vlans_of_the_vif(net: Ne
         with net.client.wire() as client, stranger.wire() as outsider:
             for packets in (client, outsider):
                 packets.setsockopt(SOL_PACKET, PACKET_AUXDATA, 1)
-                packets.settimeout(PATIENCE)
+                packets.settimeout(TIMEOUT)
             announce({VIF: GUEST_MAC})
             for port in ("uplink", "other"):
                 with net.dom0.wire(port) as sender:

@@ -32,8 +32,8 @@ from checkpointd.util.errors import HypervisorError, NativeError
 from checkpointd.util.proc import identify
 from tests.support.fakes.disks import FakeComparison
 from tests.support.fakes.file_domain import DOMID, FileDomain
-from tests.support.oracles.shadow_disk import Shadow
-from tests.support.processes import stops, until
+from tests.support.oracles.shadow_disk import ShadowDisk
+from tests.support.processes import until, wait_stopped
 from tests.support.rigs.disk_load import leg_of
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class Guest:
         # A device below the guest's, which can be made to fail.
         self.below = f"/dev/dm-{dm.create_linear('volume', self.loop)[1]}"
         self.disk = f"/dev/dm-{dm.create_linear(DEVICE, self.below)[1]}"
-        self.shadow = Shadow(directory / "standby", SIZE)
+        self.shadow = ShadowDisk(directory / "standby", SIZE)
         self.has = 0  # the last epoch that the shadow has whole
         self.troubles: list[str] = []
         self.disks = self.attach()
@@ -399,7 +399,7 @@ def test_a_guest_writes_on_and_can_be_stopped_though_nobody_takes_its_records(
         while not recorder.lost:
             began = time.monotonic()
             os.kill(writer.pid, signal.SIGSTOP)
-            assert stops(writer.pid)
+            assert wait_stopped(writer.pid)
             longest = max(longest, time.monotonic() - began)
             os.kill(writer.pid, signal.SIGCONT)
             time.sleep(0.05)

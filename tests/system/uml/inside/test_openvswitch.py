@@ -18,7 +18,7 @@ from checkpointd.net import state, tc
 from checkpointd.net.buffer import NetworkOutput
 from checkpointd.net.checks import obstacles_of
 from checkpointd.net.garp import announce, request
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import CLIENT_MAC, GUEST_MAC, frame, next_text
 
 if TYPE_CHECKING:
@@ -53,11 +53,11 @@ class Switch:
         self.set("add-br", "ovs0", "--", "add-port", "ovs0", VIF, "--", "add-port", "ovs0", "uplink")
 
     def run(self, *command: str) -> None:
-        subprocess.run(command, env=self._settings, check=True, timeout=PATIENCE)
+        subprocess.run(command, env=self._settings, check=True, timeout=TIMEOUT)
 
     def does(self, command: str) -> bool:
         """Run a command of a shell, and return whether it succeeds."""
-        return subprocess.run(command, shell=True, env=self._settings, check=False, timeout=PATIENCE).returncode == 0
+        return subprocess.run(command, shell=True, env=self._settings, check=False, timeout=TIMEOUT).returncode == 0
 
     def set(self, *arguments: str) -> None:
         """Change the switch's settings, and wait until they are in force."""

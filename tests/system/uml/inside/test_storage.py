@@ -27,7 +27,7 @@ from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.disks import FakeComparison
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.lvm import LVM_CONF, sh
-from tests.support.oracles.shadow_disk import Shadow
+from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class Host:
         size = specs.measure_all(config(volume))["xvda"].size
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": size})
         with closing(XenDisks(info, self.run_dir, print)) as disks:
-            shadow, comparison = Shadow(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
+            shadow, comparison = ShadowDisk(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
             copy = RegionCopy(disks, comparison, lambda _: None)
             disks.recorder.begin()
             copy.begin(0)

@@ -35,7 +35,7 @@ from tests.support import ROOT
 from tests.support.fakes.dom0 import NOTHING, NR_PFNS, RAM, SUSPEND, UUID, VERSION, Attached, Dom0, info_of
 from tests.support.fakes.libxen import ANSWERS_ONLY, DOMID, NODE
 from tests.support.fakes.xl_configs import xl_config
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 
 OTHER = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 CONFIG = xl.Configuration.of('{"c_info": {"type": "pvh"}}')
@@ -232,7 +232,7 @@ def plug(dom0: Dom0, kind: str = "vbd", ident: str = "51712") -> None:
 
 def trouble(attached: Attached) -> str | None:
     """The trouble with the guest, once its domain has news."""
-    assert select.select([attached.domain.fileno()], [], [], PATIENCE)[0], "nothing is told"
+    assert select.select([attached.domain.fileno()], [], [], TIMEOUT)[0], "nothing is told"
     return attached.domain.trouble
 
 

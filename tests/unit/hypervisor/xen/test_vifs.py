@@ -22,7 +22,7 @@ from checkpointd.net import state, tc
 from checkpointd.util.errors import UnfitError
 from tests.support.fakes.dom0 import UUID, Attached, Dom0
 from tests.support.fakes.libxen import DOMID
-from tests.support.processes import PATIENCE, until
+from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.adapters import Table
 from tests.support.rigs.network import CLIENT, Network, attach_program, network
 
@@ -144,7 +144,7 @@ def test_a_vif_that_is_attached_is_held_from_its_first_packet(
     until(lambda: domain.trouble, "a word to the engine")
     assert "vif1 (bridge br0) is new" in str(domain.trouble)
     with net.guest.wire("eth1") as new, net.client.wire() as client:
-        client.settimeout(PATIENCE)
+        client.settimeout(TIMEOUT)
         held = domain.output.stats().held_packets
         new.send(FRAME)
         until(lambda: domain.output.stats().held_packets > held, "a frame of the new vif that is held")
@@ -165,7 +165,7 @@ def test_what_an_hvm_guest_sends_by_its_emulated_card_is_held(
     domain = attach().domain
     domain.output.hold()
     with net.guest.wire("eth1") as sender, net.client.wire() as client:
-        client.settimeout(PATIENCE)
+        client.settimeout(TIMEOUT)
         held = domain.output.stats().held_packets
         sender.send(FRAME)
         until(lambda: domain.output.stats().held_packets > held, "a frame of the emulated card that is held")

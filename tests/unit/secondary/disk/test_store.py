@@ -36,8 +36,8 @@ from tests.support.chaos.power_cuts import (
     JOURNAL,
     SECTOR,
     SIZES,
-    DiskStory,
     MemoryLog,
+    PowerCutScenario,
     WrongDisksError,
     in_memory,
     on_disk,
@@ -63,7 +63,7 @@ def test_a_power_cut_leaves_a_whole_epoch_or_the_mark(errors: float) -> None:
     undone: Counter[Undo] = Counter()
     resumed = 0
     for seed in range(STORIES):
-        story = DiskStory(seed, errors=errors)
+        story = PowerCutScenario(seed, errors=errors)
         story.play()
         seen += story.seen
         undone += story.undone
@@ -80,13 +80,13 @@ def test_a_power_cut_leaves_a_whole_epoch_or_the_mark(errors: float) -> None:
 
 def test_a_power_cut_leaves_a_whole_epoch_on_a_real_disk(tmp_path: Path) -> None:
     for seed in range(3):
-        DiskStory(seed, on_disk(tmp_path)).play()
+        PowerCutScenario(seed, on_disk(tmp_path)).play()
 
 
 def test_another_volume_is_no_epoch_whenever_it_takes_the_place_of_the_right_one() -> None:
     seen: Counter[tuple[DiskState, bool]] = Counter()
     for seed in range(STORIES):
-        story = DiskStory(seed, exchanges=0.3)
+        story = PowerCutScenario(seed, exchanges=0.3)
         story.play()
         seen += story.seen
     assert seen[DiskState.UNKNOWN, True] > 2 * STORIES, "each story begins so, and most exchanges are found"
@@ -94,7 +94,7 @@ def test_another_volume_is_no_epoch_whenever_it_takes_the_place_of_the_right_one
 
 def is_found(seed: int, deaf: str = "", exchanges: float = 0.0) -> bool:
     try:
-        DiskStory(seed, deaf=deaf, exchanges=exchanges).play()
+        PowerCutScenario(seed, deaf=deaf, exchanges=exchanges).play()
     except WrongDisksError:
         return True
     return False
