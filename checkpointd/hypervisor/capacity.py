@@ -61,11 +61,11 @@ def measure(hypervisor: str) -> Capacity:
     if hypervisor != "xen":
         return Capacity(memory, memory)
     from checkpointd.hypervisor.xen import inspection  # only on a Xen host
-    from checkpointd.hypervisor.xen.toolstack import needs
+    from checkpointd.hypervisor.xen.toolstack import requirements
 
     host = inspection.host()
     return Capacity(
-        memory, host.guest_memory_free, host.xen, host.cpu, host.ballooned, mappable(), emulator=needs.emulator()
+        memory, host.guest_memory_free, host.xen, host.cpu, host.ballooned, mappable(), emulator=requirements.emulator()
     )
 
 

@@ -185,8 +185,7 @@ def _state(flags: int, *, attached: bool) -> str:
     """Return the state of a Xen guest, as DomainFacts names it. A guest that an engine has stopped for an epoch counts
     as running.
     """
-    from checkpointd.hypervisor.xen.lib import lib
-    from checkpointd.hypervisor.xen.shutdown_reason import end_of
+    from checkpointd.hypervisor.xen.lib import end_of, lib
 
     end = end_of(flags)
     if end is not None:

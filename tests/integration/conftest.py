@@ -13,7 +13,7 @@ import pytest
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.util import failpoints
 from tests.support.rigs import xen_primary
-from tests.support.rigs.adapters import Adapter
+from tests.support.rigs.backends import Adapter
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import PATIENCE
 from tests.support.rigs.secondary import Lab, lab_in

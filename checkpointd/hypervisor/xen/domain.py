@@ -16,11 +16,9 @@ from checkpointd.hypervisor.base import Allowances, Configuration, DomainInfo, E
 from checkpointd.hypervisor.xen.devices import changed, devices_of, refuse_or_list, unheld
 from checkpointd.hypervisor.xen.disks.mirror import XenDisks
 from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M
-from checkpointd.hypervisor.xen.lib import EMULATORS, Store, check, ffi, lib
+from checkpointd.hypervisor.xen.lib import EMULATORS, Store, check, end_of, ffi, lib
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import WatcherHandle
-from checkpointd.hypervisor.xen.shutdown_reason import end_of
-from checkpointd.hypervisor.xen.throttle import Throttle
 from checkpointd.hypervisor.xen.toolstack import migration_detect
 from checkpointd.hypervisor.xen.toolstack.adjust_config import room, with_room
 from checkpointd.hypervisor.xen.vifs import GuestNetwork, obstacles_for
@@ -36,6 +34,28 @@ if TYPE_CHECKING:
     from checkpointd.net.base import OutputBuffer
 
 log = logging.getLogger(__name__)
+
+
+# -------------------------------------------------------------------- throttle
+# Limits the rate of work that guests can trigger (pure).
+
+
+class Throttle:
+    """A token bucket: admits `burst` actions at once, and then one each `interval` seconds."""
+
+    def __init__(self, interval: float, burst: int) -> None:
+        self._interval = interval
+        self._credit = interval * (burst - 1)  # s
+        self._refilled = float("-inf")  # when the bucket is full again
+
+    def acquire(self, now: float) -> float:
+        """Take a token and return 0, or return the seconds until one is available. `now`: s of a monotonic clock."""
+        wait = self._refilled - self._credit - now
+        if wait > 0:
+            return wait
+        self._refilled = max(self._refilled, now) + self._interval
+        return 0.0
+
 
 # Bytes for the static records: both CPU policies, some 2 KiB. Xen's own tools would take less than this.
 STATIC_ROOM: Final = 1 << 20

@@ -12,23 +12,14 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.xen import eligibility, inspection, versions
 from checkpointd.hypervisor.xen.disks import config as specs
 from checkpointd.hypervisor.xen.domain import XenDomain
-from checkpointd.hypervisor.xen.lib import Store, check, each_domain, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.lib import Store, check, each_domain, end_of, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.recovery import cleanup as releases
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery import unplug
 from checkpointd.hypervisor.xen.restore.domains import Domains
 from checkpointd.hypervisor.xen.restore.orphans import IncomingNotes
 from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
-from checkpointd.hypervisor.xen.shutdown_reason import end_of
-from checkpointd.hypervisor.xen.toolstack import (
-    autostart,
-    lifecycle,
-    migration_detect,
-    needs,
-    permissions,
-    requirements,
-    xl,
-)
+from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, migration_detect, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.net.checks import lacking
 from checkpointd.util.domain import MAX_PAGES
@@ -147,10 +138,10 @@ class XenHypervisor:
         self._xl_domains().destroy(info.domid, DESTROY_TIMEOUT)
 
     def require_standby(self) -> None:
-        needs.require_fixed_dom0()
+        requirements.require_fixed_dom0()
 
     def lacks(self, config: str) -> str:
-        return needs.trouble(config, self._allow.settings)
+        return requirements.trouble(config, self._allow.settings)
 
     def unverified(self, config: str) -> list[str]:
         return requirements.unverified(config)
@@ -164,7 +155,7 @@ class XenHypervisor:
         return specs.find_here(str(info.config["xl"]), theirs) if theirs else {}
 
     def unannounced(self, config: str) -> str:
-        missing = lacking() if needs.has_network(config) else None
+        missing = lacking() if requirements.has_network(config) else None
         if missing:
             return f"{missing.why}; {missing.remedy}"
         return "; ".join(

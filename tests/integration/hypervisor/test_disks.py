@@ -14,14 +14,14 @@ from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.native.write_log import REGION_BYTES, RecordsLostError
 from tests.support.oracles.shadow_disk import ShadowDisk
-from tests.support.rigs.adapters import dying_engine
+from tests.support.rigs.backends import dying_engine
 from tests.support.rigs.host_processes import PATIENCE, wait_step
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.hypervisor.base import Disks, Domain, DomainInfo
-    from tests.support.rigs.adapters import Adapter, Table
+    from tests.support.rigs.backends import Adapter, Table
 
 SIZE = 8 << 20  # bytes
 LOAD = "disk:500@2"  # 1000 writes a second, all over the disk

@@ -15,14 +15,14 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
-from tests.support.rigs.adapters import CLEAN, CONTEXT_ROOM, PEEK, dying_engine, page, silent, talk
+from tests.support.rigs.backends import CLEAN, CONTEXT_ROOM, PEEK, dying_engine, page, silent, talk
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_step
 
 if TYPE_CHECKING:
     import socket
     from pathlib import Path
 
-    from tests.support.rigs.adapters import Adapter
+    from tests.support.rigs.backends import Adapter
 
 
 def test_a_guest_is_found_by_domid_and_by_uuid(adapter: Adapter) -> None:

@@ -15,13 +15,13 @@ from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.errors import HypervisorError
-from tests.support.rigs.adapters import CLEAN, FINAL, NOTAB, PEEK, XTAB, page, talk
+from tests.support.rigs.backends import CLEAN, FINAL, NOTAB, PEEK, XTAB, page, talk
 from tests.support.rigs.host_processes import free_port, stop_host, wait_step
 
 if TYPE_CHECKING:
     import socket
 
-    from tests.support.rigs.adapters import Adapter
+    from tests.support.rigs.backends import Adapter
 
 
 @pytest.mark.embedded_only("the embedded guest's pages are counted one by one; test_what_a_harvest_refuses is for all")

@@ -11,14 +11,14 @@ import pytest
 
 from checkpointd.hypervisor.embedded.lib import ffi
 from tests.support.processes import TIMEOUT, until
-from tests.support.rigs.adapters import silent, talk, wait_held
+from tests.support.rigs.backends import silent, talk, wait_held
 from tests.support.rigs.host_processes import free_port, wait_step
 
 if TYPE_CHECKING:
     import socket
 
     from checkpointd.net.base import OutputBuffer
-    from tests.support.rigs.adapters import Adapter
+    from tests.support.rigs.backends import Adapter
 
 pytestmark = pytest.mark.embedded_only("the output of a Xen guest is not held yet")
 

@@ -16,7 +16,7 @@ from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.lib import Store, check, ffi, lib, open_libs
 from checkpointd.stream.records import RecordType, split_records
 from tests.support.lab.guests import TSC
-from tests.support.rigs.adapters import Table
+from tests.support.rigs.backends import Table
 from tests.support.rigs.host_processes import PATIENCE
 
 BOOT = 180  # s; Linux in two layers of software emulation, beside others

@@ -108,11 +108,10 @@ class XenDomainOps:
 
     def __init__(self, *, untested: bool = False, emulator_timeout: float = EMULATOR_TIMEOUT) -> None:
         from checkpointd.hypervisor.xen import lib as xen
-        from checkpointd.hypervisor.xen import shutdown_reason
 
         self._xen = xen
         self._emulator_timeout = emulator_timeout
-        self._end_of = shutdown_reason.end_of
+        self._end_of = xen.end_of
         self._watched: int | None = None  # the domain whose control/shutdown is watched
         self._writes = 0  # watch events that look() has read and _written() has not counted yet
         self._others = False  # others_ask() has seen somebody else ask that domain to suspend

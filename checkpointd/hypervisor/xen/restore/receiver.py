@@ -24,11 +24,11 @@ import termios
 import threading
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Protocol, TypeVar
 
-from checkpointd.hypervisor.xen.restore.pipe import enlarge, write_whole
 from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING
 from checkpointd.stream.records import RecordType, split_records
 from checkpointd.stream.writer import record
@@ -42,6 +42,47 @@ if TYPE_CHECKING:
     from checkpointd.util.proc import HostIdentity
 
 log = logging.getLogger(__name__)
+
+
+# -------------------------------------------------------------------- pipe
+# Writes to a pipe so that its reader gets all of it or nothing, whatever kills this process.
+
+
+PIPE_SIZE = 1 << 20  # bytes: the most that an unprivileged process may have
+
+
+def enlarge(pipe: int) -> None:
+    """Let the pipe hold PIPE_SIZE bytes. If the system refuses that, it stays at 64 KiB, which is slower and works."""
+    with suppress(OSError):
+        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_SIZE)
+
+
+def write_whole(pipe: int, data: Octets) -> None:
+    """Write `data` to an empty pipe in one step. Raises HypervisorError if the pipe is too small, and BrokenPipeError
+    if nobody reads it any more; it gets nothing then.
+
+    A write of more than PIPE_BUF bytes may end early, because of a signal or for want of memory. So the data goes into
+    a pipe of our own first. From there splice() moves it, page by page, under the locks of both pipes. As long as there
+    is room, the kernel allocates nothing meanwhile, and looks at no signal.
+    """
+    source, sink = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+    try:
+        enlarge(sink)
+        room = min(fcntl.fcntl(end, fcntl.F_GETPIPE_SZ) for end in (sink, pipe))
+        if len(data) > room:
+            raise HypervisorError(
+                f"the end of an epoch has {len(data)} bytes, with the state of the guest's device model, and a pipe "
+                f"holds {room}: run the secondary as root, or raise the system's limit fs.pipe-user-pages-soft"
+            )
+        if os.write(sink, data) < len(data):
+            raise HypervisorError(f"the kernel has no memory for the {len(data)} bytes that end an epoch")
+        moved = os.splice(source, pipe, len(data))
+        assert moved == len(data), "there was room"
+    finally:
+        os.close(source)
+        os.close(sink)
+
+
 T = TypeVar("T")
 
 COMMAND = ("xl", "migrate-receive", "-r")
@@ -109,7 +150,7 @@ class XlReceiver:
     nothing run. So the death of this process, which closes the pipe, leaves a paused domain behind.
 
     Whole epochs only (invariant 2): the records from CHECKPOINT to CHECKPOINT_END, with the state of the guest's device
-    model between them, get into the pipe wholly or not at all, whatever kills this process (pipe.py).
+    model between them, get into the pipe wholly or not at all, whatever kills this process (receiver.py).
     """
 
     def __init__(

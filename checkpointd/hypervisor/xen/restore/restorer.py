@@ -20,7 +20,7 @@ from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MOST_ROUNDS, Feed
 from checkpointd.hypervisor.xen.restore.orphans import Claim, CrashRecovery, IncomingNotes
 from checkpointd.hypervisor.xen.restore.receiver import LAST_WORDS, Limits, XlReceiver
-from checkpointd.hypervisor.xen.toolstack import needs, requirements
+from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, StateError
 
@@ -186,7 +186,7 @@ class XlRestorer:
         """Say why xl could not start the guest here; "": it could. Xl gives the guest memory of Xen's, not of dom0's,
         so `in_memory` does not matter.
         """
-        return needs.trouble(str(info.config["xl"]), self._allowed)
+        return requirements.trouble(str(info.config["xl"]), self._allowed)
 
     def unverified(self, info: DomainInfo) -> list[str]:
         return requirements.unverified(str(info.config["xl"]))

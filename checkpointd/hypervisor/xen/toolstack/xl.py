@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.disks.config import is_ours
-from checkpointd.hypervisor.xen.eligibility import Build
-from checkpointd.hypervisor.xen.supported_settings import unsupported
+from checkpointd.hypervisor.xen.eligibility import Build, unsupported
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 
 if TYPE_CHECKING:

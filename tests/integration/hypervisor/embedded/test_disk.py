@@ -20,7 +20,7 @@ from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until
-from tests.support.rigs.adapters import Table
+from tests.support.rigs.backends import Table
 from tests.support.rigs.embedded_guests import capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 

@@ -17,10 +17,9 @@ from typing import Final
 
 import pytest
 
-from checkpointd.hypervisor.xen.lib import check, ffi, lib, open_libs
-from checkpointd.hypervisor.xen.shutdown_reason import end_of
+from checkpointd.hypervisor.xen.lib import check, end_of, ffi, lib, open_libs
 from tests.support.lab.guests import TSC
-from tests.support.rigs.adapters import XTAB
+from tests.support.rigs.backends import XTAB
 from tests.support.rigs.bare_engine import LIMIT, MIB, PAGE, Engine, Truth
 
 MEMORY, LESS = 160, 120  # MiB; Debian's kernel lives in the latter, with room for the load

@@ -20,10 +20,10 @@ from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen import eligibility, inspection, versions
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
 from checkpointd.hypervisor.xen import lib as xen
+from checkpointd.hypervisor.xen.domain import Throttle
 from checkpointd.hypervisor.xen.recovery import cleanup as releases
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
-from checkpointd.hypervisor.xen.throttle import Throttle
 from checkpointd.hypervisor.xen.toolstack import migration_detect, xl
 from checkpointd.native import Mappings
 from checkpointd.secondary.admission import Admission

@@ -23,7 +23,7 @@ from checkpointd.util.errors import UnfitError
 from tests.support.fakes.dom0 import UUID, Attached, Dom0
 from tests.support.fakes.libxen import DOMID
 from tests.support.processes import TIMEOUT, until
-from tests.support.rigs.adapters import Table
+from tests.support.rigs.backends import Table
 from tests.support.rigs.network import CLIENT, Network, attach_program, network
 
 T = TypeVar("T")

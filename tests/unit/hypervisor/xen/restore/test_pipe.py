@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import pytest
 
-from checkpointd.hypervisor.xen.restore.pipe import PIPE_SIZE, enlarge, write_whole
+from checkpointd.hypervisor.xen.restore.receiver import PIPE_SIZE, enlarge, write_whole
 from checkpointd.util.errors import HypervisorError
 
 SIZE = PIPE_SIZE - 5  # bytes: all pages of the pipe, and the last one not full

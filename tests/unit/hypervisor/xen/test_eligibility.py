@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.xen.eligibility import reasons, reconnects
-from checkpointd.hypervisor.xen.supported_settings import unsupported
+from checkpointd.hypervisor.xen.eligibility import reasons, reconnects, unsupported
 from checkpointd.hypervisor.xen.toolstack.xl import Configuration
 from tests.support import DATA
 

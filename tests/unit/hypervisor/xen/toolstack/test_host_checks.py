@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.xen.toolstack import needs
+from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.util.errors import HypervisorError, UsageError
 from tests.support.fakes.scripts import script
 
@@ -16,22 +16,24 @@ CONFIG: dict[str, Any] = {"c_info": {"type": "pvh"}, "b_info": {"kernel": "/boot
 
 
 def lacking(config: object, root: Path) -> list[str]:
-    return needs.lacking(json.dumps(config), str(root))
+    return requirements.missing(json.dumps(config), str(root))
 
 
 def test_emulator_installed_returns_its_version(tmp_path: Path) -> None:
-    assert needs.emulator(str(tmp_path)) == ""
+    assert requirements.emulator(str(tmp_path)) == ""
     (tmp_path / "usr/libexec").mkdir(parents=True)
     script(tmp_path / "usr/libexec/xen-qemu-system-i386", "echo 'QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)'")
-    assert needs.emulator(str(tmp_path)) == "7.2.22"
+    assert requirements.emulator(str(tmp_path)) == "7.2.22"
 
 
 def test_readiness_device_model_not_allowed_is_not_executed(tmp_path: Path) -> None:
     script(tmp_path / "qemu", f"touch {tmp_path}/executed")
     config = json.dumps({"c_info": {"type": "hvm"}, "b_info": {"device_model": "/qemu"}})
-    assert "device_model_override=/qemu" in needs.trouble(config, root=str(tmp_path))
+    assert "device_model_override=/qemu" in requirements.trouble(config, root=str(tmp_path))
     assert not (tmp_path / "executed").exists()
-    assert "allow-guest-settings" not in needs.trouble(config, ["device_model_override=/qemu"], root=str(tmp_path))
+    assert "allow-guest-settings" not in requirements.trouble(
+        config, ["device_model_override=/qemu"], root=str(tmp_path)
+    )
     assert (tmp_path / "executed").exists()
 
 
@@ -42,7 +44,7 @@ def test_what_a_boot_loader_finds_in_the_guests_disk_is_not_looked_for(tmp_path:
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"b_info": 1}', '{"disks": [1]}', "[" * 100_000])
 def test_of_what_is_no_configuration_nothing_is_missing(tmp_path: Path, text: str) -> None:
-    assert needs.lacking(text, str(tmp_path)) == []
+    assert requirements.missing(text, str(tmp_path)) == []
 
 
 def test_a_file_that_cannot_be_looked_at_is_not_there(tmp_path: Path) -> None:
@@ -78,29 +80,29 @@ def test_where_xl_takes_memory_from_dom0_nobody_stands_by(
     (tmp_path / "etc/xen/xl.conf").write_text(f"{settings}\nlockfile=1\n")
     program = script(tmp_path / "xl", f"[ \"$*\" = 'info xen_commandline' ] && echo '{line}'")
     if fixed:
-        needs.require_fixed_dom0(xl=program, root=str(tmp_path))
+        requirements.require_fixed_dom0(xl=program, root=str(tmp_path))
     else:
         with pytest.raises(UsageError, match="dom0_mem=SIZE"):
-            needs.require_fixed_dom0(xl=program, root=str(tmp_path))
+            requirements.require_fixed_dom0(xl=program, root=str(tmp_path))
 
 
 def test_an_xl_that_does_not_answer_is_no_verdict(tmp_path: Path) -> None:
     with pytest.raises(HypervisorError, match="xenstored is not there"):
-        needs.require_fixed_dom0(
+        requirements.require_fixed_dom0(
             xl=script(tmp_path / "xl", "echo 'xenstored is not there' >&2; exit 1"), root=str(tmp_path)
         )
 
 
 def test_a_toolstack_that_is_gone_is_told_before_a_failover(tmp_path: Path) -> None:
     xl, root = tmp_path / "xl", str(tmp_path)
-    assert "cannot run xl" in needs.trouble("{}", xl=str(xl), root=root)
+    assert "cannot run xl" in requirements.trouble("{}", xl=str(xl), root=root)
     script(xl, "echo 'libxenlight.so.4.17: cannot open shared object file' >&2; exit 127")
-    assert "libxenlight.so.4.17" in needs.trouble("{}", xl=str(xl), root=root)
+    assert "libxenlight.so.4.17" in requirements.trouble("{}", xl=str(xl), root=root)
     script(xl, "[ \"$*\" = 'list 0' ]")
-    assert needs.trouble("{}", xl=str(xl), root=root) == ""
-    assert "/boot/guest" in needs.trouble(json.dumps(CONFIG), xl=str(xl), root=root)
+    assert requirements.trouble("{}", xl=str(xl), root=root) == ""
+    assert "/boot/guest" in requirements.trouble(json.dumps(CONFIG), xl=str(xl), root=root)
 
 
 @pytest.mark.parametrize(("config", "has"), [('{"nics": [{"devid": 0}]}', True), ('{"nics": []}', False), ("{", False)])
 def test_a_guest_without_a_network_is_announced_to_none(config: str, *, has: bool) -> None:
-    assert needs.has_network(config) == has
+    assert requirements.has_network(config) == has

@@ -13,8 +13,7 @@ import pytest
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.lib import ffi, lib
-from checkpointd.hypervisor.xen.shutdown_reason import end_of
+from checkpointd.hypervisor.xen.lib import end_of, ffi, lib
 from checkpointd.hypervisor.xen.toolstack import xl
 from checkpointd.net.null import UntouchedOutput
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
