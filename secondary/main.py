@@ -26,7 +26,7 @@ def run_secondary(options: SecondaryOptions) -> int:
     """Stand by for any number of guests until SIGTERM or SIGINT. Return the exit code."""
     from checkpointd.daemon.metrics import SecondaryMetrics
     from checkpointd.ha.failover_log import Activations
-    from checkpointd.secondary.machine import State
+    from checkpointd.secondary.machine import SecondaryState
     from checkpointd.secondary.service import SecondaryService
 
     with ExitStack() as stack:
@@ -44,7 +44,7 @@ def run_secondary(options: SecondaryOptions) -> int:
         stack.enter_context(DaemonLock(options.state_dir))
         context = new_context()
         stack.callback(context.term)
-        metrics = SecondaryMetrics(list(State))
+        metrics = SecondaryMetrics(list(SecondaryState))
         metrics.follow_logs(lambda: writer.lost)
         service = SecondaryService(options, hypervisor, keys=_acceptor_keys(options), context=context, metrics=metrics)
         stack.callback(service.close)  # before context.term(), which waits for every socket

@@ -15,9 +15,9 @@ from checkpointd.ha.fencing.command import FenceCheck, unusable, whom
 from checkpointd.ha.ownership import Source
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
 from checkpointd.net import shared_link
-from checkpointd.secondary.fences import Way, way_to_fence
-from checkpointd.secondary.guest.consent import Consent
-from checkpointd.secondary.replica import DISK_LEFT
+from checkpointd.secondary.guest.fencer import FenceMethod, fence_method
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
+from checkpointd.secondary.replica import DISK_RESERVE
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError, HypervisorError, SplitBrainError
 from checkpointd.wire.preflight import UNSAFE, UNTESTED, UNUSABLE, Checked, hex_words
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class Preflights:
+class PreflightResponder:
     """Answers one preflight at a time, on a thread of its own, because a file system that hangs must not hold up the
     guests that are protected. Whoever asks meanwhile gets no answer.
     """
@@ -117,7 +117,7 @@ def answer(
         memory_free=capacity.memory_free,
         guest_memory_free=capacity.guest_memory_free,
         image=options.image,
-        disk_free=max(0, _free(options.image_dir) - DISK_LEFT) if options.image_dir else 0,
+        disk_free=max(0, _free(options.image_dir) - DISK_RESERVE) if options.image_dir else 0,
         epoch_memory=options.epoch_memory,
         cpu_features=hex_words(capacity.cpu.features),
         cpu_leaves=hex_words(capacity.cpu.leaves),
@@ -148,7 +148,7 @@ def _overwrite(
     host = HostIdentity(check.boot_id, 0, 0)
     info = DomainInfo(check.uuid, 0, check.name, 0, 0, hypervisor.name, host, {"xl": check.config or "{}"}, check.disks)
     try:
-        Consent(hypervisor.records(options.state_dir), hypervisor, check.uuid).check(info, source, held)
+        OverwriteCheck(hypervisor.records(options.state_dir), hypervisor, check.uuid).check(info, source, held)
     except SplitBrainError as error:
         return str(error), ""
     except CheckpointdError as error:
@@ -185,12 +185,12 @@ def _free(directory: Path) -> int:
 
 def _fence(check: Check, options: SecondaryOptions, hypervisor: Hypervisor, address: str) -> str:
     """Say what would stop the old guest, and whether that works; "": nothing would."""
-    match way_to_fence(options, hypervisor, check.boot_id):
-        case Way.NONE_WANTED:
+    match fence_method(options, hypervisor, check.boot_id):
+        case FenceMethod.NONE_WANTED:
             return f"{UNSAFE}: nothing stops the old guest (--unsafe-no-fencing): both may run"
-        case Way.PROCESS:
+        case FenceMethod.PROCESS:
             return "the guest's process is stopped, on this machine"
-        case Way.COMMAND:
+        case FenceMethod.COMMAND:
             assert options.fence_command is not None, "it is the way"
             name = options.fence_command[0]
             if trouble := unusable("--fence-command", options.fence_command):
@@ -201,5 +201,5 @@ def _fence(check: Check, options: SecondaryOptions, hypervisor: Hypervisor, addr
             if trouble := FenceCheck(options.fence_check, environment).run():
                 return f"{UNUSABLE}: {trouble}"
             return f"the command {name}; {options.fence_check[0]} says that it would work"
-        case Way.NO_WAY:
+        case FenceMethod.NO_WAY:
             return ""

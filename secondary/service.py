@@ -24,17 +24,16 @@ from checkpointd.ha import arbiter
 from checkpointd.ha.failover_log import Activations
 from checkpointd.ha.fencing.windows import uptime_ns
 from checkpointd.ha.ownership import Source
-from checkpointd.secondary.admission import Admission, refusal_code
+from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.fences import ended_by_fence, fence_of
-from checkpointd.secondary.guest.consent import Consent
-from checkpointd.secondary.guest.context import Limits, SharedServices
-from checkpointd.secondary.guest.driver import Driver
-from checkpointd.secondary.machine import ACTIVATED, State
-from checkpointd.secondary.preflight import Preflights
-from checkpointd.secondary.presence import Presence
+from checkpointd.secondary.guest.context import DriverConfig, DriverContext
+from checkpointd.secondary.guest.driver import GuestDriver
+from checkpointd.secondary.guest.fencer import create_fence, fence_scope
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
+from checkpointd.secondary.machine import PROMOTED, SecondaryState
+from checkpointd.secondary.preflight import PreflightResponder
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.secondary.replica.export import ImageKeeper
+from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.util import failpoints
 from checkpointd.util.domain import identity_of
@@ -103,10 +102,10 @@ class SecondaryService:
         self._clock = clock
         self._budget = Budget(options.epoch_memory)
         self._activations = Activations(records)
-        self._presence = Presence(hypervisor, clock)
+        self._presence = LocalDomains(hypervisor, clock)
         self._admission = Admission(hypervisor, in_memory=options.image == "memory")
-        self._keeper = ImageKeeper(options.keep_images) if options.keep_images else None
-        self._drivers: dict[str, Driver] = {}  # by UUID
+        self._keeper = ImageExporter(options.keep_images) if options.keep_images else None
+        self._drivers: dict[str, GuestDriver] = {}  # by UUID
         self._dropped: Counter[str] = Counter()  # messages of sessions that are not here, counted by kind
         self._stopping = False  # set by stop()
         self._releasing = False  # release() waits for the acceptor's thread, which must not end meanwhile
@@ -114,8 +113,8 @@ class SecondaryService:
         # By UUID: HELLOs that wait until the hypervisor can tell whether the guest runs here. Each tick tries again.
         self._unanswered: dict[str, tuple[Peer, messages.Hello]] = {}
         tick_ns = min(TICK_NS, options.silence // TICKS_IN_SILENCE)
-        self._around = SharedServices(
-            limits=Limits(
+        self._around = DriverContext(
+            limits=DriverConfig(
                 silence_ns=options.silence,
                 engine_restart_ns=options.engine_restart,
                 stuck_ns=STUCK_NS,
@@ -126,7 +125,7 @@ class SecondaryService:
             budget=self._budget,
             records=records,
             activations=self._activations,
-            make_fence=make_fence or (lambda info, address: fence_of(options, hypervisor, info, address)),
+            make_fence=make_fence or (lambda info, address: create_fence(options, hypervisor, info, address)),
             identity=identify(),
             clock=clock,
             image_exists=self._image_exists,
@@ -154,7 +153,7 @@ class SecondaryService:
             on_tick=self._tick,
             tick_s=tick_ns / NS,
         )
-        self._preflights = Preflights(options, hypervisor, self._acceptor)
+        self._preflights = PreflightResponder(options, hypervisor, self._acceptor)
         with ExitStack() as undo:
             undo.callback(self.close)
             self._take_up(records.records())
@@ -168,7 +167,9 @@ class SecondaryService:
         names = self._presence.names() if any(record.promoted for record in shown) else {}
         last = history.last_of("secondary", self._options.state_dir) if shown else {}
         for record in records:
-            Consent(self._records, self._hypervisor, record.uuid).end()  # no replica of memory outlives its process
+            OverwriteCheck(
+                self._records, self._hypervisor, record.uuid
+            ).end()  # no replica of memory outlives its process
         for record in shown:
             name = names.get(record.uuid) or record.name or (record.activation.name if record.activation else "")
             self._add(record, name, record.activation, last.get(record.uuid)).recall_disks(record)
@@ -314,7 +315,8 @@ class SecondaryService:
             record,
             Source(request.generations, request.domain),
             running=running is not False,
-            replica=driver is not None and (driver.machine.has_replica or driver.machine.state is State.ACTIVATING),
+            replica=driver is not None
+            and (driver.machine.has_replica or driver.machine.state is SecondaryState.PROMOTING),
         )
         reply = messages.StartReply(refusal.reason, refusal.text) if refusal else messages.StartReply()
         send = partial(self._acceptor.send, peer, reply, session=header.session, term=header.term)
@@ -333,12 +335,12 @@ class SecondaryService:
         refused = messages.Refused(header.session, term, "active", driver.machine.reason)
         self._acceptor.send(peer, refused, session=header.session, term=term)
 
-    def _came_back(self, driver: Driver, header: Header) -> bool:
+    def _came_back(self, driver: GuestDriver, header: Header) -> bool:
         """Return whether the guest no longer runs on this host, and the message is of a later engine than the one from
         which the guest was taken over.
         """
         machine = driver.machine
-        left = machine.state in ACTIVATED and machine.session.number != header.session
+        left = machine.state in PROMOTED and machine.session.number != header.session
         return left and not self._lives_beside(driver.uuid, told=True)
 
     def _bulk(self, peer: Peer, header: Header, payload: memoryview) -> None:
@@ -348,7 +350,7 @@ class SecondaryService:
             return
         driver.bulk(peer, header, payload)
 
-    def _of(self, peer: Peer, header: Header) -> Driver | None:
+    def _of(self, peer: Peer, header: Header) -> GuestDriver | None:
         """Return the driver whose session this message belongs to, if this peer has opened that session."""
         for driver in self._drivers.values():
             if driver.callers.owns(peer.key, header.session, header.term):
@@ -359,7 +361,9 @@ class SecondaryService:
         uuid = hello.info.uuid
         again = self._unanswered.pop(uuid, None) is not None
         driver = self._drivers.get(uuid)
-        if self._stopping and (driver is None or driver.machine.state in (State.WAITING, State.RETIRED)):
+        if self._stopping and (
+            driver is None or driver.machine.state in (SecondaryState.WAITING, SecondaryState.INVALIDATED)
+        ):
             if driver is not None:
                 driver.parting.followed = True
             return  # the next secondary will answer
@@ -381,11 +385,15 @@ class SecondaryService:
         self._metrics.name(uuid, hello.info.name)
         driver.hello(peer, hello, record, guest_here=here)
 
-    def _is_elsewhere_on_this_host(self, driver: Driver | None, info: DomainInfo, *, told: bool) -> bool | None:
+    def _is_elsewhere_on_this_host(self, driver: GuestDriver | None, info: DomainInfo, *, told: bool) -> bool | None:
         """Return whether a guest that asks for protection runs on this host in another domain; None: the hypervisor
         cannot tell yet. Nobody looks for a guest that has a session or a replica here.
         """
-        if driver and not driver.machine.taken_over and driver.machine.state not in (State.WAITING, State.RETIRED):
+        if (
+            driver
+            and not driver.machine.taken_over
+            and driver.machine.state not in (SecondaryState.WAITING, SecondaryState.INVALIDATED)
+        ):
             return False
         return self._lives_beside(info.uuid, identity_of(info), told=told)
 
@@ -393,7 +401,7 @@ class SecondaryService:
         """Return when an engine of another guest spoke last that a fence of the guest `but`, on `host`, would end, too.
         None: none has spoken within this share of the silence by which an engine counts as lost.
         """
-        ends = ended_by_fence(self._options, self._hypervisor, host)
+        ends = fence_scope(self._options, self._hypervisor, host)
         spoke = [driver.signs.spoke_from(ends, within) for uuid, driver in self._drivers.items() if uuid != but]
         return max((ns for ns in spoke if ns is not None), default=None)
 
@@ -401,11 +409,11 @@ class SecondaryService:
         """Return the last contact and the turns with an engine that may have this host switched off, and that a fence
         of the guest `but`, on `host`, would end, too. None: there is no such engine. From any thread.
         """
-        ends = ended_by_fence(self._options, self._hypervisor, host)
+        ends = fence_scope(self._options, self._hypervisor, host)
         found = [driver.signs.turns_with(ends) for uuid, driver in list(self._drivers.items()) if uuid != but]
         return max((known for known in found if known), key=lambda known: known[0].latest_ns, default=None)
 
-    def _pages_of_others(self, driver: Driver | None, info: DomainInfo) -> int:
+    def _pages_of_others(self, driver: GuestDriver | None, info: DomainInfo) -> int:
         """Count the pages of the replicas beside which this guest's must fit.
 
         0 for a guest whose replica has its place already, and for one that this side has taken over: its driver must be
@@ -417,7 +425,7 @@ class SecondaryService:
 
     def _add(
         self, record: Ownership, name: str = "", left: Activation | None = None, last: Change | None = None
-    ) -> Driver:
+    ) -> GuestDriver:
         """Make the driver of a guest. `name`: the guest's, if it is known before its primary says it. `left`: the
         guest's activation that an earlier process did not finish. `last`: the guest's last change of state in that
         process.
@@ -435,7 +443,7 @@ class SecondaryService:
                 self._hypervisor.volumes,
                 undo_limit=self._options.disk_undo_log,
             ),
-            Consent(self._records, self._hypervisor, record.uuid),
+            OverwriteCheck(self._records, self._hypervisor, record.uuid),
             image_dir=self._options.image_dir,
             keeper=self._keeper,
             clock=self._clock,
@@ -443,11 +451,11 @@ class SecondaryService:
         if name:
             self._metrics.name(record.uuid, name)
         metrics = self._metrics.domain(record.uuid)
-        driver = Driver(record, self._around, self._acceptor, worker, metrics, left, last, name)
+        driver = GuestDriver(record, self._around, self._acceptor, worker, metrics, left, last, name)
         self._drivers[record.uuid] = driver
         return driver
 
-    def _take_in(self, record: Ownership) -> Driver:
+    def _take_in(self, record: Ownership) -> GuestDriver:
         """Make the driver of one more guest. If there are too many, first close those whose protection is over and
         whose engine is silent. Raises CheckpointdError if there is no room.
         """
@@ -468,7 +476,7 @@ class SecondaryService:
         See Presence.lives_beside().
         """
         driver = self._drivers.get(uuid)
-        activated = driver is not None and driver.machine.state is State.ACTIVE
+        activated = driver is not None and driver.machine.state is SecondaryState.ACTIVE
         return self._presence.lives_beside(uuid, asks, activated=activated, told=told)
 
     def _image_exists(self, uuid: str) -> bool:
@@ -511,7 +519,7 @@ class SecondaryService:
         self._metrics.strangers_denied(self._acceptor.denied)
 
 
-def _close_all(drivers: list[Driver]) -> None:
+def _close_all(drivers: list[GuestDriver]) -> None:
     """Close several drivers at a time, because each may wait for an xl to die."""
     if not drivers:
         return

@@ -223,7 +223,7 @@ def of_disks(domain: dict[str, Any]) -> Iterator[str]:
     if disks.get("state") == "copying":
         yield from of_undo_log(disks)
     # Volumes that were handed over are the guest's as long as it runs, and stale once it runs elsewhere.
-    kept = ("whole", "handed-over") if domain.get("state") in ("failed", "unfinished") else ("whole",)
+    kept = ("whole", "handed-over") if domain.get("state") in ("failed", "failover-interrupted") else ("whole",)
     if disks.get("state") in kept and disks["time"] and domain.get("committed_epoch") is None:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(disks["time"]))
         yield f"its disks are here as they were at epoch {disks['epoch']}, about {when} UTC"

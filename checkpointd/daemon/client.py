@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 ASKED_AT_ONCE = 8  # an answer takes milliseconds, and a daemon that hangs must not hide the others
 
 # States of a guest whose protection is over, or has not begun.
-OVER = ("waiting", "retired", "ended", "over")
+OVER = ("waiting", "invalidated", "ended", "over")
 
 
 def gather(run_dir: Path) -> list[Daemon]:

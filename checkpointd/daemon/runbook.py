@@ -10,7 +10,7 @@ from pathlib import Path
 
 FILE = Path(__file__).parents[1] / "runbook.md"  # a link in the checkout, and a file once installed
 # States in which somebody has to look after a guest. The others are well, or pass by themselves.
-TROUBLE = frozenset({"holding", "unprotected", "engine-lost", "active", "ended", "failed", "unfinished"})
+TROUBLE = frozenset({"holding", "unprotected", "engine-lost", "active", "ended", "failed", "failover-interrupted"})
 
 
 def advice(state: str) -> str:

@@ -77,8 +77,8 @@ groups:
         # Failures are tried again each second, so that the state of a moment says little. Also a guest whose activation a
         # secondary died in: nobody runs it, and nobody else says so.
         expr: >-
-          max by (domain, uuid, instance) (max_over_time(checkpointd_state{checkpointd_state=~"failed|unfinished"}[1m])) == 1
-          and on (uuid, instance) checkpointd_state{checkpointd_state=~"fencing|activating|failed|unfinished"} == 1
+          max by (domain, uuid, instance) (max_over_time(checkpointd_state{checkpointd_state=~"failed|failover-interrupted"}[1m])) == 1
+          and on (uuid, instance) checkpointd_state{checkpointd_state=~"fencing|promoting|failed|failover-interrupted"} == 1
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#the-standby-does-not-start-the-guest"
@@ -123,7 +123,7 @@ groups:
       - alert: CheckpointdProtectionEnded
         # The standby says so: the primary is no more. For an hour, since the end of a guest may be meant.
         expr: >-
-          checkpointd_state{checkpointd_state="retired"} == 1
+          checkpointd_state{checkpointd_state="invalidated"} == 1
           and on (uuid, instance) max_over_time(checkpointd_state{checkpointd_state="standby"}[1h]) == 1
           unless on (uuid) checkpointd_state{role="primary"}
         for: 2m

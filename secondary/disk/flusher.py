@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.secondary.guest.jobs import Jobs
+    from checkpointd.secondary.guest.jobs import JobThread
     from checkpointd.wire.frames import Digester
     from checkpointd.wire.messages import RegionsWanted
 
@@ -24,7 +24,7 @@ class Syncing:
     """Calls GuestDisks.sync() whenever the last call has ended. Used by the acceptor's thread."""
 
     def __init__(
-        self, disks: GuestDisks, jobs: Jobs, *, synced: Callable[[], None], alarm: Callable[[str], None]
+        self, disks: GuestDisks, jobs: JobThread, *, synced: Callable[[], None], alarm: Callable[[str], None]
     ) -> None:
         """`jobs` do nothing else. `synced` is called after each sync that went well. `alarm` gets a new trouble."""
         self._disks = disks

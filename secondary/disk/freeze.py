@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.secondary.guest.jobs import Jobs
+    from checkpointd.secondary.guest.jobs import JobThread
 
 MAX_TIMEOUT_NS: Final = 300_000_000_000  # snapshots take seconds, and the volumes fall behind the guest meanwhile
 LEASE_NS: Final = 5_000_000_000  # a client that has not renewed its freeze for this long has died
@@ -37,7 +37,7 @@ class Freezer:
     """The freeze of one guest's volumes. The thread that serves the control socket calls all methods except holds()."""
 
     def __init__(
-        self, disks: GuestDisks, jobs: Jobs, post: Callable[[Callable[[], None]], None], clock: Callable[[], int]
+        self, disks: GuestDisks, jobs: JobThread, post: Callable[[Callable[[], None]], None], clock: Callable[[], int]
     ) -> None:
         """`jobs`: the disks thread. `post` calls a function on the acceptor's thread. `clock` returns ns."""
         self._disks = disks

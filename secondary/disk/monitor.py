@@ -5,13 +5,13 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.secondary.guest.jobs import nothing
+from checkpointd.secondary.guest.jobs import ignore_result
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.secondary.guest.jobs import Jobs
+    from checkpointd.secondary.guest.jobs import JobThread
 
 INTERVAL_NS: Final = 2_000_000_000  # between two checks, each of which reads up to 18 sectors of a disk
 # s; the check before a fence waits for the batch in progress. After this time the attempt fails, and is repeated.
@@ -21,7 +21,7 @@ FENCE_TIMEOUT: Final = 5.0
 class VolumeMonitor:
     """Runs GuestDisks.verify() on the disks thread: periodically, and before the old host is fenced."""
 
-    def __init__(self, disks: GuestDisks, jobs: Jobs, changed: Callable[[str], None]) -> None:
+    def __init__(self, disks: GuestDisks, jobs: JobThread, changed: Callable[[str], None]) -> None:
         """`jobs`: the disks thread. `changed` is called on the acceptor's thread with the result of each periodic check
         that fails.
         """
@@ -56,7 +56,7 @@ class VolumeMonitor:
             return str(stall)
         if self._fence_check.is_set():
             self._fence_check.clear()
-            self._jobs.do(self._verify_for_fence, nothing)
+            self._jobs.do(self._verify_for_fence, ignore_result)
         if not self._fence_check.wait(FENCE_TIMEOUT):
             return f"the check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s"
         return self._fence_result

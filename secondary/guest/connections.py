@@ -17,19 +17,19 @@ if TYPE_CHECKING:
 
     from checkpointd.ha.ownership import Ownership
     from checkpointd.secondary.guest.context import Link
-    from checkpointd.secondary.machine import Standby
+    from checkpointd.secondary.machine import SecondaryMachine
     from checkpointd.wire.peers import Peer
 
 # At most so many HELLOs wait for their answer. The state machine keeps only the last one, and more are a peer's fault.
 OFFERS = 8
 
 
-class Callers:
+class Connections:
     """Knows the connections of one guest's engines, and sends them the answers of its standby. On the acceptor's
     thread, except what watch() returns.
     """
 
-    def __init__(self, machine: Standby, link: Link) -> None:
+    def __init__(self, machine: SecondaryMachine, link: Link) -> None:
         self.peer: Peer | None = None  # the control connection of the session
         self.hello: messages.Hello | None = None  # of the session; None: none has begun
         self._machine = machine

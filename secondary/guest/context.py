@@ -30,7 +30,7 @@ class Link(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class DriverConfig:
     """The limits that each guest's standby keeps to, in ns, and how it starts a guest."""
 
     silence_ns: int
@@ -42,10 +42,10 @@ class Limits:
 
 
 @dataclass(frozen=True, slots=True)
-class SharedServices:
+class DriverContext:
     """Everything that the drivers of all guests share."""
 
-    limits: Limits
+    limits: DriverConfig
     budget: Budget
     records: OwnershipStore
     activations: Activations

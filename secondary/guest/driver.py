@@ -18,17 +18,17 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import Syncing
 from checkpointd.secondary.disk.freeze import Freezer
 from checkpointd.secondary.disk.monitor import VolumeMonitor
-from checkpointd.secondary.guest.connections import Callers
-from checkpointd.secondary.guest.fencer import Authority
-from checkpointd.secondary.guest.jobs import Jobs, nothing
-from checkpointd.secondary.guest.liveness import LifeSigns
-from checkpointd.secondary.guest.monitor import Rehearsal
+from checkpointd.secondary.guest.connections import Connections
+from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.secondary.guest.jobs import JobThread, ignore_result
+from checkpointd.secondary.guest.liveness import PeerLiveness
+from checkpointd.secondary.guest.monitor import FailoverMonitor
 from checkpointd.secondary.guest.shutdown import Parting
-from checkpointd.secondary.guest.status import Story
-from checkpointd.secondary.machine import ACTIVATED, LONG_SILENCE_NS, Policy, Standby, State
+from checkpointd.secondary.guest.status import GuestReporter
+from checkpointd.secondary.machine import MAX_UNREACHABLE_NS, PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.receive.receiver import Intake
-from checkpointd.secondary.replica.digests import DigestAnswer
+from checkpointd.secondary.receive.receiver import EpochReceiver
+from checkpointd.secondary.replica.digests import DigestSender
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError, VolumeError
 from checkpointd.wire import messages
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from checkpointd.daemon.history import Change
     from checkpointd.daemon.metrics import StandbyMetrics
     from checkpointd.ha.ownership import Activation, Ownership
-    from checkpointd.secondary.guest.context import Link, SharedServices
+    from checkpointd.secondary.guest.context import DriverContext, Link
     from checkpointd.secondary.replica.worker import ReplicaWorker
     from checkpointd.wire.frames import Octets
     from checkpointd.wire.peers import Peer, Sent
@@ -51,18 +51,21 @@ log = logging.getLogger(__name__)
 # ns; the hypervisor is asked so often whether a guest that was activated still runs here.
 SEEN_NS = 1_000_000_000
 EVENTS_TOLD = 20  # an alarm that shows a bug in checkpointd comes into the log with so many of the last events
-LOOKED_AT = (State.SYNCING, State.STANDBY)  # states in which the needs of a failover are tried beforehand
+LOOKED_AT = (
+    SecondaryState.SYNCING,
+    SecondaryState.STANDBY,
+)  # states in which the needs of a failover are tried beforehand
 # States in which nothing is amiss, also if there is nothing to protect.
-READY = (State.WAITING, State.STANDBY, *ACTIVATED, State.RETIRED)
+READY = (SecondaryState.WAITING, SecondaryState.STANDBY, *PROMOTED, SecondaryState.INVALIDATED)
 
 
-class Driver:
+class GuestDriver:
     """Connects one guest's state machine with the network, the replica, the fence and the metrics."""
 
     def __init__(
         self,
         record: Ownership,
-        around: SharedServices,
+        around: DriverContext,
         link: Link,
         worker: ReplicaWorker,
         metrics: StandbyMetrics,
@@ -75,22 +78,22 @@ class Driver:
         """
         limits = around.limits
         self.uuid = record.uuid
-        self.machine = Standby(Policy(limits.engine_restart_ns, limits.fence_timeout_ns), record, left)
-        self.story = Story(self.uuid, self.machine, name, left, last)
-        self.signs = LifeSigns(self.uuid, self.machine, around)
-        self.callers = Callers(self.machine, link)
+        self.machine = SecondaryMachine(FailoverPolicy(limits.engine_restart_ns, limits.fence_timeout_ns), record, left)
+        self.story = GuestReporter(self.uuid, self.machine, name, left, last)
+        self.signs = PeerLiveness(self.uuid, self.machine, around)
+        self.callers = Connections(self.machine, link)
         self._around = around
         self._paused = limits.activate_paused
         self._link = link
         self._worker = worker
         self._metrics = metrics
-        self._replica_jobs = Jobs(f"replica-{self.uuid[:8]}", link.post)
-        self._authority_jobs = Jobs(f"authority-{self.uuid[:8]}", link.post)
-        self._disk_jobs = Jobs(f"disks-{self.uuid[:8]}", link.post)
-        self._authority = Authority(
+        self._replica_jobs = JobThread(f"replica-{self.uuid[:8]}", link.post)
+        self._authority_jobs = JobThread(f"authority-{self.uuid[:8]}", link.post)
+        self._disk_jobs = JobThread(f"disks-{self.uuid[:8]}", link.post)
+        self._authority = Fencer(
             self.uuid, around.activations, around.make_fence, limits.fence_timeout_ns / 1e9, around.clock
         )
-        self._rehearsal = Rehearsal(
+        self._rehearsal = FailoverMonitor(
             f"look-{self.uuid[:8]}",
             self._authority,
             worker,
@@ -99,7 +102,7 @@ class Driver:
             clock=around.clock,
             tell=self._rehearsed,
         )
-        self._intake = Intake(
+        self._intake = EpochReceiver(
             self.machine,
             worker,
             self._replica_jobs,
@@ -119,7 +122,7 @@ class Driver:
         self._late: dict[type[ev.Instruction], ev.Instruction] | None = None
         # The volumes may lack what the guest, which has ended in order, wrote last. Its engine waits for that.
         self._owes_disks = False
-        self._digests: DigestAnswer | None = None  # the answer to the session's last DIGESTS_WANTED
+        self._digests: DigestSender | None = None  # the answer to the session's last DIGESTS_WANTED
         self._alarm = ""  # text of the last alarm, for status
         self._seen_at: int | None = 0  # ns; when to look again whether the guest runs here. None: a look is under way
         self._cause = "silence"  # why the next activation would come, for the metrics
@@ -137,7 +140,7 @@ class Driver:
             self.signs.hear()
         event = self.callers.ask(peer, hello, record, guest_here=guest_here)
         stall = self._worker.disks.stall
-        if stall and self.machine.state is State.RETIRED and hello.term == self.machine.term:
+        if stall and self.machine.state is SecondaryState.INVALIDATED and hello.term == self.machine.term:
             self.callers.refuse(hello.session, "storage", str(stall))  # a session would only queue more blocked jobs
         else:
             self.handle(event)
@@ -154,21 +157,21 @@ class Driver:
             self._intake.leave()
             detail = f"the guest is {message.guest}; {message.detail}"
             released = message.guest is messages.LeftGuest.RELEASED
-            self.handle(ev.EngineLostHeard(session, released, detail, self._around.clock()))
+            self.handle(ev.EngineLostReceived(session, released, detail, self._around.clock()))
             return
-        self.handle(ev.Heard(session))
+        self.handle(ev.MessageReceived(session))
         self._intake.heard()
         self._end_stalled_session(session)
         match message:
             case messages.Heartbeat():
                 self._heartbeat(message)
             case messages.Query(epoch, part):
-                self.handle(ev.Queried(session))
+                self.handle(ev.QueryReceived(session))
                 self._intake.query(epoch, part)
             case messages.RegionsWanted():
                 self._tell_regions(message)
             case messages.Retire(reason, keep_pages):
-                self.handle(ev.RetireReceived(session, reason, keep_pages))
+                self.handle(ev.InvalidateReceived(session, reason, keep_pages))
             case messages.End(reason, disks):
                 self.handle(ev.EndReceived(session, reason, disks))
 
@@ -190,7 +193,7 @@ class Driver:
         if detector:
             silent_ns = detector.tick(now_ns)
             stuck_ns = detector.stuck_for(now_ns)
-            if stuck_ns and self.machine.state is not State.ENGINE_LOST:
+            if stuck_ns and self.machine.state is not SecondaryState.ENGINE_LOST:
                 self._raise_alarm(f"the primary is alive and has done nothing for {stuck_ns // 1_000_000} ms")
             self._metrics.peer_connected(not silent_ns)
             if silent_ns:
@@ -199,16 +202,20 @@ class Driver:
         self._tick_disks(now_ns)
         if self._digests:
             self._digests.tick()
-        if self.machine.state in LOOKED_AT and self._rehearsal.look(now_ns) and self.machine.state is State.STANDBY:
+        if (
+            self.machine.state in LOOKED_AT
+            and self._rehearsal.look(now_ns)
+            and self.machine.state is SecondaryState.STANDBY
+        ):
             self._replica_jobs.do(self._worker.sync, self._synced)
-            self._replica_jobs.do(self._worker.prepare, nothing)  # again, if what was prepared has died
-        if self.machine.state in ACTIVATED and self._seen_at is not None and now_ns >= self._seen_at:
+            self._replica_jobs.do(self._worker.prepare, ignore_result)  # again, if what was prepared has died
+        if self.machine.state in PROMOTED and self._seen_at is not None and now_ns >= self._seen_at:
             self._seen_at = None
             self._authority_jobs.do(lambda: self._around.runs_here(self.uuid), self._seen)
-        if silent_ns > LONG_SILENCE_NS and self._worker.in_memory:  # other guests may need its memory
+        if silent_ns > MAX_UNREACHABLE_NS and self._worker.in_memory:  # other guests may need its memory
             self._give_up("nobody has spoken for it since")
         others_ns = None
-        if self.machine.state in (State.ENGINE_LOST, State.FAILED):
+        if self.machine.state in (SecondaryState.ENGINE_LOST, SecondaryState.FAILED):
             others_ns = self.signs.others_ns()
         self.handle(ev.Tick(now_ns, silent_ns, others_ns))
 
@@ -227,26 +234,28 @@ class Driver:
         when a message of the primary arrives: the replica may be dropped only while the primary is alive.
         """
         state, stall = self.machine.state, self._worker.disks.stall
-        if stall and (state is State.SYNCING or (state is State.STANDBY and self._intake.waits_for_sync)):
+        if stall and (
+            state is SecondaryState.SYNCING or (state is SecondaryState.STANDBY and self._intake.waits_for_sync)
+        ):
             self._late = None
-            self.handle(ev.DisksUnfit(session, str(stall), temporary=True))
+            self.handle(ev.DisksUnusable(session, str(stall), temporary=True))
 
     def _volume_changed(self, problem: str) -> None:
-        if self.machine.state in (State.SYNCING, State.STANDBY):
+        if self.machine.state in (SecondaryState.SYNCING, SecondaryState.STANDBY):
             self.handle(ev.ImageLost(problem))
         elif problem not in self._alarm:
             self._raise_alarm(problem)
 
     def _give_up(self, why: str) -> None:
         """Drop the beginning of a copy, if that is all that is here of the guest's memory."""
-        if self.machine.state is State.SYNCING and not self.machine.pending:
+        if self.machine.state is SecondaryState.SYNCING and not self.machine.pending:
             self.handle(ev.ImageLost(f"its first copy broke off, and {why}"))
-        elif self.machine.state is State.RETIRED and self._intake.has_pages:
+        elif self.machine.state is SecondaryState.INVALIDATED and self._intake.has_pages:
             self._intake.drop(keep_pages=False)
 
     # ------------------------------------------------------------ events and instructions
 
-    def handle(self, event: ev.Event) -> None:
+    def handle(self, event: ev.SecondaryEvent) -> None:
         before, trusted = self.machine.state, not self.machine.doubt
         instructions = self.machine.handle(event)
         if trusted and self.machine.doubt:
@@ -260,24 +269,24 @@ class Driver:
             heard = time.time() - (self._around.clock() - detector.spoke_ns) / 1e9 if detector else None
             self._metrics.state(str(after))
             self._around.on_state(self.story.changed(before, heard))
-            if after is State.ENGINE_LOST:
+            if after is SecondaryState.ENGINE_LOST:
                 self._cause = "engine-lost"
-            elif after is State.STANDBY:
+            elif after is SecondaryState.STANDBY:
                 self._cause = "silence"
-                if before is not State.PROBING:
+                if before is not SecondaryState.PROBING:
                     self._rehearsal.hurry()
-            elif before is State.ACTIVATING and after is State.ACTIVE:
+            elif before is SecondaryState.PROMOTING and after is SecondaryState.ACTIVE:
                 self._metrics.failover(self._cause)
                 self._intake.forget()  # the replica became the guest; a partial epoch that came later is worthless
 
     def _perform(self, step: ev.Instruction) -> None:
-        if self._late is not None and isinstance(step, (ev.SendWelcome, ev.SendFullCopyWanted)):
+        if self._late is not None and isinstance(step, (ev.SendHelloAck, ev.SendResyncRequest)):
             self._late[type(step)] = step
             return
         match step:
             case ev.BeginSession(session):
                 self._begin(session)
-            case ev.SendWelcome(session, last_epoch, replica):
+            case ev.SendHelloAck(session, last_epoch, replica):
                 self._welcome(session, last_epoch, replica)
             case ev.SendRefused(session, code, text):
                 self._refuse(session, code, text)
@@ -290,16 +299,16 @@ class Driver:
                 failpoints.point("secondary.after-ack")
             case ev.SendCommitted(epoch, commit_ns, audited):
                 self._send(messages.Committed(epoch, commit_ns, audited))
-            case ev.SendFullCopyWanted(reason):
+            case ev.SendResyncRequest(reason):
                 self._send(messages.FullCopyWanted(reason))
-            case ev.SendRetired():
+            case ev.SendInvalidated():
                 assert self.machine.session.number is not None, "a Retire is of a session"
                 retired = messages.Retired(self.machine.session.number)
                 if self._owes_disks:
                     self._replica_jobs.do(self._worker.end_disks, lambda trouble: self._retired(retired, trouble))
                 else:
                     self._send(retired)
-            case ev.SendEngineLostHeard():
+            case ev.SendEngineLostAck():
                 assert self.machine.session.number is not None, "it is of a session"
                 self._send(messages.EngineLostHeard(self.machine.session.number))
             case ev.Commit(epoch):
@@ -309,12 +318,12 @@ class Driver:
                 self._intake.drop(keep_pages=keep_pages, ended=ended)
             case ev.SuspendSession():
                 self._intake.suspend()
-            case ev.Probe(attempt):
+            case ev.ProbePeer(attempt):
                 heard = self._heard_ns()
                 self._authority_jobs.do(
                     lambda: self._authority.probe(attempt, heard), lambda done: self.handle(self.signs.judged(done))
                 )
-            case ev.Fence(attempt, outrun_ns, doubt):
+            case ev.FencePeer(attempt, outrun_ns, doubt):
                 term, last = self.machine.term + 1, self.machine.session.replica_epoch
                 assert last is not None, "fenced for a committed epoch"
                 heard, back = max(self._heard_ns(), self._doubted_ns if doubt else 0), self._watch_for_return()
@@ -336,10 +345,10 @@ class Driver:
                 log.log(level, "%s: starting the guest from epoch %d", self.story.called, epoch)
                 term = self.machine.term
                 self._replica_jobs.do(lambda: self._worker.start(term, paused=self._paused), self.handle)
-            case ev.ResumeActivation():
+            case ev.ResumeFailover():
                 self._replica_jobs.do(lambda: self._worker.resume(paused=self._paused), self.handle)
-            case ev.ForgetActivation():
-                self._authority_jobs.do(self._authority.forget, nothing)
+            case ev.ClearFailoverRecord():
+                self._authority_jobs.do(self._authority.forget, ignore_result)
             case ev.Alarm(text, with_trail):
                 self._raise_alarm(text)
                 if with_trail:
@@ -366,7 +375,7 @@ class Driver:
     def store_conflict(self, text: str, then: Callable[[], object]) -> None:
         """Store the description of a split brain; "": it is resolved. Then call `then` on the acceptor's thread."""
         name = self.story.name
-        self._authority_jobs.do(lambda: self._authority.store_conflict(name, text), lambda _: nothing(then()))
+        self._authority_jobs.do(lambda: self._authority.store_conflict(name, text), lambda _: ignore_result(then()))
 
     def _has_conflict(self) -> bool:
         try:
@@ -423,7 +432,7 @@ class Driver:
         )
         self._rehearsal.begin(hello.info, peer.address)
 
-    def _begun(self, session: int, unfit: ev.DisksUnfit | None) -> None:
+    def _begun(self, session: int, unfit: ev.DisksUnusable | None) -> None:
         """Answer the engine of a new session, now that it is known whether this host can keep the guest's disks."""
         if session != self.machine.session.number:
             return
@@ -470,7 +479,7 @@ class Driver:
         now = self._around.clock()
         self._seen_at = now + SEEN_NS
         if here is not None:
-            self.handle(ev.GuestSeen(here, now))
+            self.handle(ev.GuestPolled(here, now))
 
     def _rehearsed(self, trouble: str) -> None:
         if trouble:
@@ -511,7 +520,7 @@ class Driver:
 
     def _heartbeat(self, beat: messages.Heartbeat) -> None:
         self.signs.beat(beat, f"{self.story.called} at {self.story.address}")
-        if self.machine.state not in (State.ACTIVATING, *ACTIVATED):
+        if self.machine.state not in (SecondaryState.PROMOTING, *PROMOTED):
             now_ns = self._around.clock()
             self.signs.answer(now_ns)
             disks = self._worker.disks
@@ -538,7 +547,7 @@ class Driver:
             # Only by the connection that asked: on any other one nobody would read them.
             return self._link.send_bulk(peer, header, payload)
 
-        self._digests = DigestAnswer(
+        self._digests = DigestSender(
             hello.session, hello.term, hello.info.nr_pfns, DigestKey(hello.digest_seed), make, send
         )
 
@@ -571,18 +580,22 @@ class Driver:
 
     def replica_problem(self) -> str:
         """Return why a failover from the present replica is likely to fail; "": there is no replica or no reason."""
-        return self._worker.trouble() if self.machine.state is State.STANDBY else ""
+        return self._worker.trouble() if self.machine.state is SecondaryState.STANDBY else ""
 
     def not_ready(self) -> str:
         """Return why a guest that ought to be protected could not be activated now; "": it could, or need not."""
         machine = self.machine
-        if machine.old.silent_ns and machine.committed is None and machine.state in (State.SYNCING, State.RETIRED):
+        if (
+            machine.old.silent_ns
+            and machine.committed is None
+            and machine.state in (SecondaryState.SYNCING, SecondaryState.INVALIDATED)
+        ):
             return ""
         if (stall := self._worker.disks.stall) is not None:
             return f"{machine.state}: {stall}"
         if machine.state not in READY or machine.session.why_anew:
             return f"{machine.state}: {machine.reason}"
-        if machine.state is not State.STANDBY:
+        if machine.state is not SecondaryState.STANDBY:
             return ""
         trouble = self._rehearsal.trouble()
         return f"{machine.state}: {trouble}" if trouble else ""
@@ -590,7 +603,7 @@ class Driver:
     @property
     def ram_pages(self) -> int:
         """How many pages the guest's replica takes, or will take. 0: it has none."""
-        if self.callers.hello is None or self.machine.state in (*ACTIVATED, State.RETIRED):
+        if self.callers.hello is None or self.machine.state in (*PROMOTED, SecondaryState.INVALIDATED):
             return 0
         return self.callers.hello.info.ram_pages
 
@@ -599,7 +612,7 @@ class Driver:
         """Whether the replica was given up and the guest's primary is silent. This driver may be closed then."""
         silent_ns = self.signs.silent_ns
         silent = silent_ns is None or silent_ns > self._around.limits.silence_ns
-        return silent and self.machine.state is State.RETIRED
+        return silent and self.machine.state is SecondaryState.INVALIDATED
 
     def close(self) -> None:
         """Free everything, and wait for both threads. Call it on the acceptor's thread, or after that has ended."""

@@ -4,31 +4,36 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import PROOF_KEPT
-from checkpointd.ha.fencing.base import FenceResult, HostView
+from checkpointd.ha.fencing.base import FenceResult, HostView, NoFence
+from checkpointd.ha.fencing.command import CommandFence, whom
 from checkpointd.ha.ownership import Activation, Phase, Side
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
-from checkpointd.util.errors import CheckpointdError, StateError
-from checkpointd.util.proc import boot_id
+from checkpointd.util.domain import HostIdentity
+from checkpointd.util.errors import CheckpointdError, FenceError, StateError
+from checkpointd.util.proc import boot_id, is_this_boot
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from checkpointd.daemon.config import SecondaryOptions
     from checkpointd.ha.failover_log import Activations
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.ownership import Ownership
-    from checkpointd.hypervisor.base import DomainInfo
+    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
 log = logging.getLogger(__name__)
+
 
 # s; a look at a host on this machine takes a millisecond; this bounds one that hangs.
 PROBE_TIMEOUT = 1.0
 
 
-class Authority:
+class Fencer:
     """Does for one guest's driver what may take long: looks at the old host, fences it, and stores terms. All of it
     runs on the authority thread, except check_fence().
     """
@@ -193,3 +198,60 @@ class Authority:
         if self._fence is not None:
             self._fence.close()
             self._fence = None
+
+
+# -------------------------------------------------------------------- fences
+# Chooses the fence that stops an old guest, and tells a preflight (`checkpointd check`) which one it would be.
+
+
+class FenceMethod(Enum):
+    """The ways to make sure that the old guest has stopped."""
+
+    NONE_WANTED = auto()  # --unsafe-no-fencing
+    PROCESS = auto()  # the guest's host is a process of this machine
+    COMMAND = auto()  # --fence-command switches the guest's machine off
+    NO_WAY = auto()  # nothing stops the old guest, so nothing is activated
+
+
+def fence_method(options: SecondaryOptions, hypervisor: Hypervisor, host_boot: str) -> FenceMethod:
+    """Choose how to stop a guest on the machine whose boot ID is `host_boot`. A process can be stopped only if it is on
+    this machine.
+    """
+    if options.unsafe_no_fencing:
+        return FenceMethod.NONE_WANTED
+    if hypervisor.process_fence is not None and host_boot == boot_id():
+        return FenceMethod.PROCESS
+    return FenceMethod.COMMAND if options.fence_command else FenceMethod.NO_WAY
+
+
+def fence_scope(options: SecondaryOptions, hypervisor: Hypervisor, host: HostIdentity) -> HostIdentity:
+    """Return what a fence of a guest on `host` ends: the whole machine if a command switches it off, otherwise only
+    `host`.
+    """
+    if fence_method(options, hypervisor, host.boot_id) is FenceMethod.COMMAND:
+        return HostIdentity(host.boot_id, 0, 0)
+    return host
+
+
+def create_fence(options: SecondaryOptions, hypervisor: Hypervisor, info: DomainInfo, address: str) -> Fence:
+    """Make the fence of a guest whose primary is at `address`. Raises FenceError, which says what is missing."""
+    match fence_method(options, hypervisor, info.host.boot_id):
+        case FenceMethod.NONE_WANTED:
+            return NoFence()
+        case FenceMethod.PROCESS:
+            assert hypervisor.process_fence is not None, "it is the way"
+            return hypervisor.process_fence(info.host)
+        case FenceMethod.COMMAND:
+            assert options.fence_command is not None, "it is the way"
+            whose = whom(info.uuid, info.name, info.domid, address, info.host.boot_id)
+            return CommandFence(options.fence_command, whose, options.fence_check)
+        case FenceMethod.NO_WAY if hypervisor.process_fence is not None and is_this_boot(info.host.boot_id):
+            raise FenceError(
+                f"nothing here can stop {info.name}, which is a process in another container of this machine: run this "
+                "secondary where that guest runs"
+            )
+        case FenceMethod.NO_WAY:
+            raise FenceError(
+                f"nothing here can stop {info.name} on {address}: give --fence-command, a command that "
+                "switches that machine off, or --unsafe-no-fencing, which activates without"
+            )

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 
-class Jobs:
+class JobThread:
     """Does slow work on a thread of its own, because the acceptor's thread serves all primaries and must not wait.
 
     An exception of a job ends the daemon: it is raised again on the acceptor's thread.
@@ -52,5 +52,5 @@ class Jobs:
         self._post(fail)
 
 
-def nothing(_: object) -> None:
+def ignore_result(_: object) -> None:
     """Do nothing: the `then` of a job whose result nobody needs."""

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.ha.fencing.base import HostView
 from checkpointd.ha.fencing.windows import Contact, Turns
-from checkpointd.secondary.machine import State
-from checkpointd.secondary.machine.failure_detector import Detector
-from checkpointd.secondary.machine.peer import Engine
+from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.machine.failure_detector import FailureDetector
+from checkpointd.secondary.machine.peer import EngineStatus
 from checkpointd.secondary.machine.states import OTHERS_HEARD
 from checkpointd.util.domain import is_on
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.guest.context import SharedServices
-    from checkpointd.secondary.machine import Standby
+    from checkpointd.secondary.guest.context import DriverContext
+    from checkpointd.secondary.machine import SecondaryMachine
     from checkpointd.secondary.machine.events import ProbeDone
     from checkpointd.util.domain import HostIdentity
     from checkpointd.wire.messages import Heartbeat
@@ -28,13 +28,13 @@ TWO_THIRDS: Final = Fraction(2, 3)  # of the silence by which an engine counts a
 ALL: Final = Fraction(1)
 
 
-class LifeSigns:
+class PeerLiveness:
     """Knows when one guest's primary spoke last, and whether other guests' primaries on its host are heard. The guest's
     driver tells it what arrives.
     """
 
-    def __init__(self, uuid: str, machine: Standby, around: SharedServices) -> None:
-        self.detector: Detector | None = None  # of the session; None: none has begun
+    def __init__(self, uuid: str, machine: SecondaryMachine, around: DriverContext) -> None:
+        self.detector: FailureDetector | None = None  # of the session; None: none has begun
         self._uuid = uuid
         self._machine = machine
         self._around = around
@@ -49,7 +49,7 @@ class LifeSigns:
         limits, now_ns = self._around.limits, self._around.clock()
         self._host = host
         self._contact = Contact(now_ns, now_ns) if fences else None
-        self.detector = Detector(limits.silence_ns, limits.stuck_ns, limits.tick_ns, now_ns)
+        self.detector = FailureDetector(limits.silence_ns, limits.stuck_ns, limits.tick_ns, now_ns)
 
     def hear(self) -> None:
         """Note that the primary has just said something."""
@@ -103,7 +103,7 @@ class LifeSigns:
     def _turns(self) -> tuple[Contact, Turns] | None:
         """Return the last contact with the primary, and its turns. None: it has no command, or is dead."""
         detector, contact = self.detector, self._contact
-        if detector is None or contact is None or self._machine.old.engine is Engine.TOLD_LOST:
+        if detector is None or contact is None or self._machine.old.engine is EngineStatus.TOLD_LOST:
             return None
         return contact, Turns(detector.least_limit_ns, self._around.limits.fence_timeout_ns)
 
@@ -142,7 +142,7 @@ class LifeSigns:
         """
         # When a host is lost, no two of its engines fall silent further apart than a heartbeat, a third of the limit.
         # Once one of them is known to be lost alone, the others are judged by their own limit.
-        within = TWO_THIRDS if self._machine.state is State.PROBING else ALL
+        within = TWO_THIRDS if self._machine.state is SecondaryState.PROBING else ALL
         view = probe.view
         if view.alive is not None or self._machine.deaf or self.others_ns(within) is None:
             return probe

@@ -10,8 +10,8 @@ from checkpointd.daemon.background import BackgroundCall
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.secondary.guest.fencer import Authority
-    from checkpointd.secondary.guest.jobs import Jobs
+    from checkpointd.secondary.guest.fencer import Fencer
+    from checkpointd.secondary.guest.jobs import JobThread
     from checkpointd.secondary.replica.worker import ReplicaWorker
     from checkpointd.util.domain import DomainInfo
 
@@ -19,15 +19,15 @@ log = logging.getLogger(__name__)
 
 # ns; so often a standby tries what a failover needs. Otherwise a fence command that was removed, or a full disk, would
 # be noticed only in the failover.
-EVERY_NS: Final = 60_000_000_000
+CHECK_INTERVAL_NS: Final = 60_000_000_000
 # ns; a look that takes longer is reported. This is more than all its limits together (30 s for a fence check, as much
 # until its turn comes, 20 s for xl), so a file system does not answer, or many slow checks come first.
-HANGS_NS: Final = 90_000_000_000
+CHECK_HUNG_NS: Final = 90_000_000_000
 LAST: Final = 2.0  # s; close() waits for a look no longer than this. One that hangs is left alone
 NOT_YET: Final = "what a failover needs here is still being looked at"
 
 
-class Lookout:
+class BackgroundCheck:
     """Calls `look` for one guest, and keeps what it found. Each call has a new thread, because it may hang. There are
     never two at a time.
     """
@@ -53,7 +53,7 @@ class Lookout:
         reason, too.
         """
         took_ns = now_ns - self._began_ns
-        if self._call.under_way and took_ns > HANGS_NS:
+        if self._call.under_way and took_ns > CHECK_HUNG_NS:
             return (
                 f"a look at what a failover needs has not ended for {took_ns // 1_000_000_000} s: a file system here "
                 "or --fence-check does not answer, and a failover would hang as well"
@@ -74,16 +74,16 @@ class Lookout:
             self._seen()
 
 
-class Rehearsal:
+class FailoverMonitor:
     """Tries each minute, while the primary is heard, whether one guest's host has all that its failover needs."""
 
     def __init__(
         self,
         name: str,
-        authority: Authority,
+        authority: Fencer,
         worker: ReplicaWorker,
         *,
-        authority_jobs: Jobs,
+        authority_jobs: JobThread,
         post: Callable[[Callable[[], None]], None],
         clock: Callable[[], int],
         tell: Callable[[str], None],
@@ -98,7 +98,7 @@ class Rehearsal:
         self._authority_jobs = authority_jobs
         self._clock = clock
         self._tell = tell
-        self._lookout = Lookout(name, self._look, lambda: post(lambda: tell(self._lookout.trouble(clock()))))
+        self._lookout = BackgroundCheck(name, self._look, lambda: post(lambda: tell(self._lookout.trouble(clock()))))
         self._info: DomainInfo | None = None
 
     def begin(self, info: DomainInfo, address: str) -> None:
@@ -133,7 +133,7 @@ class Rehearsal:
         self.hurry()  # a new session does not wait a minute for its first look
 
     def _seen(self, why: str) -> None:
-        self.due_ns = self._clock() + EVERY_NS
+        self.due_ns = self._clock() + CHECK_INTERVAL_NS
         if why and why != self.no_fence:
             self._tell(why)
         self.no_fence = why

@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from checkpointd.secondary.machine import State
-from checkpointd.secondary.machine.states import Step
+from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.machine.states import FailoverStep
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.secondary.guest.status import Story
-    from checkpointd.secondary.machine import Standby
+    from checkpointd.secondary.guest.status import GuestReporter
+    from checkpointd.secondary.machine import SecondaryMachine
 
 log = logging.getLogger(__name__)
 
@@ -20,11 +20,11 @@ log = logging.getLogger(__name__)
 ASK_NS = 500_000_000
 
 
-def at_end(machine: Standby) -> str:
+def at_end(machine: SecondaryMachine) -> str:
     """Return the text that tells people why this guest keeps the process from ending, or what it leaves to the next
     process; "": neither.
     """
-    if machine.takeover.step is Step.RESUMED:
+    if machine.takeover.step is FailoverStep.RESUMED:
         return (
             "not waited for, though nobody runs this guest yet; the next start of this secondary goes on with it, "
             f"but not if this host is started anew first: {machine.reason}"
@@ -34,7 +34,7 @@ def at_end(machine: Standby) -> str:
     if not machine.owes_guest:
         return ""
     epoch = machine.session.replica_epoch
-    if machine.state is State.FENCING:
+    if machine.state is SecondaryState.FENCING:
         why = "its old guest is being stopped"
     elif machine.unproved:
         why = (
@@ -42,7 +42,7 @@ def at_end(machine: Standby) -> str:
             "that the host is off and run `checkpointd failover GUEST --force`, which starts the guest within a "
             f"second: {machine.reason}"
         )
-    elif machine.state is State.ACTIVATING:
+    elif machine.state is SecondaryState.PROMOTING:
         why = f"it is being started from epoch {epoch}"
     else:
         why = (
@@ -60,13 +60,13 @@ class Parting:
     its answer to the RETIRE has arrived.
     """
 
-    def __init__(self, machine: Standby, story: Story, ask: Callable[[int], object]) -> None:
+    def __init__(self, machine: SecondaryMachine, story: GuestReporter, ask: Callable[[int], object]) -> None:
         """`ask` sends that question to the primary, and gets the number of the session."""
         self._machine = machine
         self._story = story
         self._ask = ask
         self._ask_at = 0  # ns; when the primary is asked again. 0: it was never asked
-        self.told: set[State] = set()  # states for which the log already says what the end waits for
+        self.told: set[SecondaryState] = set()  # states for which the log already says what the end waits for
         # The primary has said HELLO again after its RETIRE, so it has heard the answer. The service sets it.
         self.followed = False
 
@@ -85,5 +85,5 @@ class Parting:
             assert machine.session.number is not None, "somebody's replica is here"
             self._ask_at = now_ns + ASK_NS
             self._ask(machine.session.number)
-        parted = machine.state is not State.RETIRED or not self._ask_at or self.followed or is_over
+        parted = machine.state is not SecondaryState.INVALIDATED or not self._ask_at or self.followed or is_over
         return parted and not (machine.owes_guest or machine.owes_answer)

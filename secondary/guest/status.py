@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 from checkpointd.daemon import runbook
 from checkpointd.daemon.crash_report import Trail
 from checkpointd.daemon.history import Change, utc
-from checkpointd.secondary.machine import ACTIVATED, State
+from checkpointd.secondary.machine import PROMOTED, SecondaryState
 
 if TYPE_CHECKING:
     from checkpointd.ha.ownership import Activation
-    from checkpointd.secondary.machine import Standby
-    from checkpointd.secondary.machine.failure_detector import Detector
+    from checkpointd.secondary.machine import SecondaryMachine
+    from checkpointd.secondary.machine.failure_detector import FailureDetector
     from checkpointd.wire.messages import Hello
 
 log = logging.getLogger(__name__)
@@ -23,14 +23,19 @@ log = logging.getLogger(__name__)
 # days if nobody comes, and its message may differ each time, such as by the time of day.
 FAILED_EVERY = 60.0
 # States through which a failover goes again and again while it fails.
-_TRYING = (State.FENCING, State.ACTIVATING, State.FAILED)
+_TRYING = (SecondaryState.FENCING, SecondaryState.PROMOTING, SecondaryState.FAILED)
 
 
-class Story:
+class GuestReporter:
     """Keeps what the log and status say of one guest. Its driver writes this, and any thread may read it."""
 
     def __init__(
-        self, uuid: str, machine: Standby, name: str = "", left: Activation | None = None, last: Change | None = None
+        self,
+        uuid: str,
+        machine: SecondaryMachine,
+        name: str = "",
+        left: Activation | None = None,
+        last: Change | None = None,
     ) -> None:
         """`left`: an activation that an earlier process did not finish. `last`: the guest's last change of state in
         that process.
@@ -48,7 +53,7 @@ class Story:
         self._failed_by = ""  # why the last fence or activation failed, while they are tried again
         self._failed_at: float | None = None  # s, monotonic; when the log got that. None: nothing has failed
         self._last = last  # changed() clears it
-        if last is not None and last.state == machine.state is State.ACTIVE:
+        if last is not None and last.state == machine.state is SecondaryState.ACTIVE:
             self._activation, self.since = last.reason, last.time
 
     @property
@@ -66,13 +71,13 @@ class Story:
         """Why the guest is in its state, or how it was taken over."""
         return self._activation or self._machine.reason
 
-    def status(self, hello: Hello | None, detector: Detector | None, now: int) -> dict[str, Any]:
+    def status(self, hello: Hello | None, detector: FailureDetector | None, now: int) -> dict[str, Any]:
         """Return what `checkpointd status` shows of this guest. `hello` and `detector` are the session's, `now` the
         driver's time.
         """
         machine, info = self._machine, hello.info if hello else None
         state = machine.state  # read once: another thread changes it
-        over = state in (*ACTIVATED, State.RETIRED)
+        over = state in (*PROMOTED, SecondaryState.INVALIDATED)
         idle_ns = detector.idle_for(now) if detector else 0
         idle = f"its primary is heard, and has done nothing for {idle_ns // 1_000_000_000} s" if idle_ns else ""
         return {
@@ -99,7 +104,7 @@ class Story:
         """Note the guest's name and the address of its primary, which begins a session."""
         self.name, self.address = name, address
 
-    def changed(self, before: State, heard: float | None) -> Change:
+    def changed(self, before: SecondaryState, heard: float | None) -> Change:
         """Log that the state has changed from `before`, and return the change. If a takeover fails again and again,
         only the first time is news. `heard`: when the primary was heard last, in s since 1970; None: no session has
         begun.
@@ -113,7 +118,7 @@ class Story:
             self.since = time.time()
         self._announced = state
         self._activation = ""
-        if before is State.ACTIVATING and state is State.ACTIVE:
+        if before is SecondaryState.PROMOTING and state is SecondaryState.ACTIVE:
             self._activation = reason = self._activated(heard)
             log.warning("%s: %s. It is not protected now%s", self.called, reason, runbook.advice(state))
         else:
@@ -122,9 +127,9 @@ class Story:
             log.log(level, "%s: %s -> %s%s%s", self.called, before, state, why, runbook.advice(state))
         return Change("secondary", self.name, self.uuid, before, state, reason, self.since, news=not again)
 
-    def _fails_again(self, state: State, reason: str) -> bool:
+    def _fails_again(self, state: SecondaryState, reason: str) -> bool:
         again = state in _TRYING and self._failed_at is not None and reason == self._failed_by
-        if state is State.FAILED:
+        if state is SecondaryState.FAILED:
             now = time.monotonic()
             again = again or (self._failed_at is not None and now - self._failed_at < FAILED_EVERY)
             self._failed_by = reason

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 # ---------------------------------------------------------------- events
 
 
-class Event:
+class SecondaryEvent:
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
-class HelloReceived(Event):
+class HelloReceived(SecondaryEvent):
     """An engine wants to begin a session, or to go on with one."""
 
     session: int
@@ -39,7 +39,7 @@ class HelloReceived(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class PartWhole(Event):
+class PartComplete(SecondaryEvent):
     """All of a part is here and verified, and the memory for its commit is reserved."""
 
     session: int
@@ -49,7 +49,7 @@ class PartWhole(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class CommitDone(Event):
+class CommitDone(SecondaryEvent):
     epoch: int
     audited: int  # pages compared
     mismatches: tuple[int, ...]  # pfns of pages that differ from the primary's
@@ -57,7 +57,7 @@ class CommitDone(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class CommitFailed(Event):
+class CommitFailed(SecondaryEvent):
     """An epoch could not be committed, so the replica may be half old, half new. No known failure leads here."""
 
     epoch: int
@@ -65,26 +65,26 @@ class CommitFailed(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Heard(Event):
+class MessageReceived(SecondaryEvent):
     """The primary has said something on the control connection of this session."""
 
     session: int
 
 
 @dataclass(frozen=True, slots=True)
-class Queried(Event):
+class QueryReceived(SecondaryEvent):
     """The primary asks which frames of a part have not arrived."""
 
     session: int
 
 
 @dataclass(frozen=True, slots=True)
-class EpochGivenUp(Event):
+class EpochAborted(SecondaryEvent):
     """The primary has given an epoch up and gone on to a higher one: no part of the old one is acked any more."""
 
 
 @dataclass(frozen=True, slots=True)
-class Tick(Event):
+class Tick(SecondaryEvent):
     """The driver says, several times a second, what time it is and how long the primary has been silent."""
 
     now_ns: int
@@ -93,14 +93,14 @@ class Tick(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ProbeDone(Event):
+class ProbeDone(SecondaryEvent):
     attempt: int
     view: HostView
     now_ns: int
 
 
 @dataclass(frozen=True, slots=True)
-class FenceDone(Event):
+class FenceDone(SecondaryEvent):
     attempt: int
     result: FenceResult
     now_ns: int
@@ -109,7 +109,7 @@ class FenceDone(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class TermStored(Event):
+class TermStored(SecondaryEvent):
     """A new term of the guest is on stable storage."""
 
     term: int
@@ -117,18 +117,18 @@ class TermStored(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class TermFailed(Event):
+class TermFailed(SecondaryEvent):
     text: str
     now_ns: int
 
 
 @dataclass(frozen=True, slots=True)
-class GuestStarted(Event):
+class GuestStarted(SecondaryEvent):
     domid: int
 
 
 @dataclass(frozen=True, slots=True)
-class GuestSeen(Event):
+class GuestPolled(SecondaryEvent):
     """The driver has looked whether the activated guest still runs on this host."""
 
     here: bool
@@ -136,13 +136,13 @@ class GuestSeen(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class StartFailed(Event):
+class StartFailed(SecondaryEvent):
     text: str
     now_ns: int
 
 
 @dataclass(frozen=True, slots=True)
-class RetireReceived(Event):
+class InvalidateReceived(SecondaryEvent):
     """The primary ends protection, and its guest goes on."""
 
     session: int
@@ -151,7 +151,7 @@ class RetireReceived(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class EndReceived(Event):
+class EndReceived(SecondaryEvent):
     """The primary or its watcher says that the guest has ended."""
 
     session: int
@@ -160,7 +160,7 @@ class EndReceived(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class EngineLostHeard(Event):
+class EngineLostReceived(SecondaryEvent):
     """The watcher on the primary's host says that the session's engine is gone. Its word is a sign of life, too."""
 
     session: int
@@ -170,7 +170,7 @@ class EngineLostHeard(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ProtocolFault(Event):
+class ProtocolFault(SecondaryEvent):
     """A frame of this session was malformed."""
 
     session: int
@@ -178,7 +178,7 @@ class ProtocolFault(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ImageLost(Event):
+class ImageLost(SecondaryEvent):
     """The replica is damaged, because its pages could not be written to disk. Or it is only the beginning of a first
     copy, and its primary has been silent for too long.
     """
@@ -187,7 +187,7 @@ class ImageLost(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class DisksUnfit(Event):
+class DisksUnusable(SecondaryEvent):
     """The disks of a guest whose session has begun cannot be kept here: a volume is missing, in use or broken, or
     must not be overwritten.
     """
@@ -199,14 +199,14 @@ class DisksUnfit(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ReleaseRequested(Event):
+class ReleaseRequested(SecondaryEvent):
     """An operator discards this host's copy of the guest, or starts the guest from its disks."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class MemoryShort(Event):
+class OutOfSpace(SecondaryEvent):
     """A part does not fit beside the committed replica: into memory, or into the journal of the guest's disks."""
 
     session: int
@@ -224,7 +224,7 @@ class BeginSession:
 
 
 @dataclass(frozen=True, slots=True)
-class SendWelcome:
+class SendHelloAck:
     session: int
     last_epoch: int
     replica_epoch: int | None  # see messages.Welcome
@@ -252,17 +252,17 @@ class SendCommitted:
 
 
 @dataclass(frozen=True, slots=True)
-class SendFullCopyWanted:
+class SendResyncRequest:
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class SendRetired:
+class SendInvalidated:
     pass
 
 
 @dataclass(frozen=True, slots=True)
-class SendEngineLostHeard:
+class SendEngineLostAck:
     pass
 
 
@@ -286,14 +286,14 @@ class SuspendSession:
 
 
 @dataclass(frozen=True, slots=True)
-class Probe:
+class ProbePeer:
     """Find out whether the old guest's host and engine live, without changing anything there."""
 
     attempt: int
 
 
 @dataclass(frozen=True, slots=True)
-class Fence:
+class FencePeer:
     """Stop the old guest. If `outrun_ns` or `doubt` is set, this succeeds only with an operator's word."""
 
     attempt: int
@@ -316,12 +316,12 @@ class StartGuest:
 
 
 @dataclass(frozen=True, slots=True)
-class ResumeActivation:
+class ResumeFailover:
     """Finish the activation that an earlier process began, if its domain certainly has the whole last acked epoch."""
 
 
 @dataclass(frozen=True, slots=True)
-class ForgetActivation:
+class ClearFailoverRecord:
     """Remove the note that says that an activation is unfinished: it is finished, or will not be."""
 
 
@@ -333,21 +333,21 @@ class Alarm:
 
 Instruction = (
     BeginSession
-    | SendWelcome
+    | SendHelloAck
     | SendRefused
     | SendAck
     | SendCommitted
-    | SendFullCopyWanted
-    | SendRetired
-    | SendEngineLostHeard
+    | SendResyncRequest
+    | SendInvalidated
+    | SendEngineLostAck
     | Commit
     | DropReplica
     | SuspendSession
-    | Probe
-    | Fence
+    | ProbePeer
+    | FencePeer
     | StoreTerm
     | StartGuest
-    | ResumeActivation
-    | ForgetActivation
+    | ResumeFailover
+    | ClearFailoverRecord
     | Alarm
 )

@@ -6,22 +6,22 @@ from typing import TYPE_CHECKING
 
 from checkpointd.ha.ownership import Side
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.peer import Engine, Guest
+from checkpointd.secondary.machine.peer import EngineStatus, OldGuestStatus
 from checkpointd.secondary.machine.states import (
-    ACTIVATED,
     BROKEN_OFF,
     GONE_NS,
+    MAX_STAGED_EPOCHS,
     OTHERS_HEARD,
+    PROMOTED,
     RESUME_RETRY_NS,
     RETRY_NS,
-    STAGED_BEFORE,
-    State,
-    Step,
+    FailoverStep,
+    SecondaryState,
 )
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.machine.machine import Standby
-    from checkpointd.secondary.machine.states import Policy
+    from checkpointd.secondary.machine.machine import SecondaryMachine
+    from checkpointd.secondary.machine.states import FailoverPolicy
 
 FENCE_WITHHELD = (
     "the guest has no engine and does not run. Its host is not fenced, because other protected guests run there. "
@@ -32,8 +32,8 @@ FENCE_WITHHELD = (
 class Takeover:
     """Leads one Standby from its primary's silence to a guest that runs here. Only this class changes `step`."""
 
-    def __init__(self, standby: Standby, policy: Policy) -> None:
-        self.step = Step.NONE
+    def __init__(self, standby: SecondaryMachine, policy: FailoverPolicy) -> None:
+        self.step = FailoverStep.NONE
         self.attempt = 0  # number of the last Probe or Fence. enter() raises it
         # The guest has stalled beyond --engine-restart, and its host is spared for other guests. Each tick sets it.
         self.fence_withheld = False
@@ -55,12 +55,12 @@ class Takeover:
     @property
     def is_fenced(self) -> bool:
         """Whether the old guest is stopped, and the new one does not run."""
-        return self.step in (Step.ASKING, Step.FENCED, Step.TERM_TAKEN, Step.RESUMED)
+        return self.step in (FailoverStep.ASKING, FailoverStep.FENCED, FailoverStep.TERM_TAKEN, FailoverStep.RESUMED)
 
     @property
     def has_term(self) -> bool:
         """Whether the activation's term is on stable storage, and the guest does not run."""
-        return self.step in (Step.TERM_TAKEN, Step.RESUMED)
+        return self.step in (FailoverStep.TERM_TAKEN, FailoverStep.RESUMED)
 
     @property
     def may_have_struck(self) -> bool:
@@ -72,10 +72,10 @@ class Takeover:
         """Whether a fence that failed may stop the old guest even now."""
         return self._strikes_until_ns is not None and self._standby.old.heard_ns < self._strikes_until_ns
 
-    def enter(self, step: Step) -> None:
+    def enter(self, step: FailoverStep) -> None:
         """Change the step, which is done nowhere else. The result of an earlier Probe or Fence then changes nothing."""
         self.step = step
-        if step in (Step.PROBING, Step.FENCING, Step.ASKING):
+        if step in (FailoverStep.PROBING, FailoverStep.FENCING, FailoverStep.ASKING):
             self.attempt += 1
 
     # ------------------------------------------------------------ the old side is silent, or its engine lost
@@ -83,29 +83,31 @@ class Takeover:
     def tick(self, event: ev.Tick) -> None:
         """Do what is due by now: look at the host of a silent primary, fence the old guest, or retry what failed."""
         standby, old, silent = self._standby, self._standby.old, event.silent_ns > 0
-        alone = silent or old.engine is Engine.TOLD_LOST
+        alone = silent or old.engine is EngineStatus.TOLD_LOST
         # The state of one guest never justifies fencing a host from which other guests' heartbeats arrive.
         others_ns = event.others_ns if alone and not old.deaf else None
         if others_ns is not None:
             self._others_heard(others_ns, silent=silent)
-        withheld = others_ns is not None and standby.state is State.ENGINE_LOST and old.stood_still(event.now_ns)
+        withheld = (
+            others_ns is not None and standby.state is SecondaryState.ENGINE_LOST and old.stood_still(event.now_ns)
+        )
         if withheld and not self.fence_withheld:
             standby.order(ev.Alarm(FENCE_WITHHELD))
         self.fence_withheld = withheld
         match standby.state:
-            case State.STANDBY if silent:
-                standby.enter(State.PROBING, "the primary is silent")
+            case SecondaryState.STANDBY if silent:
+                standby.enter(SecondaryState.PROBING, "the primary is silent")
                 self._probe()
-            case State.ENGINE_LOST if alone:
+            case SecondaryState.ENGINE_LOST if alone:
                 if old.stood_still(event.now_ns) and not withheld:
-                    standby.enter(State.PROBING, "the engine was not started again within its limit")
+                    standby.enter(SecondaryState.PROBING, "the engine was not started again within its limit")
                     self.fence()
-                elif silent and self.step is not Step.PROBING:
+                elif silent and self.step is not FailoverStep.PROBING:
                     self._probe()
-            case State.SYNCING if silent and standby.reason != BROKEN_OFF:
+            case SecondaryState.SYNCING if silent and standby.reason != BROKEN_OFF:
                 standby.reason = BROKEN_OFF
                 standby.order(ev.Alarm(BROKEN_OFF))
-            case State.FAILED if event.now_ns >= self._retry_ns:
+            case SecondaryState.FAILED if event.now_ns >= self._retry_ns:
                 if not self.is_fenced:
                     if alone:
                         self.fence()
@@ -118,58 +120,62 @@ class Takeover:
         fence that failed has done to the guest is not known.
         """
         standby = self._standby
-        if standby.state is State.FAILED and not self.is_fenced:
+        if standby.state is SecondaryState.FAILED and not self.is_fenced:
             standby.old.lose_engine(standby.old.heard_ns)
             text = f"engine lost, host alive: {OTHERS_HEARD}"
-            standby.call_off(State.ENGINE_LOST, text)
+            standby.call_off(SecondaryState.ENGINE_LOST, text)
             standby.order(ev.Alarm(text))
-        if standby.state is State.ENGINE_LOST and silent and standby.old.guest is not Guest.STANDS_STILL:
+        if (
+            standby.state is SecondaryState.ENGINE_LOST
+            and silent
+            and standby.old.guest is not OldGuestStatus.STANDS_STILL
+        ):
             standby.old.may_go_on(spoke_ns)
 
-    def engine_lost(self, event: ev.EngineLostHeard) -> None:
+    def engine_lost(self, event: ev.EngineLostReceived) -> None:
         """Wait for a new engine, because the watcher on the old host says that the engine is gone."""
         standby, old = self._standby, self._standby.old
-        if event.session != standby.session.number or old.deaf or self.step is Step.FENCING:
+        if event.session != standby.session.number or old.deaf or self.step is FailoverStep.FENCING:
             return  # while a fence is under way nothing is answered
         if standby.refuse_taken_over(event.session):
             return
-        standby.order(ev.SendEngineLostHeard())
-        news = old.engine is not Engine.TOLD_LOST
+        standby.order(ev.SendEngineLostAck())
+        news = old.engine is not EngineStatus.TOLD_LOST
         old.engine_lost(event.now_ns, released=event.released)
         reason = f"engine lost, host alive: {event.detail}; it is not protected until its engine is started again"
-        if standby.state is State.SYNCING:
+        if standby.state is SecondaryState.SYNCING:
             standby.reason = f"{reason}; no epoch is committed: there is nothing to activate"
-        elif standby.state is State.ENGINE_LOST:
+        elif standby.state is SecondaryState.ENGINE_LOST:
             self.call_off()  # the probe was made because the watcher was silent
             standby.reason = reason
-        elif standby.state is State.STANDBY or (
-            standby.state in (State.PROBING, State.FAILED) and not old.stood_still(event.now_ns)
+        elif standby.state is SecondaryState.STANDBY or (
+            standby.state in (SecondaryState.PROBING, SecondaryState.FAILED) and not old.stood_still(event.now_ns)
         ):
             self.forget_note()
             if event.released:  # the guest runs, so no fence has stopped it
                 self._struck_at = None
-            standby.call_off(State.ENGINE_LOST, reason)
+            standby.call_off(SecondaryState.ENGINE_LOST, reason)
         if news:
             standby.order(ev.Alarm(reason))
 
     def _probe(self) -> None:
-        self.enter(Step.PROBING)
-        self._standby.order(ev.Probe(self.attempt))
+        self.enter(FailoverStep.PROBING)
+        self._standby.order(ev.ProbePeer(self.attempt))
 
     def probe_done(self, event: ev.ProbeDone) -> None:
         standby, old, view = self._standby, self._standby.old, event.view
-        if event.attempt != self.attempt or self.step is not Step.PROBING:
+        if event.attempt != self.attempt or self.step is not FailoverStep.PROBING:
             return
-        self.enter(Step.NONE)
+        self.enter(FailoverStep.NONE)
         if view.another_engine:
             old.has_another_engine(event.now_ns)
         engine_gone = view.another_engine or (view.alive is True and view.engine_attached is False)
-        if standby.state is State.PROBING and engine_gone:
+        if standby.state is SecondaryState.PROBING and engine_gone:
             old.seen_alone(event.now_ns)
-            standby.enter(State.ENGINE_LOST, f"engine lost, host alive: {view.detail}")
+            standby.enter(SecondaryState.ENGINE_LOST, f"engine lost, host alive: {view.detail}")
             standby.order(ev.Alarm(standby.reason))
-        elif standby.state is State.PROBING or view.alive is not True:
-            standby.enter(State.PROBING, view.detail)
+        elif standby.state is SecondaryState.PROBING or view.alive is not True:
+            standby.enter(SecondaryState.PROBING, view.detail)
             self.fence()
 
     # ------------------------------------------------------------ fence
@@ -180,33 +186,33 @@ class Takeover:
         """
         standby = self._standby
         if standby.pending or standby.adopting:
-            self.enter(Step.FENCE_WANTED)
+            self.enter(FailoverStep.FENCE_WANTED)
             return
-        self._order_fence(Step.FENCING)
+        self._order_fence(FailoverStep.FENCING)
 
-    def _order_fence(self, step: Step) -> None:
+    def _order_fence(self, step: FailoverStep) -> None:
         standby = self._standby
         self.enter(step)
         self._asked_with = standby.doubt
         ahead_ns = standby.old.ahead_ns
         if not (ahead_ns or standby.doubt):  # else nobody is stopped without an operator's word
             self._struck_at = standby.committed
-        standby.enter(State.FENCING, standby.reason)
-        standby.order(ev.Fence(self.attempt, ahead_ns, standby.doubt))
+        standby.enter(SecondaryState.FENCING, standby.reason)
+        standby.order(ev.FencePeer(self.attempt, ahead_ns, standby.doubt))
 
     def fence_done(self, event: ev.FenceDone) -> None:
-        standby, result, asked = self._standby, event.result, self.step is Step.ASKING
-        if event.attempt != self.attempt or not (self.step is Step.FENCING or asked):
+        standby, result, asked = self._standby, event.result, self.step is FailoverStep.ASKING
+        if event.attempt != self.attempt or not (self.step is FailoverStep.FENCING or asked):
             return
         if not asked:  # else the step stays, and an operator is asked again
-            self.enter(Step.NONE)
-        if standby.state is not State.FENCING:
-            standby.order(ev.ForgetActivation())  # the guest has ended meanwhile
+            self.enter(FailoverStep.NONE)
+        if standby.state is not SecondaryState.FENCING:
+            standby.order(ev.ClearFailoverRecord())  # the guest has ended meanwhile
             if result.fenced:
                 standby.order(ev.Alarm(f"{standby.reason}; its host was fenced all the same: {result.detail}"))
             standby.release_held()
         elif result.fenced:
-            self.enter(Step.FENCED)
+            self.enter(FailoverStep.FENCED)
             standby.stop_session(result.detail)
             self.go_on()
         else:
@@ -218,7 +224,7 @@ class Takeover:
             text = f"not fenced, so not activated: {result.detail}"
             # Turns change every few seconds. What has failed in the last one is more worth telling.
             self._fail(self._last_alarm if event.waits and self._last_alarm else text, event.now_ns)
-            if not asked and any(not isinstance(word, ev.PartWhole) for word in standby.held):
+            if not asked and any(not isinstance(word, ev.PartComplete) for word in standby.held):
                 standby.is_back()  # the primary has spoken meanwhile, so it lives
 
     def begin_anew(self, doubt: str) -> None:
@@ -226,25 +232,27 @@ class Takeover:
         is of the guest.
         """
         self._standby.session.settle()
-        if self.step is not Step.FENCING:
-            self.enter(Step.NONE)
+        if self.step is not FailoverStep.FENCING:
+            self.enter(FailoverStep.NONE)
             self._retry_ns = 0
-        self._standby.enter(State.FENCING if self.step is Step.FENCING else State.FAILED, doubt)
+        self._standby.enter(
+            SecondaryState.FENCING if self.step is FailoverStep.FENCING else SecondaryState.FAILED, doubt
+        )
 
     def call_off(self) -> None:
         """Give up a probe, or a fence that has not begun. A fence that is under way cannot be called off."""
-        if self.step in (Step.PROBING, Step.FENCE_WANTED):
-            self.enter(Step.NONE)
+        if self.step in (FailoverStep.PROBING, FailoverStep.FENCE_WANTED):
+            self.enter(FailoverStep.NONE)
 
     def forget_note(self) -> None:
         """Remove the note of a fence that failed: the old guest is heard of again, so it was not stopped."""
-        if self.may_have_struck and self.step is not Step.FENCING and not self.is_fenced:
-            self._standby.order(ev.ForgetActivation())
+        if self.may_have_struck and self.step is not FailoverStep.FENCING and not self.is_fenced:
+            self._standby.order(ev.ClearFailoverRecord())
 
     def committed(self, epoch: int) -> None:
         """Note that an epoch is committed. If it was staged after a fence, that fence has not stopped the old guest."""
         self._last_alarm = ""
-        if self._struck_at is not None and epoch > self._struck_at + STAGED_BEFORE:
+        if self._struck_at is not None and epoch > self._struck_at + MAX_STAGED_EPOCHS:
             self._struck_at = None
 
     def begin_session(self) -> None:
@@ -257,55 +265,59 @@ class Takeover:
         that failed is done again.
         """
         standby = self._standby
-        if self.step is Step.ASKING or (self.step is not Step.RESUMED and standby.doubt != self._asked_with):
-            self._order_fence(Step.ASKING)  # no guest is left to stop: this Fence only waits for an operator's word
+        if self.step is FailoverStep.ASKING or (
+            self.step is not FailoverStep.RESUMED and standby.doubt != self._asked_with
+        ):
+            self._order_fence(
+                FailoverStep.ASKING
+            )  # no guest is left to stop: this Fence only waits for an operator's word
             return
-        standby.enter(State.ACTIVATING, standby.reason)
-        if self.step is Step.FENCED:
+        standby.enter(SecondaryState.PROMOTING, standby.reason)
+        if self.step is FailoverStep.FENCED:
             standby.order(ev.StoreTerm(standby.term + 1, Side.LOCAL, standby.next_epoch))
-        elif self.step is Step.RESUMED:
-            standby.order(ev.ResumeActivation())
+        elif self.step is FailoverStep.RESUMED:
+            standby.order(ev.ResumeFailover())
         else:
             assert standby.committed is not None, "fenced for a committed epoch"
             standby.order(ev.StartGuest(standby.committed))
 
     def term_stored(self, term: int) -> None:
-        if self._standby.state is State.ACTIVATING and self.step is Step.FENCED:
-            self.enter(Step.TERM_TAKEN)
+        if self._standby.state is SecondaryState.PROMOTING and self.step is FailoverStep.FENCED:
+            self.enter(FailoverStep.TERM_TAKEN)
             self._standby.term = term
             self.go_on()
 
     def started(self, domid: int) -> None:
-        if self._standby.state is State.ACTIVATING:
-            self.enter(Step.NONE)
+        if self._standby.state is SecondaryState.PROMOTING:
+            self.enter(FailoverStep.NONE)
             self._missing_ns = None
-            self._standby.enter(State.ACTIVE, f"the guest was started here as domain {domid}")
-            self._standby.order(ev.ForgetActivation())
+            self._standby.enter(SecondaryState.ACTIVE, f"the guest was started here as domain {domid}")
+            self._standby.order(ev.ClearFailoverRecord())
 
     def failed(self, text: str, now_ns: int) -> None:
         """Try again later: the term could not be stored, or the guest could not be started."""
-        if self._standby.state is State.ACTIVATING:
+        if self._standby.state is SecondaryState.PROMOTING:
             self._fail(f"fenced, but {text}", now_ns)
 
     def _fail(self, text: str, now_ns: int) -> None:
         if text != self._last_alarm:
             self._standby.order(ev.Alarm(text))
         self._last_alarm = text
-        self._retry_ns = now_ns + (RESUME_RETRY_NS if self.step is Step.RESUMED else RETRY_NS)
-        self._standby.enter(State.FAILED, text)
+        self._retry_ns = now_ns + (RESUME_RETRY_NS if self.step is FailoverStep.RESUMED else RETRY_NS)
+        self._standby.enter(SecondaryState.FAILED, text)
 
-    def seen(self, event: ev.GuestSeen) -> None:
+    def seen(self, event: ev.GuestPolled) -> None:
         """Note whether the activated guest was found on this host. Once missing for GONE_NS, it counts as ended."""
         standby = self._standby
-        if standby.state not in ACTIVATED:
+        if standby.state not in PROMOTED:
             return
         if event.here:
             self._missing_ns = None
-            if standby.state is State.ENDED:
-                standby.enter(State.ACTIVE, f"it runs here again, in term {standby.term}")
+            if standby.state is SecondaryState.ENDED:
+                standby.enter(SecondaryState.ACTIVE, f"it runs here again, in term {standby.term}")
             return
         if self._missing_ns is None:
             self._missing_ns = event.now_ns
-        if standby.state is State.ACTIVE and event.now_ns - self._missing_ns >= GONE_NS:
+        if standby.state is SecondaryState.ACTIVE and event.now_ns - self._missing_ns >= GONE_NS:
             text = "it has powered off or crashed, or was destroyed or moved away"
-            standby.enter(State.ENDED, f"taken over in term {standby.term}, and runs here no more: {text}")
+            standby.enter(SecondaryState.ENDED, f"taken over in term {standby.term}, and runs here no more: {text}")

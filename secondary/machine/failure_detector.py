@@ -15,7 +15,7 @@ from checkpointd.daemon.config import HEARTBEATS_MISSED, ROUND_TRIPS_LOST
 SLACK_SHARE = 20
 
 
-class Detector:
+class FailureDetector:
     """Measures for how long the peer, one guest's primary, has been silent, and for how long it has made no progress.
 
     Invariant: time in which this process did not listen is never held against the peer.

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.secondary.machine.peer import Engine
-from checkpointd.secondary.machine.states import ACTIVATED, State, Step
+from checkpointd.secondary.machine.peer import EngineStatus
+from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, SecondaryState
 
 if TYPE_CHECKING:
     from checkpointd.secondary.machine import events as ev
-    from checkpointd.secondary.machine.machine import Standby
+    from checkpointd.secondary.machine.machine import SecondaryMachine
 
 
-def is_split_brain(standby: Standby, hello: ev.HelloReceived) -> bool:
+def is_split_brain(standby: SecondaryMachine, hello: ev.HelloReceived) -> bool:
     """Return whether this engine would displace a replica, a session or a running guest that is not its ancestor. The
-    volumes are checked later, because that needs I/O (secondary/guest/consent.py).
+    volumes are checked later, because that needs I/O (secondary/guest/overwrite_check.py).
     """
     return hello.split_brain != "" and (standby.has_replica or hello.guest_here)
 
 
-def has_been_followed(standby: Standby, hello: ev.HelloReceived) -> bool:
+def has_been_followed(standby: SecondaryMachine, hello: ev.HelloReceived) -> bool:
     """Return whether a later engine has the session, and lives. This HELLO was then still on its way when its engine
     died.
     """
@@ -29,11 +29,11 @@ def has_been_followed(standby: Standby, hello: ev.HelloReceived) -> bool:
         and not hello.resume
         and hello.term == standby.term
         and hello.first_epoch < standby.session.first_epoch
-        and not (old.silent_ns or old.engine is Engine.TOLD_LOST)
+        and not (old.silent_ns or old.engine is EngineStatus.TOLD_LOST)
     )
 
 
-def is_rival(standby: Standby, hello: ev.HelloReceived) -> bool:
+def is_rival(standby: SecondaryMachine, hello: ev.HelloReceived) -> bool:
     """Return whether this engine protects another copy of the guest than the one that has the session and is heard. The
     old guest that was taken over is no copy: it has an earlier term, and is refused for that.
     """
@@ -49,16 +49,16 @@ def protected_already(hello: ev.HelloReceived) -> str:
     )
 
 
-def is_served(standby: Standby) -> bool:
+def is_served(standby: SecondaryMachine) -> bool:
     """Return whether an engine has the session and is heard."""
-    begun = standby.state in (State.SYNCING, State.STANDBY) or standby.session.why_anew != ""
+    begun = standby.state in (SecondaryState.SYNCING, SecondaryState.STANDBY) or standby.session.why_anew != ""
     return begun and standby.old.speaks
 
 
-def refusal(standby: Standby, hello: ev.HelloReceived) -> tuple[str, str] | None:
+def refusal(standby: SecondaryMachine, hello: ev.HelloReceived) -> tuple[str, str] | None:
     """Return why the engine is not let in, as code and text of REFUSED. None: it is let in."""
     term = max(standby.term, hello.stored_term)
-    used = hello.term < term or (hello.term == standby.term and standby.state in ACTIVATED)
+    used = hello.term < term or (hello.term == standby.term and standby.state in PROMOTED)
     if used and hello.came_since and not (hello.guest_here or hello.resume or standby.takeover.is_fenced):
         return "returned", f"this host knows term {term} of the guest, and has no newer copy: continue in a later term"
     if hello.term < standby.term:
@@ -71,8 +71,10 @@ def refusal(standby: Standby, hello: ev.HelloReceived) -> tuple[str, str] | None
         )
     # A primary of a later term is proof that the guest lives elsewhere, and what was left here is history.
     takeover = standby.takeover
-    history = takeover.step is Step.RESUMED and standby.state is State.FAILED and hello.term > standby.term
-    if (takeover.is_fenced and not history) or (standby.state in ACTIVATED and hello.term == standby.term):
+    history = (
+        takeover.step is FailoverStep.RESUMED and standby.state is SecondaryState.FAILED and hello.term > standby.term
+    )
+    if (takeover.is_fenced and not history) or (standby.state in PROMOTED and hello.term == standby.term):
         return "active", taken_over(standby)
     if hello.guest_here:
         return "active", (
@@ -83,9 +85,9 @@ def refusal(standby: Standby, hello: ev.HelloReceived) -> tuple[str, str] | None
     return None
 
 
-def _of_an_earlier_term(standby: Standby, hello: ev.HelloReceived) -> tuple[str, str]:
+def _of_an_earlier_term(standby: SecondaryMachine, hello: ev.HelloReceived) -> tuple[str, str]:
     """Return why an engine of an earlier term is refused, as code and text."""
-    if standby.taken_over and standby.state not in ACTIVATED:
+    if standby.taken_over and standby.state not in PROMOTED:
         return "term", f"your term {hello.term} is over: {taken_over(standby)}"
     return "term", (
         f"your term {hello.term} is over: this guest is in term {standby.term}; stop the old "
@@ -93,14 +95,14 @@ def _of_an_earlier_term(standby: Standby, hello: ev.HelloReceived) -> tuple[str,
     )
 
 
-def taken_over(standby: Standby) -> str:
+def taken_over(standby: SecondaryMachine) -> str:
     """Return the text that tells people why the old primary is refused once its guest is stopped."""
-    if standby.state not in ACTIVATED:
+    if standby.state not in PROMOTED:
         return (
             "this side has stopped the old guest and not got it to run here yet; before you stop or start any, see "
             "`checkpointd status` there"
         )
     taken = f"the secondary's machine took this guest over in term {standby.term}"
-    if standby.state is State.ENDED:
+    if standby.state is SecondaryState.ENDED:
         return f"{taken}, and does not run it any more: see `checkpointd status` there"
     return f"{taken}: protect it from there"

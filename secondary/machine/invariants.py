@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.secondary.machine.states import State, Step
+from checkpointd.secondary.machine.states import FailoverStep, SecondaryState
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.machine.machine import Standby
+    from checkpointd.secondary.machine.machine import SecondaryMachine
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,31 +28,31 @@ ALONE = Holds(committed=True)  # the old guest is stopped
 GUEST = Holds(committed=None)  # the replica became the guest
 
 HOLDS = {
-    (State.WAITING, Step.NONE): NOTHING,
-    (State.SYNCING, Step.NONE): FIRST_COPY,
-    (State.STANDBY, Step.NONE): REPLICA,
-    (State.PROBING, Step.PROBING): REPLICA,
-    (State.PROBING, Step.FENCE_WANTED): REPLICA,
-    (State.ENGINE_LOST, Step.NONE): REPLICA,
-    (State.ENGINE_LOST, Step.PROBING): REPLICA,  # nobody on its host is heard any more
-    (State.FENCING, Step.FENCING): AUDITED,
-    (State.ACTIVATING, Step.FENCED): ALONE,
-    (State.ACTIVATING, Step.TERM_TAKEN): ALONE,
-    (State.ACTIVATING, Step.RESUMED): NOTHING,  # what there is of the guest is not in this process
-    (State.ACTIVE, Step.NONE): GUEST,
-    (State.ENDED, Step.NONE): GUEST,
-    (State.RETIRED, Step.NONE): NOTHING,
-    (State.RETIRED, Step.FENCING): NOTHING,  # the guest has ended under a fence that is under way
-    (State.FAILED, Step.NONE): AUDITED,  # the fence has failed
-    (State.FAILED, Step.FENCE_WANTED): AUDITED,  # and the next one waits for a later term to be stored
-    (State.FAILED, Step.FENCED): ALONE,  # the term could not be stored
-    (State.FAILED, Step.TERM_TAKEN): ALONE,  # the guest could not be started
-    (State.FAILED, Step.RESUMED): NOTHING,
-    (State.UNFINISHED, Step.NONE): NOTHING,
+    (SecondaryState.WAITING, FailoverStep.NONE): NOTHING,
+    (SecondaryState.SYNCING, FailoverStep.NONE): FIRST_COPY,
+    (SecondaryState.STANDBY, FailoverStep.NONE): REPLICA,
+    (SecondaryState.PROBING, FailoverStep.PROBING): REPLICA,
+    (SecondaryState.PROBING, FailoverStep.FENCE_WANTED): REPLICA,
+    (SecondaryState.ENGINE_LOST, FailoverStep.NONE): REPLICA,
+    (SecondaryState.ENGINE_LOST, FailoverStep.PROBING): REPLICA,  # nobody on its host is heard any more
+    (SecondaryState.FENCING, FailoverStep.FENCING): AUDITED,
+    (SecondaryState.PROMOTING, FailoverStep.FENCED): ALONE,
+    (SecondaryState.PROMOTING, FailoverStep.TERM_TAKEN): ALONE,
+    (SecondaryState.PROMOTING, FailoverStep.RESUMED): NOTHING,  # what there is of the guest is not in this process
+    (SecondaryState.ACTIVE, FailoverStep.NONE): GUEST,
+    (SecondaryState.ENDED, FailoverStep.NONE): GUEST,
+    (SecondaryState.INVALIDATED, FailoverStep.NONE): NOTHING,
+    (SecondaryState.INVALIDATED, FailoverStep.FENCING): NOTHING,  # the guest has ended under a fence that is under way
+    (SecondaryState.FAILED, FailoverStep.NONE): AUDITED,  # the fence has failed
+    (SecondaryState.FAILED, FailoverStep.FENCE_WANTED): AUDITED,  # and the next one waits for a later term to be stored
+    (SecondaryState.FAILED, FailoverStep.FENCED): ALONE,  # the term could not be stored
+    (SecondaryState.FAILED, FailoverStep.TERM_TAKEN): ALONE,  # the guest could not be started
+    (SecondaryState.FAILED, FailoverStep.RESUMED): NOTHING,
+    (SecondaryState.FAILOVER_INTERRUPTED, FailoverStep.NONE): NOTHING,
 }
 
 
-def broken(standby: Standby) -> str:
+def broken(standby: SecondaryMachine) -> str:
     """Say which invariant does not hold; "": all do."""
     step, committed, pending = standby.takeover.step, standby.committed, standby.pending
     holds = HOLDS.get((standby.state, step))
@@ -64,6 +64,6 @@ def broken(standby: Standby) -> str:
         return f"epochs {pending} wait for their commit in {standby.state} ({step.name})"
     if standby.taking and not holds.taking:
         return f"epochs of the session are taken in {standby.state} ({step.name})"
-    if standby.state is State.ENGINE_LOST and not standby.old.engine_gone:
+    if standby.state is SecondaryState.ENGINE_LOST and not standby.old.engine_gone:
         return "nobody said that the engine is lost"
     return ""

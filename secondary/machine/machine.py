@@ -40,18 +40,18 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import handshake
 from checkpointd.secondary.machine.failover import Takeover
 from checkpointd.secondary.machine.invariants import broken
-from checkpointd.secondary.machine.peer import Guest, OldGuest
-from checkpointd.secondary.machine.session import Epochs, Session
-from checkpointd.secondary.machine.states import ACTIVATED, BROKEN_OFF, FIRST_COPY, State, Step
+from checkpointd.secondary.machine.peer import OldGuestStatus, PeerState
+from checkpointd.secondary.machine.session import EpochAcceptance, Session
+from checkpointd.secondary.machine.states import BROKEN_OFF, FIRST_COPY, PROMOTED, FailoverStep, SecondaryState
 from checkpointd.util import failpoints
 
 if TYPE_CHECKING:
     from checkpointd.ha.ownership import Activation, Ownership
     from checkpointd.hypervisor.base import EndReason
-    from checkpointd.secondary.machine.states import Policy
+    from checkpointd.secondary.machine.states import FailoverPolicy
 
 
-class Standby:
+class SecondaryMachine:
     """The state machine: handle() takes an event and returns instructions. The driver carries these out in order, and
     reports their results as events. An event of a session, an attempt or an epoch that is over changes nothing.
 
@@ -74,20 +74,20 @@ class Standby:
     the replica's was taken on.
     """
 
-    def __init__(self, policy: Policy, record: Ownership, left: Activation | None = None) -> None:
+    def __init__(self, policy: FailoverPolicy, record: Ownership, left: Activation | None = None) -> None:
         """Begin with what stable storage says of this guest: `record`, and `left`, an activation that an earlier
         process began and did not finish.
         """
-        self.state = State.WAITING
+        self.state = SecondaryState.WAITING
         self.reason = "no primary has been here yet"  # for people: why it is in this state
         self.term = record.term
         self.next_epoch = record.next_epoch  # the first number that no epoch has had
         self.session = Session(self)
-        self.old = OldGuest(policy.engine_restart_ns)
+        self.old = PeerState(policy.engine_restart_ns)
         self.takeover = Takeover(self, policy)
         # The term of a HELLO is being stored. Session.hello() sets it; the event that says how that ended clears it.
         self.adopting = False
-        self.held: list[ev.Event] = []  # events that wait until a fence has ended, or a term is stored
+        self.held: list[ev.SecondaryEvent] = []  # events that wait until a fence has ended, or a term is stored
         # Which invariant is broken, so that the replica may be wrong. _distrust() sets it; enter() clears it with the
         # states in which that replica is gone, or runs.
         self.doubt = ""
@@ -96,14 +96,14 @@ class Standby:
         self._untold = False
         if left is not None and left.is_of(record):
             self._untold = True
-            self.takeover.enter(Step.RESUMED)
+            self.takeover.enter(FailoverStep.RESUMED)
             text = f"an earlier process died while it activated epoch {left.epoch} in term {left.term} ({left.phase})"
-            self.enter(State.ACTIVATING, text)
+            self.enter(SecondaryState.PROMOTING, text)
         elif left is not None and left.is_ahead_of(record):
             self._untold = True
-            self.enter(State.UNFINISHED, interrupted(left))
+            self.enter(SecondaryState.FAILOVER_INTERRUPTED, interrupted(left))
         elif record.promoted:
-            self.enter(State.ACTIVE, f"taken over in term {record.term}, by an earlier process")
+            self.enter(SecondaryState.ACTIVE, f"taken over in term {record.term}, by an earlier process")
 
     # ------------------------------------------------------------ what others ask
 
@@ -120,7 +120,7 @@ class Standby:
     @property
     def taking(self) -> bool:
         """Whether frames of the session's epochs are accepted."""
-        return self.session.epochs is Epochs.TAKEN
+        return self.session.epochs is EpochAcceptance.TAKEN
 
     @property
     def deaf(self) -> bool:
@@ -130,32 +130,32 @@ class Standby:
     @property
     def taken_over(self) -> bool:
         """Whether this side has the guest's term: the guest runs here, did, or will."""
-        return self.state in ACTIVATED or self.takeover.has_term
+        return self.state in PROMOTED or self.takeover.has_term
 
     @property
     def has_replica(self) -> bool:
         """Whether this side may still start the guest from a replica of its memory, or is receiving one."""
-        receiving = self.state is State.SYNCING and self.old.speaks
-        return receiving or (self.session.replica_epoch is not None and self.state not in ACTIVATED)
+        receiving = self.state is SecondaryState.SYNCING and self.old.speaks
+        return receiving or (self.session.replica_epoch is not None and self.state not in PROMOTED)
 
     @property
     def releasable(self) -> bool:
         """Whether an operator may take the guest from this standby: no primary uses it, and nothing is started."""
-        served = self.state in (State.SYNCING, State.STANDBY) and self.old.speaks
-        return not (served or self.adopting or self.state is State.ACTIVATING)
+        served = self.state in (SecondaryState.SYNCING, SecondaryState.STANDBY) and self.old.speaks
+        return not (served or self.adopting or self.state is SecondaryState.PROMOTING)
 
     @property
     def unproved(self) -> bool:
         """Whether the primary is silent and must be fenced, and no fence has proved that the old guest is stopped."""
-        unproved = not self.takeover.is_fenced or self.takeover.step is Step.ASKING
-        tried = self.state in (State.FENCING, State.FAILED) and unproved
+        unproved = not self.takeover.is_fenced or self.takeover.step is FailoverStep.ASKING
+        tried = self.state in (SecondaryState.FENCING, SecondaryState.FAILED) and unproved
         return tried and self.old.silent_ns > 0 and self.committed is not None
 
     @property
     def confirmable(self) -> bool:
         """Whether the guest would be started here if an operator confirmed that the old guest does not run."""
-        spared = self.old.guest is Guest.GOES_ON or self.takeover.fence_withheld
-        unheard = self.state is State.ENGINE_LOST and self.old.silent_ns > 0 and spared
+        spared = self.old.guest is OldGuestStatus.GOES_ON or self.takeover.fence_withheld
+        unheard = self.state is SecondaryState.ENGINE_LOST and self.old.silent_ns > 0 and spared
         return self.unproved or unheard
 
     @property
@@ -163,8 +163,8 @@ class Standby:
         """Whether the replica may be all that is left of the guest: the old guest is silent or stopped, and none runs
         here. An activation that an earlier process left does not count, because the next process finds it, too.
         """
-        owed = self.state is State.FENCING or self.takeover.is_fenced or self.unproved
-        return owed and self.takeover.step is not Step.RESUMED
+        owed = self.state is SecondaryState.FENCING or self.takeover.is_fenced or self.unproved
+        return owed and self.takeover.step is not FailoverStep.RESUMED
 
     @property
     def owes_answer(self) -> bool:
@@ -173,17 +173,17 @@ class Standby:
         end without asking.
         """
         match self.state:
-            case State.SYNCING:
+            case SecondaryState.SYNCING:
                 return self.old.silent_ns == 0 or self.session.replica_epoch is not None
-            case State.STANDBY | State.PROBING:
+            case SecondaryState.STANDBY | SecondaryState.PROBING:
                 return True
-            case State.ENGINE_LOST:
+            case SecondaryState.ENGINE_LOST:
                 return not self.old.ahead_ns
         return False
 
     # ------------------------------------------------------------ events
 
-    def handle(self, event: ev.Event) -> list[ev.Instruction]:
+    def handle(self, event: ev.SecondaryEvent) -> list[ev.Instruction]:
         self._out = []
         self._handle(event)
         if not self.doubt and (wrong := broken(self)):
@@ -199,22 +199,24 @@ class Standby:
         self.doubt = wrong
         self.order(ev.Alarm(wrong, with_trail=True))
         takeover = self.takeover
-        if self.state in ACTIVATED or (takeover.is_fenced and self.state in (State.ACTIVATING, State.FAILED)):
+        if self.state in PROMOTED or (
+            takeover.is_fenced and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILED)
+        ):
             return
-        under_fence = takeover.step is Step.FENCING
+        under_fence = takeover.step is FailoverStep.FENCING
         if self.session.replica_epoch is None or (self.old.speaks and not under_fence):
             if not under_fence:
-                takeover.enter(Step.NONE)
+                takeover.enter(FailoverStep.NONE)
             self.session.reject(wrong)
         else:
             takeover.begin_anew(wrong)
 
-    def _handle(self, event: ev.Event) -> None:
+    def _handle(self, event: ev.SecondaryEvent) -> None:
         """Handle an event that has just come, or was held."""
         match event:
             case ev.HelloReceived():
                 self.session.hello(event)
-            case ev.PartWhole():
+            case ev.PartComplete():
                 self.session.part_whole(event)
             case ev.CommitDone():
                 self.session.commit_done(event)
@@ -222,23 +224,23 @@ class Standby:
                 self.session.commit_failed(event)
             case ev.ImageLost():
                 self.session.image_lost(event)
-            case ev.DisksUnfit():
+            case ev.DisksUnusable():
                 self.session.disks_unfit(event)
-            case ev.MemoryShort():
+            case ev.OutOfSpace():
                 self.session.memory_short(event)
             case ev.ProtocolFault():
                 self.session.protocol_fault(event)
-            case ev.RetireReceived() | ev.EndReceived():
+            case ev.InvalidateReceived() | ev.EndReceived():
                 self.session.last_word(event)
-            case ev.Queried(session) if session == self.session.number:
+            case ev.QueryReceived(session) if session == self.session.number:
                 self.session.ask_anew()
-            case ev.Heard(session):
+            case ev.MessageReceived(session):
                 self.heard(session)
-            case ev.EpochGivenUp():
-                self.held = [word for word in self.held if not isinstance(word, ev.PartWhole)]
+            case ev.EpochAborted():
+                self.held = [word for word in self.held if not isinstance(word, ev.PartComplete)]
             case ev.Tick():
                 self._tick(event)
-            case ev.EngineLostHeard():
+            case ev.EngineLostReceived():
                 self.takeover.engine_lost(event)
             case ev.ProbeDone():
                 self.takeover.probe_done(event)
@@ -256,29 +258,29 @@ class Standby:
                 self.takeover.failed(f"the guest could not be started: {text}", now_ns)
             case ev.GuestStarted(domid):
                 self.takeover.started(domid)
-            case ev.GuestSeen():
+            case ev.GuestPolled():
                 self.takeover.seen(event)
             case ev.ReleaseRequested(reason) if self.releasable:
                 self._release(reason)
 
     def _release(self, reason: str) -> None:
         """Drop the replica and any unfinished failover. A primary that returns has to begin a new session."""
-        if self.takeover.step is not Step.FENCING:
-            self.takeover.enter(Step.NONE)
-        self.order(ev.ForgetActivation())
-        in_session = self.session.number is not None and self.state is not State.RETIRED
+        if self.takeover.step is not FailoverStep.FENCING:
+            self.takeover.enter(FailoverStep.NONE)
+        self.order(ev.ClearFailoverRecord())
+        in_session = self.session.number is not None and self.state is not SecondaryState.INVALIDATED
         self.drop_replica(reason)
         if in_session:
-            self.session.epochs, self.session.why_anew = Epochs.WORTHLESS, reason
+            self.session.epochs, self.session.why_anew = EpochAcceptance.WORTHLESS, reason
 
     def _tick(self, event: ev.Tick) -> None:
         self.old.tick(event.now_ns, event.silent_ns)
         untold, self._untold = self._untold, False
-        if not (untold and self.state in (State.ACTIVATING, State.UNFINISHED)):
+        if not (untold and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILOVER_INTERRUPTED)):
             self.takeover.tick(event)
             return
         self.order(ev.Alarm(self.reason))
-        if self.takeover.step is Step.RESUMED:
+        if self.takeover.step is FailoverStep.RESUMED:
             self.takeover.go_on()
 
     def heard(self, session: int) -> None:
@@ -293,7 +295,7 @@ class Standby:
 
     def refuse_taken_over(self, session: int) -> bool:
         """Refuse whoever speaks for the old guest, if that guest is stopped. Return whether it is."""
-        if self.takeover.is_fenced or self.state in ACTIVATED:
+        if self.takeover.is_fenced or self.state in PROMOTED:
             self.order(ev.SendRefused(session, "active", handshake.taken_over(self)))
             return True
         return False
@@ -311,13 +313,13 @@ class Standby:
         the replica is in doubt, ask the primary for a new one.
         """
         self.old.is_back()
-        if self.doubt and self.takeover.step is not Step.FENCING:
+        if self.doubt and self.takeover.step is not FailoverStep.FENCING:
             self.session.reject(self.doubt)
         if self.reason == BROKEN_OFF:
             self.reason = FIRST_COPY
-        if self.state in (State.PROBING, State.ENGINE_LOST, State.FAILED):
+        if self.state in (SecondaryState.PROBING, SecondaryState.ENGINE_LOST, SecondaryState.FAILED):
             self.takeover.forget_note()
-            self.call_off(State.STANDBY, "")
+            self.call_off(SecondaryState.STANDBY, "")
 
     # ------------------------------------------------------------ a later term
 
@@ -330,10 +332,10 @@ class Standby:
         self.session.first_epoch = 0
         if self.taken_over:
             self.session.committed = None  # the replica became the guest
-            self.takeover.enter(Step.NONE)
-            self.enter(State.WAITING, f"the guest is in term {term}, and not here")
-        elif self.session.number is not None and self.state is not State.RETIRED:
-            asking: list[ev.Event] = [word for word in self.held if isinstance(word, ev.HelloReceived)]
+            self.takeover.enter(FailoverStep.NONE)
+            self.enter(SecondaryState.WAITING, f"the guest is in term {term}, and not here")
+        elif self.session.number is not None and self.state is not SecondaryState.INVALIDATED:
+            asking: list[ev.SecondaryEvent] = [word for word in self.held if isinstance(word, ev.HelloReceived)]
             self.drop_replica(f"the guest has lived on elsewhere, in term {term}")
             self.held = asking
         self.release_held()
@@ -350,7 +352,7 @@ class Standby:
             else:
                 self._handle(word)
         self.order(ev.Alarm(why))
-        if self.takeover.step is Step.FENCE_WANTED:
+        if self.takeover.step is FailoverStep.FENCE_WANTED:
             self.takeover.fence()
 
     # ------------------------------------------------------------ steps that its parts take, too
@@ -358,15 +360,15 @@ class Standby:
     def order(self, *instructions: ev.Instruction) -> None:
         self._out += instructions
 
-    def enter(self, state: State, reason: str) -> None:
+    def enter(self, state: SecondaryState, reason: str) -> None:
         """Change the state, which is done nowhere else, and clear what has no meaning in the new state."""
         self.state, self.reason = state, reason
-        if state in (State.WAITING, State.SYNCING, State.RETIRED, State.ACTIVE):
+        if state in (SecondaryState.WAITING, SecondaryState.SYNCING, SecondaryState.INVALIDATED, SecondaryState.ACTIVE):
             self.doubt = ""
-        if state is not State.ENGINE_LOST:
+        if state is not SecondaryState.ENGINE_LOST:
             self.old.forget_look()
 
-    def call_off(self, state: State, reason: str) -> None:
+    def call_off(self, state: SecondaryState, reason: str) -> None:
         """Give up a probe, or a fence that has not begun. Go on with the replica in `state`."""
         self.takeover.call_off()
         self.enter(state, reason)
@@ -380,7 +382,7 @@ class Standby:
         self.takeover.call_off()
         self.session.drop_replica()
         self.held.clear()
-        self.enter(State.RETIRED, reason)
+        self.enter(SecondaryState.INVALIDATED, reason)
         self.order(ev.DropReplica(keep_pages, ended))
 
     def stop_session(self, why: str) -> None:
@@ -388,18 +390,18 @@ class Standby:
         the other events that were held.
         """
         self.session.stop()
-        self.enter(State.ACTIVATING, why)
+        self.enter(SecondaryState.PROMOTING, why)
         held, self.held = self.held, []
         for word in held:
             if isinstance(word, ev.HelloReceived):
                 self._handle(word)
 
-    def hold(self, event: ev.Event) -> None:
+    def hold(self, event: ev.SecondaryEvent) -> None:
         """Keep an event until a fence has ended, or a term is stored. It replaces an earlier event of its kind, except
         that every PartWhole is kept.
         """
         kind = type(event)
-        if kind is not ev.PartWhole:
+        if kind is not ev.PartComplete:
             self.held = [old for old in self.held if type(old) is not kind]
         self.held.append(event)
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from checkpointd.secondary.machine.states import LONG_SILENCE_NS
+from checkpointd.secondary.machine.states import MAX_UNREACHABLE_NS
 
 
-class Engine(Enum):
+class EngineStatus(Enum):
     """Whether the session's engine is lost while its host may live, and who says so."""
 
     PRESENT = auto()  # nobody says that it is lost
@@ -17,7 +17,7 @@ class Engine(Enum):
     TOLD_LOST = auto()  # the watcher on the host says so
 
 
-class Guest(Enum):
+class OldGuestStatus(Enum):
     """Whether the guest runs while its engine is lost. The watcher says so, or it follows from other guests' engines on
     the host that are heard.
     """
@@ -27,7 +27,7 @@ class Guest(Enum):
     STANDS_STILL = auto()
 
 
-class Rival(Enum):
+class CompetingEngine(Enum):
     """How far the standby has tested whether the session's engine lives, because the engine of another domain wants the
     session. That one gets it only if the session's engine is dead.
     """
@@ -37,7 +37,7 @@ class Rival(Enum):
     OUTLIVED = auto()  # the session's engine has spoken after that tick: it lives
 
 
-class OldGuest:
+class PeerState:
     """What one Standby has heard and seen of the guest on its old host.
 
     It answers three questions: is the guest's engine gone, has the guest stood still for too long, and how far may it
@@ -45,9 +45,9 @@ class OldGuest:
     """
 
     def __init__(self, engine_restart_ns: int) -> None:
-        self.engine = Engine.PRESENT
-        self.guest = Guest.UNKNOWN
-        self.rival = Rival.ASKS
+        self.engine = EngineStatus.PRESENT
+        self.guest = OldGuestStatus.UNKNOWN
+        self.rival = CompetingEngine.ASKS
         # The engine has said that its guest's host is lost, so its words are no sign of life. Session.last_word() sets
         # it, and the next session clears it.
         self.deaf = False
@@ -64,13 +64,13 @@ class OldGuest:
 
     @property
     def engine_gone(self) -> bool:
-        return self.engine is not Engine.PRESENT
+        return self.engine is not EngineStatus.PRESENT
 
     def stood_still(self, now_ns: int) -> bool:
         """Return whether the guest has stood still for so long that a new engine is not waited for any more. For a
         guest that goes on, a new engine is waited for without limit: to fence its host would end what works.
         """
-        return self.guest is not Guest.GOES_ON and now_ns - self._went_on_ns >= self._restart_ns
+        return self.guest is not OldGuestStatus.GOES_ON and now_ns - self._went_on_ns >= self._restart_ns
 
     @property
     def ahead_ns(self) -> int:
@@ -78,32 +78,34 @@ class OldGuest:
         so short a time that the replica may be started without an operator's word.
         """
         known_ns = 0 if self._outdated_ns is None else self._went_on_ns - self._outdated_ns
-        unheard_ns = LONG_SILENCE_NS if self.silent_ns > LONG_SILENCE_NS else 0  # constant: one alarm for all retries
+        unheard_ns = (
+            MAX_UNREACHABLE_NS if self.silent_ns > MAX_UNREACHABLE_NS else 0
+        )  # constant: one alarm for all retries
         ahead_ns = max(known_ns, unheard_ns)
         return ahead_ns if ahead_ns > self._restart_ns else 0
 
     @property
     def speaks(self) -> bool:
         """Whether the session's engine is heard."""
-        return not (self.silent_ns or self.deaf or self.engine is Engine.TOLD_LOST)
+        return not (self.silent_ns or self.deaf or self.engine is EngineStatus.TOLD_LOST)
 
     # ------------------------------------------------------------ what is heard and seen
 
     def tick(self, now_ns: int, silent_ns: int) -> None:
-        if self.rival is Rival.ASKS:
-            self.rival = Rival.WAITS
+        if self.rival is CompetingEngine.ASKS:
+            self.rival = CompetingEngine.WAITS
         self.silent_ns = silent_ns
         self.heard_ns = now_ns - silent_ns
-        if silent_ns and self.guest is Guest.GOES_ON:
-            self.guest = Guest.UNKNOWN
+        if silent_ns and self.guest is OldGuestStatus.GOES_ON:
+            self.guest = OldGuestStatus.UNKNOWN
         if not silent_ns and not self.engine_gone:
             self._went_on_ns = now_ns
 
     def speak(self) -> None:
         """Note that the session's engine or its watcher has said something."""
         self.silent_ns = 0
-        if self.rival is Rival.WAITS:
-            self.rival = Rival.OUTLIVED
+        if self.rival is CompetingEngine.WAITS:
+            self.rival = CompetingEngine.OUTLIVED
 
     def engine_lost(self, now_ns: int, *, released: bool) -> None:
         """Note that the engine is lost, as the watcher says. `released`: the guest runs there, and is served."""
@@ -111,8 +113,8 @@ class OldGuest:
             self.seen_alone(now_ns)
         if released:
             self._went_on_ns = now_ns
-        self.engine = Engine.TOLD_LOST
-        self.guest = Guest.GOES_ON if released else Guest.STANDS_STILL
+        self.engine = EngineStatus.TOLD_LOST
+        self.guest = OldGuestStatus.GOES_ON if released else OldGuestStatus.STANDS_STILL
 
     def seen_alone(self, now_ns: int) -> None:
         """Note that the guest lives, and that no engine is attached to it."""
@@ -130,15 +132,15 @@ class OldGuest:
         """Assume that the guest goes on, because engines of other guests on its host are heard. `others_ns`: when they
         spoke last.
         """
-        self.guest = Guest.GOES_ON
+        self.guest = OldGuestStatus.GOES_ON
         self._went_on_ns = max(self._went_on_ns, others_ns)
         if self._outdated_ns is not None:  # the guest may have gone on since its engine spoke, not only since a probe
             self._outdated_ns = min(self._outdated_ns, self.heard_ns)
 
     def is_back(self) -> None:
         """Forget that the engine was lost: it speaks again, or another one has begun."""
-        self.engine = Engine.PRESENT
-        self.guest = Guest.UNKNOWN
+        self.engine = EngineStatus.PRESENT
+        self.guest = OldGuestStatus.UNKNOWN
 
     def catch_up(self) -> None:
         """Take the replica for up to date again, because the engine that sent it lives after all. It stays outdated if
@@ -167,13 +169,13 @@ class OldGuest:
 
     def forget_look(self) -> None:
         """Forget that a probe has found the engine lost, because the standby leaves the state ENGINE_LOST."""
-        if self.engine is Engine.SEEN_LOST:
-            self.engine = Engine.PRESENT
+        if self.engine is EngineStatus.SEEN_LOST:
+            self.engine = EngineStatus.PRESENT
 
     def lose_engine(self, now_ns: int) -> None:
         """Note that the engine is lost, and that the replica is outdated from now on."""
         if not self.engine_gone:
-            self.engine = Engine.SEEN_LOST
+            self.engine = EngineStatus.SEEN_LOST
         self._lost_ns = now_ns
         self._outdate(now_ns)
 

@@ -10,14 +10,14 @@ from checkpointd.ha.ownership import Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import handshake
-from checkpointd.secondary.machine.peer import Rival
-from checkpointd.secondary.machine.states import ACTIVATED, FIRST_COPY, State, Step
+from checkpointd.secondary.machine.peer import CompetingEngine
+from checkpointd.secondary.machine.states import FIRST_COPY, PROMOTED, FailoverStep, SecondaryState
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.machine.machine import Standby
+    from checkpointd.secondary.machine.machine import SecondaryMachine
 
 
-class Epochs(Enum):
+class EpochAcceptance(Enum):
     """Whether the standby accepts the session's epochs."""
 
     TAKEN = auto()
@@ -30,10 +30,10 @@ class Session:
     the session before is kept until this one has an epoch of its own.
     """
 
-    def __init__(self, standby: Standby) -> None:
+    def __init__(self, standby: SecondaryMachine) -> None:
         self.number: int | None = None  # None: no session has begun in this process
         self.first_epoch = 0  # of the session: an engine's epochs have higher numbers than all earlier engines'
-        self.epochs = Epochs.LEFT
+        self.epochs = EpochAcceptance.LEFT
         self.why_anew = ""  # set with WORTHLESS: the reason, for the primary. Cleared when a session begins
         self.acked = 0  # the last epoch of the session that was acked; 0: none
         self.pending: list[int] = []  # epochs that are acked and not committed, also of the session before
@@ -57,16 +57,16 @@ class Session:
         old = standby.old
         if handshake.is_split_brain(standby, hello):
             standby.order(ev.SendRefused(hello.session, Reason.SPLIT_BRAIN, hello.split_brain))
-        elif standby.takeover.step is Step.FENCING or standby.adopting:
+        elif standby.takeover.step is FailoverStep.FENCING or standby.adopting:
             standby.hold(hello)
         elif handshake.has_been_followed(standby, hello):
             pass  # the HELLO was on its way while its engine died
         elif handshake.is_rival(standby, hello):
             # Perhaps the guest was started anew, and a word of its old engine is still on its way. That shows by the
             # time the newcomer asks again.
-            if hello.again and old.rival is Rival.OUTLIVED:
+            if hello.again and old.rival is CompetingEngine.OUTLIVED:
                 standby.order(ev.SendRefused(hello.session, "busy", handshake.protected_already(hello)))
-            old.rival = Rival.ASKS
+            old.rival = CompetingEngine.ASKS
         elif refusal := handshake.refusal(standby, hello):
             standby.order(ev.SendRefused(hello.session, *refusal))
         elif hello.term > standby.term:
@@ -76,13 +76,16 @@ class Session:
             standby.order(ev.StoreTerm(hello.term, Side.PEER, standby.next_epoch))
         elif hello.session == self.number:
             standby.engine_speaks()
-            if self.epochs is Epochs.LEFT and standby.state in (State.SYNCING, State.STANDBY):
-                self.epochs = Epochs.TAKEN
-            standby.order(ev.SendWelcome(hello.session, self.acked, self.replica_epoch))
+            if self.epochs is EpochAcceptance.LEFT and standby.state in (
+                SecondaryState.SYNCING,
+                SecondaryState.STANDBY,
+            ):
+                self.epochs = EpochAcceptance.TAKEN
+            standby.order(ev.SendHelloAck(hello.session, self.acked, self.replica_epoch))
             self.ask_anew()
         else:
             self._begin(hello)
-            standby.order(ev.SendWelcome(hello.session, self.acked, self.replica_epoch))
+            standby.order(ev.SendHelloAck(hello.session, self.acked, self.replica_epoch))
 
     def _begin(self, hello: ev.HelloReceived) -> None:
         standby = self._standby
@@ -92,24 +95,24 @@ class Session:
         standby.old.begin_session()
         standby.takeover.begin_session()
         self.number, self.first_epoch, self.acked = hello.session, hello.first_epoch, 0
-        if (standby.state is State.STANDBY or self.pending) and not hello.same_guest:
+        if (standby.state is SecondaryState.STANDBY or self.pending) and not hello.same_guest:
             standby.drop_replica("the guest has begun anew, as another domain or with another size")
-        self.epochs, self.why_anew = Epochs.TAKEN, ""
+        self.epochs, self.why_anew = EpochAcceptance.TAKEN, ""
         if hello.resume:  # this process does not know the session, whose epochs change a replica that is not here
-            self.epochs, self.why_anew = Epochs.WORTHLESS, "its earlier epochs are not here"
-        if standby.state is not State.STANDBY:
-            standby.enter(State.SYNCING, FIRST_COPY)
+            self.epochs, self.why_anew = EpochAcceptance.WORTHLESS, "its earlier epochs are not here"
+        if standby.state is not SecondaryState.STANDBY:
+            standby.enter(SecondaryState.SYNCING, FIRST_COPY)
         standby.order(ev.BeginSession(hello.session))
 
     def ask_anew(self) -> None:
         """Ask the engine for a new session with a full copy, if this one's epochs are worthless."""
-        if self.epochs is Epochs.WORTHLESS:
-            self._standby.order(ev.SendFullCopyWanted(self.why_anew))
+        if self.epochs is EpochAcceptance.WORTHLESS:
+            self._standby.order(ev.SendResyncRequest(self.why_anew))
 
     def stop(self) -> None:
         """Accept no epoch until the next HELLO."""
-        if self.epochs is Epochs.TAKEN:
-            self.epochs = Epochs.LEFT
+        if self.epochs is EpochAcceptance.TAKEN:
+            self.epochs = EpochAcceptance.LEFT
 
     def drop_replica(self) -> None:
         self.stop()
@@ -126,14 +129,17 @@ class Session:
 
     # ------------------------------------------------------------ epochs
 
-    def part_whole(self, event: ev.PartWhole) -> None:
+    def part_whole(self, event: ev.PartComplete) -> None:
         standby = self._standby
         if event.session != self.number:
             return
-        if self.epochs is Epochs.WORTHLESS:
+        if self.epochs is EpochAcceptance.WORTHLESS:
             self.ask_anew()
-        elif self.epochs is Epochs.TAKEN:
-            if standby.state in (State.FENCING, State.FAILED) or standby.takeover.step is Step.FENCE_WANTED:
+        elif self.epochs is EpochAcceptance.TAKEN:
+            if (
+                standby.state in (SecondaryState.FENCING, SecondaryState.FAILED)
+                or standby.takeover.step is FailoverStep.FENCE_WANTED
+            ):
                 standby.hold(event)  # a flood of epochs must not put a fence off for ever
                 return
             standby.order(ev.SendAck(event.epoch, event.part, event.final))
@@ -160,9 +166,9 @@ class Session:
             standby.old.is_replicated()
         standby.takeover.committed(event.epoch)
         standby.order(ev.SendCommitted(event.epoch, event.commit_ns, event.audited))
-        if standby.state is State.SYNCING:
-            standby.enter(State.STANDBY, "")
-        if standby.takeover.step is Step.FENCE_WANTED:
+        if standby.state is SecondaryState.SYNCING:
+            standby.enter(SecondaryState.STANDBY, "")
+        if standby.takeover.step is FailoverStep.FENCE_WANTED:
             standby.takeover.fence()
 
     def commit_failed(self, event: ev.CommitFailed) -> None:
@@ -176,7 +182,7 @@ class Session:
         return epoch in self.pending or (bad and epoch in self._settled and not self._standby.takeover.is_fenced)
 
     def image_lost(self, event: ev.ImageLost) -> None:
-        if self._standby.state in (State.SYNCING, State.STANDBY):
+        if self._standby.state in (SecondaryState.SYNCING, SecondaryState.STANDBY):
             self.reject(event.text)
         else:  # what is left of the image may be all there is of the guest
             self._standby.order(ev.Alarm(event.text))
@@ -184,11 +190,11 @@ class Session:
     def reject(self, reason: str) -> None:
         """Drop the replica and ask for a new full copy, because a replica that is wrong is worse than none."""
         self._standby.drop_replica(reason)
-        self.epochs, self.why_anew = Epochs.WORTHLESS, reason
+        self.epochs, self.why_anew = EpochAcceptance.WORTHLESS, reason
         self._standby.order(ev.Alarm(f"the replica is retired: {reason}"))
         self.ask_anew()
 
-    def disks_unfit(self, event: ev.DisksUnfit) -> None:
+    def disks_unfit(self, event: ev.DisksUnusable) -> None:
         """End the session, because without the guest's disks nothing could be started here. The engine first learns
         that there is no replica, so that the guest's output opens.
         """
@@ -196,36 +202,40 @@ class Session:
         if event.session != self.number:
             return
         standby.order(ev.Alarm(event.text))
-        if standby.state in (State.SYNCING, State.STANDBY):
+        if standby.state in (SecondaryState.SYNCING, SecondaryState.STANDBY):
             standby.drop_replica(event.text)
-            self.epochs, self.why_anew = Epochs.WORTHLESS, event.text
+            self.epochs, self.why_anew = EpochAcceptance.WORTHLESS, event.text
             if not event.temporary:  # the code `storage` already implies that there is no replica
-                standby.order(ev.SendWelcome(event.session, 0, None))
+                standby.order(ev.SendHelloAck(event.session, 0, None))
             standby.order(ev.SendRefused(event.session, "storage" if event.temporary else event.code, event.text))
 
-    def memory_short(self, event: ev.MemoryShort) -> None:
+    def memory_short(self, event: ev.OutOfSpace) -> None:
         standby = self._standby
-        if event.session == self.number and standby.state is State.STANDBY and self.epochs is Epochs.TAKEN:
+        if (
+            event.session == self.number
+            and standby.state is SecondaryState.STANDBY
+            and self.epochs is EpochAcceptance.TAKEN
+        ):
             self.pending.clear()
             self.committed = None
-            standby.enter(State.SYNCING, f"no replica until the copy under way is whole: {event.text}")
+            standby.enter(SecondaryState.SYNCING, f"no replica until the copy under way is whole: {event.text}")
             standby.order(ev.Alarm(standby.reason), ev.DropReplica(keep_pages=True))
 
     def protocol_fault(self, event: ev.ProtocolFault) -> None:
-        if event.session == self.number and self.epochs is Epochs.TAKEN:
-            self.epochs = Epochs.LEFT
+        if event.session == self.number and self.epochs is EpochAcceptance.TAKEN:
+            self.epochs = EpochAcceptance.LEFT
             self._standby.order(ev.SuspendSession(), ev.Alarm(f"the session is suspended: {event.text}"))
 
     # ------------------------------------------------------------ end
 
-    def last_word(self, word: ev.RetireReceived | ev.EndReceived) -> None:
+    def last_word(self, word: ev.InvalidateReceived | ev.EndReceived) -> None:
         """Drop the replica and answer RETIRED, because the guest or its protection has ended. Keep the replica if it
         may be all there is of the guest.
         """
         standby, takeover = self._standby, self._standby.takeover
         if word.session != self.number:
             return
-        if takeover.is_fenced or standby.state in ACTIVATED:
+        if takeover.is_fenced or standby.state in PROMOTED:
             standby.heard(word.session)
             return
         goes_on, reason, ended = True, word.reason, None
@@ -235,12 +245,12 @@ class Session:
                 standby.old.deaf = True
                 return
             goes_on, reason = reason is EndReason.REBOOT, f"the guest has ended: {reason}"
-        if goes_on and standby.state is State.FENCING:
+        if goes_on and standby.state is SecondaryState.FENCING:
             standby.hold(word)
-        elif goes_on and standby.state is not State.RETIRED and takeover.may_strike:
+        elif goes_on and standby.state is not SecondaryState.INVALIDATED and takeover.may_strike:
             pass  # no answer before a fence that failed cannot end the guest any more: the primary asks again
         else:
-            if standby.state is not State.RETIRED:
-                keep_pages = isinstance(word, ev.RetireReceived) and word.keep_pages
+            if standby.state is not SecondaryState.INVALIDATED:
+                keep_pages = isinstance(word, ev.InvalidateReceived) and word.keep_pages
                 standby.drop_replica(reason, keep_pages=keep_pages, ended=ended)
-            standby.order(ev.SendRetired())
+            standby.order(ev.SendInvalidated())

@@ -6,22 +6,24 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 
 
-class State(StrEnum):
+class SecondaryState(StrEnum):
     WAITING = "waiting"  # no session has begun in this process, and no replica is here
     SYNCING = "syncing"  # a session has begun, and no epoch is committed: there is nothing to activate
     STANDBY = "standby"  # the replica is one committed epoch
     PROBING = "probing"  # the primary is silent: its host is looked at, and fenced once all that was acked is committed
     ENGINE_LOST = "engine-lost"  # the host lives and the engine is gone: a new engine is waited for
     FENCING = "fencing"  # the old guest is being stopped: only a fence that fails leads back
-    ACTIVATING = "activating"  # the old guest is stopped: the term is being stored, then the guest started here
+    PROMOTING = "promoting"  # the old guest is stopped: the term is being stored, then the guest started here
     ACTIVE = "active"  # this process or an earlier one has started the guest, which runs here
     ENDED = "ended"  # the guest was started here, and does not run here any more
-    RETIRED = "retired"  # the replica is thrown away and will never be activated
+    INVALIDATED = "invalidated"  # the replica is thrown away and will never be activated
     FAILED = "failed"  # a fence, a term or a start has failed: `reason` says why, and it is tried again
-    UNFINISHED = "unfinished"  # an earlier process fenced the old guest, or began to, and died: no replica is here
+    FAILOVER_INTERRUPTED = (
+        "failover-interrupted"  # an earlier process fenced the old guest, or began to, and died: no replica is here
+    )
 
 
-class Step(Enum):
+class FailoverStep(Enum):
     """How far a takeover is. Each step excludes the others."""
 
     NONE = auto()  # nothing is being done to the old guest or its host
@@ -36,7 +38,7 @@ class Step(Enum):
 
 
 # States in which this side has started the guest, whether or not it still runs.
-ACTIVATED = (State.ACTIVE, State.ENDED)
+PROMOTED = (SecondaryState.ACTIVE, SecondaryState.ENDED)
 
 
 # Reasons for SYNCING. They have no figures, because people read them much later, when a figure would be wrong.
@@ -58,17 +60,17 @@ RESUME_RETRY_NS = 10_000_000_000
 # ns; after so long a silence the guest is started only by an operator's word. The fence may have failed because the
 # network is cut, and the old host may be well. Once the fence works again, a takeover would set the guest back by all
 # this time.
-LONG_SILENCE_NS = 600_000_000_000
+MAX_UNREACHABLE_NS = 600_000_000_000
 # ns; an activated guest counts as ended once it is missing for so long. One that reboots is missing for a moment: xl
 # destroys its domain, waits for 2 s, and creates it anew.
 GONE_NS = 5_000_000_000
 # At most so many epochs that were staged before a fence may arrive after it (the option arenas). One more proves that
 # the guest lives.
-STAGED_BEFORE = 16
+MAX_STAGED_EPOCHS = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class FailoverPolicy:
     # How long a lost engine is waited for while its host lives and its guest stands still; and by how much a replica
     # may be behind a guest that went on without it, and still be started without an operator's word.
     engine_restart_ns: int

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 # sends the smallest frames there are within the budget.
 FRAME_OVERHEAD = 512
 # Ranges of MISSING that name no frame: the primary then ships PART_END alone, as it ships that every time.
-ONLY_THE_END = ((U32_MAX, U32_MAX),)
+PART_END_ONLY = ((U32_MAX, U32_MAX),)
 # Queries in vain, one each half second, after which a part counts as stuck: others have had their turn by then.
-PUT_OFF_MAX = 10
+MAX_DEFERRALS = 10
 
 
 class PartBuffer:
@@ -215,7 +215,7 @@ class EpochAssembler:
         if making.whole:
             return None
         if making.starved and making.end is None:
-            return Missing(epoch, part, ONLY_THE_END)  # its size is not known
+            return Missing(epoch, part, PART_END_ONLY)  # its size is not known
         if making.starved and not making.claim_rest(urgent=self._urgent()):
             making.in_vain += 1
             making.put_off()
@@ -237,7 +237,7 @@ class EpochAssembler:
         limit is higher for each part that waits before it: what the first of them gives up may do for all.
         """
         making = self._making
-        return making.number > 0 and self._urgent() and making.in_vain >= PUT_OFF_MAX + making.memory.place
+        return making.number > 0 and self._urgent() and making.in_vain >= MAX_DEFERRALS + making.memory.place
 
     def next_to_prefetch(self) -> tuple[int, Any] | None:
         """Return epoch and content of the next frame that the replica's thread may prepare; None: there is none now.

@@ -43,7 +43,7 @@ class Section(Generic[Joined]):
     prefetch: bool = False  # Replica.prefetch() gets its frames while the rest of their part arrives
 
 
-class ReducedPages:
+class CompressedPages:
     """A frame of pages that came as their changes, or compressed. The expander makes the PAGE_DATA record of it."""
 
     __slots__ = ("length", "record", "reduced")
@@ -104,7 +104,7 @@ def _devices(frames: list[Octets]) -> bytes:
 PAGES: Section[list[Octets]] = Section(  # PAGE_DATA records
     Kind.PAGES, list, lambda payload, info: native.check_record(payload, info.nr_pfns), prefetch=True
 )
-REDUCED: Section[list[ReducedPages]] = Section(Kind.REDUCED, list, keep=ReducedPages, prefetch=True)
+REDUCED: Section[list[CompressedPages]] = Section(Kind.REDUCED, list, keep=CompressedPages, prefetch=True)
 ZERO: Section[list[Octets]] = Section(Kind.ZERO, list, partial(_words_fault, with_data=True))  # pfn words
 GONE: Section[list[Octets]] = Section(Kind.GONE, list, partial(_words_fault, with_data=False))  # pfn words
 CONTEXT: Section[bytes] = Section(

@@ -15,27 +15,29 @@ from checkpointd.wire.compression import Codec
 from checkpointd.wire.frames import FrameError
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.receive.content import ReducedPages
+    from checkpointd.secondary.receive.content import CompressedPages
     from checkpointd.wire.compression import Reduced
     from checkpointd.wire.frames import Digester, Octets
 
 Pages = tuple[int, native.Bitmap]  # address of pfn 0, and which pages are there
 
 
-class NotHeldError(CheckpointdError):
+class DeltaBaseError(CheckpointdError):
     """A reduced frame does not fit the pages that the replica has: the primary has to send the part without reducing
     it.
     """
 
 
-class Expander:
+class Decompressor:
     """Makes PAGE_DATA records of the reduced frames for one replica. Used by the replica's thread."""
 
     def __init__(self) -> None:
         self._codec = Codec()
 
-    def expand(self, pages: ReducedPages, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None) -> Octets:
-        """Return the PAGE_DATA record that a reduced frame stands for. Raises NotHeldError."""
+    def expand(
+        self, pages: CompressedPages, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None
+    ) -> Octets:
+        """Return the PAGE_DATA record that a reduced frame stands for. Raises DeltaBaseError."""
         if pages.record is None:
             assert pages.reduced is not None, "there is one of the two"
             pages.record = self._record(pages.reduced, key, nr_pfns, image, overlay)
@@ -46,7 +48,7 @@ class Expander:
         try:
             body = self._codec.body(reduced)
         except FrameError as error:
-            raise NotHeldError(str(error)) from error
+            raise DeltaBaseError(str(error)) from error
         record: Octets
         if reduced.changes:
             record = bytearray(reduced.length)
@@ -55,7 +57,7 @@ class Expander:
             record = body
             fault = native.check_record(record, nr_pfns)
         if fault is not None:
-            raise NotHeldError(f"a reduced frame: {fault}")
+            raise DeltaBaseError(f"a reduced frame: {fault}")
         if key.digest(record) != reduced.digest:
-            raise NotHeldError("pages of a reduced frame differ from what the primary staged")
+            raise DeltaBaseError("pages of a reduced frame differ from what the primary staged")
         return record

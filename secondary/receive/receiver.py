@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeError
-from checkpointd.secondary.guest.jobs import nothing
-from checkpointd.secondary.machine import State
+from checkpointd.secondary.guest.jobs import ignore_result
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.receive.assembler import EpochAssembler
 from checkpointd.secondary.receive.content import Part
-from checkpointd.secondary.receive.decompressor import NotHeldError
-from checkpointd.secondary.receive.prefetch import Prefetch
-from checkpointd.secondary.replica import NoRoomError
+from checkpointd.secondary.receive.decompressor import DeltaBaseError
+from checkpointd.secondary.replica import NoSpaceError
 from checkpointd.util import failpoints
 from checkpointd.wire import messages
 
@@ -21,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.daemon.metrics import StandbyMetrics
-    from checkpointd.secondary.guest.jobs import Jobs
-    from checkpointd.secondary.machine import Standby
+    from checkpointd.secondary.guest.jobs import JobThread
+    from checkpointd.secondary.machine import SecondaryMachine
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.secondary.replica.worker import ReplicaWorker
     from checkpointd.util.domain import EndReason
@@ -30,7 +29,43 @@ if TYPE_CHECKING:
     from checkpointd.wire.frames import Header, Octets
 
 
-class Intake:
+# -------------------------------------------------------------------- prefetch
+# Has the replica's thread prepare frames for the commit while the rest of their part still arrives.
+
+
+# Frames that the thread has at a time. With one, it would wait after each for the acceptor's thread, which is busy with
+# the next frames. With all of them, frames of a part that was thrown away would stay in memory for as long as the
+# thread is busy with something else (invariant 6).
+PREFETCH_DEPTH = 4
+
+
+class Prefetcher:
+    """Hands one session's frames to the replica's thread, a few at a time. Used by the acceptor's thread."""
+
+    def __init__(
+        self, jobs: JobThread, work: Callable[[int, Any], None], next_frame: Callable[[], tuple[int, Any] | None]
+    ) -> None:
+        """`work` is called on the thread of `jobs` with epoch and content of each frame that `next_frame` gives."""
+        self._jobs = jobs
+        self._work = work
+        self._next_frame = next_frame
+        self._out = 0  # frames that the thread has
+
+    def go_on(self) -> None:
+        """Hand frames to the thread until it has enough. To be called after each frame that arrives."""
+        while self._out < PREFETCH_DEPTH and (frame := self._next_frame()):
+            self._give_out(*frame)
+
+    def _give_out(self, epoch: int, content: Any) -> None:
+        def then(_: None) -> None:
+            self._out -= 1
+            self.go_on()
+
+        self._out += 1
+        self._jobs.do(lambda: self._work(epoch, content), then)
+
+
+class EpochReceiver:
     """Admits whole parts to the replica, and commits epochs that the standby's state machine has acked.
 
     The intake runs on the acceptor's thread; what touches the replica is a job of the replica's thread. The intake
@@ -42,13 +77,13 @@ class Intake:
 
     def __init__(
         self,
-        machine: Standby,
+        machine: SecondaryMachine,
         worker: ReplicaWorker,
-        jobs: Jobs,
+        jobs: JobThread,
         budget: Budget,
         metrics: StandbyMetrics,
         *,
-        handle: Callable[[ev.Event], None],
+        handle: Callable[[ev.SecondaryEvent], None],
         send: Callable[[messages.FromSecondary], None],
         alarm: Callable[[str], None],
     ) -> None:
@@ -65,7 +100,7 @@ class Intake:
         self._handle = handle
         self._send = send
         self._alarm = alarm
-        self._prefetch: Prefetch | None = None  # of the session
+        self._prefetch: Prefetcher | None = None  # of the session
         self._discarded = 0  # how many of assembler.discarded the state machine has been told of
         self._prepared = False  # the restorer was asked to prepare an activation
         self._final: dict[int, Part] = {}  # admitted final parts by epoch, until commit()
@@ -86,7 +121,7 @@ class Intake:
             first_epoch=hello.first_epoch,
             urgent=lambda: self._machine.committed is not None,
         )
-        self._prefetch = Prefetch(
+        self._prefetch = Prefetcher(
             self._jobs,
             lambda epoch, content: self._worker.prefetch(hello.session, epoch, content),
             self.assembler.next_to_prefetch,
@@ -104,7 +139,7 @@ class Intake:
             # The machine has to know before a part of the higher epoch is acked.
             self._discarded = self.assembler.discarded
             self._release_whole()
-            self._handle(ev.EpochGivenUp())
+            self._handle(ev.EpochAborted())
             self._metrics.discarded()
         if isinstance(result, Part):
             failpoints.point("secondary.part-whole")
@@ -121,7 +156,7 @@ class Intake:
         session = self._machine.session.number
         if self.assembler.is_stuck and session is not None:
             used = f"{self._budget.used} of {self._budget.limit}"
-            self._handle(ev.MemoryShort(session, f"{used} bytes of --epoch-memory have been in use for seconds"))
+            self._handle(ev.OutOfSpace(session, f"{used} bytes of --epoch-memory have been in use for seconds"))
 
     def heard(self) -> None:
         """Decide about a live part that had no room beside the replica, now that the primary has spoken. The primary
@@ -132,8 +167,8 @@ class Intake:
         session, part, error = self._homeless
         self._homeless = None
         if self._awaits(session, part):
-            self._handle(ev.MemoryShort(session, str(error)))
-        if self._awaits(session, part) and self._machine.state is State.SYNCING:
+            self._handle(ev.OutOfSpace(session, str(error)))
+        if self._awaits(session, part) and self._machine.state is SecondaryState.SYNCING:
             self._admit(part)  # now straight into the image
         else:
             self._turn_away(session, part, error)
@@ -186,7 +221,7 @@ class Intake:
         if not keep_pages:
             self.forget()
         self._prepared = False
-        self._jobs.do(lambda: self._worker.drop(keep_pages=keep_pages, ended=ended), nothing)
+        self._jobs.do(lambda: self._worker.drop(keep_pages=keep_pages, ended=ended), ignore_result)
 
     def forget(self) -> None:
         """Drop all that has arrived, because the replica became the guest or is dropped, or the driver is closed."""
@@ -203,7 +238,7 @@ class Intake:
         def admit() -> CheckpointdError | None:
             try:
                 self._worker.admit(part)
-            except (NoRoomError, NotHeldError, JournalFullError, TooLargeError, DiskError) as error:
+            except (NoSpaceError, DeltaBaseError, JournalFullError, TooLargeError, DiskError) as error:
                 return error
             return None
 
@@ -230,13 +265,13 @@ class Intake:
                 self._final[part.epoch] = part
             else:
                 part.memory.release()
-            self._handle(ev.PartWhole(session, part.epoch, part.number, part.final))
+            self._handle(ev.PartComplete(session, part.epoch, part.number, part.final))
 
     def _may_wait(self, part: Part, error: CheckpointdError) -> bool:
         """Return whether there will be room for this part: after a sync, or once the replica is given up."""
         # The memory of a final part is reserved already. Only its writes to disks may be too large.
-        too_large = isinstance(error, TooLargeError) or (isinstance(error, NoRoomError) and not part.final)
-        return isinstance(error, JournalFullError) or (too_large and self._machine.state is State.STANDBY)
+        too_large = isinstance(error, TooLargeError) or (isinstance(error, NoSpaceError) and not part.final)
+        return isinstance(error, JournalFullError) or (too_large and self._machine.state is SecondaryState.STANDBY)
 
     def _awaits(self, session: int, part: Part) -> bool:
         """Return whether this part is still the one in the making, and frames of the session are accepted."""
@@ -252,7 +287,7 @@ class Intake:
         part.memory.release()
         if assembler := self._assembler_of(session, part):
             assembler.restart_part()
-        if not isinstance(error, NotHeldError):
+        if not isinstance(error, DeltaBaseError):
             self._alarm(str(error))
             return
         # Its reduced frames do not fit the replica, so it has to come without being reduced. The replica may be wrong:
@@ -270,9 +305,9 @@ class Intake:
             self._metrics.replica_bytes(self._worker.octets)
         self._handle(event)
         self._metrics.lag(len(self._machine.pending))
-        if not self._prepared and self._machine.state is State.STANDBY:
+        if not self._prepared and self._machine.state is SecondaryState.STANDBY:
             self._prepared = True
-            self._jobs.do(self._worker.prepare, nothing)
+            self._jobs.do(self._worker.prepare, ignore_result)
 
     def _answer(self, message: messages.Missing | messages.Ack | None) -> None:
         if message is not None:

@@ -8,8 +8,8 @@ crash; keep: saves replicas for people (keep-images).
 
 from __future__ import annotations
 
-from checkpointd.secondary.replica.image import DISK_LEFT as DISK_LEFT
+from checkpointd.secondary.replica.image import DISK_RESERVE as DISK_RESERVE
 from checkpointd.secondary.replica.image import ImageFiles as ImageFiles
-from checkpointd.secondary.replica.image import NoRoomError as NoRoomError
+from checkpointd.secondary.replica.image import NoSpaceError as NoSpaceError
 from checkpointd.secondary.replica.replica import Replica as Replica
-from checkpointd.secondary.replica.replica import State as State
+from checkpointd.secondary.replica.replica import ReplicaState as ReplicaState

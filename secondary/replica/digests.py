@@ -4,20 +4,23 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from checkpointd.wire.frames import FLAG, Header, Kind, seal
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.wire.frames import AUDIT_ENTRY, FLAG, Header, Kind, seal
 from checkpointd.wire.peers import Sent
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from checkpointd.native import Bitmap
     from checkpointd.wire.frames import Digester
+
 
 # Pages to a frame, a multiple of 64: 64 MiB. Primaries wait 30 s for a frame, and after a restart of the secondary all
 # of them ask at once, for images that have to be read from disk first.
 PAGES_A_FRAME = 16384
 
 
-class DigestAnswer:
+class DigestSender:
     """Makes and sends the frames of one answer. The next frame is made once the link has taken the one before, so that
     few are in memory at a time, whatever the guest's size.
     """
@@ -85,3 +88,33 @@ class MakeDigests(Protocol):
         with the last page that the replica has, because a small guest may have a million pfns and few pages.
         """
         ...
+
+
+# -------------------------------------------------------------------- audit
+# The audit: compares pages of the replica with what the primary says they are (invariant 10).
+#
+# With epochs the primary sends digests, taken in earlier pauses, of a rotating sample of pages that it believes to be
+# clean since. After the commit the replica's pages must have those digests. If a page differs, the guest has written to
+# it and the primary has missed that.
+
+
+class PageDigester(Protocol):
+    def digest_pages(self, address: int, nr: int) -> bytes:
+        """Return the digests of `nr` pages from `address` on, 16 bytes for each."""
+        ...
+
+
+def compare(entries: bytes, image: int, populated: Bitmap, key: PageDigester) -> tuple[int, tuple[int, ...]]:
+    """Compare the replica's pages with the primary's digests. Return how many pages were compared, and the pfns that
+    differ, in the order they came.
+
+    `entries`: the checked content of AUDIT frames; `image`: the address of the image, which holds every pfn named. A
+    page that has no memory here differs, whatever the image holds there.
+    """
+    compared = 0
+    differing = []
+    for pfn, digest in AUDIT_ENTRY.iter_unpack(entries):
+        compared += 1
+        if pfn not in populated or key.digest_pages(image + pfn * PAGE_SIZE, 1) != digest:
+            differing.append(pfn)
+    return compared, tuple(differing)

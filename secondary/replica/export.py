@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from checkpointd.secondary.replica.replica import State
+from checkpointd.secondary.replica.replica import ReplicaState
 from checkpointd.stream.files import replacing
 from checkpointd.stream.writer import write_image
 from checkpointd.util.fs import make_private
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.replica.replica import Replica
 
 
-class ImageKeeper:
+class ImageExporter:
     """Keeps one file for each guest, <uuid>.<epoch>.xen, and a link <uuid>.latest that names it."""
 
     def __init__(self, directory: Path) -> None:
@@ -32,7 +32,7 @@ class ImageKeeper:
         """Write the committed epoch to a file, and return that; None: no epoch is committed. Raises OSError,
         StreamError, UsageError.
         """
-        if replica.state is not State.WHOLE:
+        if replica.state is not ReplicaState.WHOLE:
             return None
         make_private(self._directory)
         path = self._directory / f"{uuid}.{replica.epoch}.xen"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from checkpointd import native
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.secondary.receive.budget import Reservation
 from checkpointd.secondary.receive.content import GONE, PAGES, ZERO
 from checkpointd.stream.bodies import page_data_head, words_of
 from checkpointd.stream.records import RecordType
@@ -22,21 +23,23 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
+    from checkpointd.secondary.receive.budget import Budget
     from checkpointd.secondary.receive.content import Part
-    from checkpointd.secondary.replica.audit import PageDigester
+    from checkpointd.secondary.replica.digests import PageDigester
     from checkpointd.wire.frames import Octets
 
 log = logging.getLogger(__name__)
 
+
 EXTENT_BYTES = EXTENT_PAGES * PAGE_SIZE
 # Bytes of a disk that no image takes: the notes of activations must find room there, this guest's and all others'.
-DISK_LEFT = 64 << 20
+DISK_RESERVE = 64 << 20
 # Extents (128 MiB) that an image in memory may have in addition to twice the guest's memory limit: for special pages,
 # grant tables and video RAM, which lie outside the guest's RAM.
 SPARE_EXTENTS = 64
 
 
-class NoRoomError(StateError):
+class NoSpaceError(StateError):
     """The memory or disk that a part needs is not there."""
 
 
@@ -56,7 +59,7 @@ class ImageFiles:
             log.error("%s is not needed any more, and cannot be removed: %s", self.image, error)
 
 
-class Memory:
+class SparseMemory:
     """Sparse memory of the guest's size, mapped here: pfn p is at byte p * 4096 of the file `fd`."""
 
     def __init__(self, fd: int, nr_pfns: int) -> None:
@@ -93,7 +96,7 @@ class Image:
 
     def __init__(self, uuid: str, nr_pfns: int, directory: Path | None) -> None:
         """Make the image as a file in `directory`, or in memory if that is None. The file of an earlier process is
-        taken up, but only for the digests of its pages. Raises NoRoomError.
+        taken up, but only for the digests of its pages. Raises NoSpaceError.
         """
         self.nr_pfns = nr_pfns
         self.max_pages = nr_pfns  # the guest's memory limit (DomainInfo.max_pages); the owner of the image sets it
@@ -107,9 +110,9 @@ class Image:
         try:
             self.populated = native.Bitmap(nr_pfns)
             fd = self._open(self.files) if self.files else os.memfd_create(f"checkpointd-{uuid}", os.MFD_CLOEXEC)
-            self._memory = Memory(fd, nr_pfns)
+            self._memory = SparseMemory(fd, nr_pfns)
         except (OSError, ValueError, OverflowError, MemoryError) as error:
-            raise NoRoomError(f"no room for a replica of {nr_pfns * PAGE_SIZE} bytes: {error}") from error
+            raise NoSpaceError(f"no room for a replica of {nr_pfns * PAGE_SIZE} bytes: {error}") from error
         self.fd = self._memory.fd  # for the hypervisor: a file of nr_pfns pages
         self.address = self._memory.address  # of pfn 0, mapped here
 
@@ -156,12 +159,12 @@ class Image:
 
     def reserve(self, lists: Iterable[Octets]) -> None:
         """Allocate memory for the pages that these lists of pfn words name, before a commit writes them. Raises
-        NoRoomError, also if the guest has scattered its pages: each page could then cost an entire extent.
+        NoSpaceError, also if the guest has scattered its pages: each page could then cost an entire extent.
         """
         missing = list(self._missing(self._reserved, lists))
         limit = 2 * self.max_pages // EXTENT_PAGES + SPARE_EXTENTS
         if missing and self._reserved.count() + len(missing) > limit:
-            raise NoRoomError(
+            raise NoSpaceError(
                 f"the guest has scattered its {self.max_pages * PAGE_SIZE >> 20} MiB of memory over its address space, "
                 f"and its replica would exceed {limit * EXTENT_BYTES >> 20} MiB. Restart the guest, or use --image disk"
             )
@@ -169,7 +172,7 @@ class Image:
             try:
                 self._memory.reserve(offset, length)
             except OSError as error:
-                raise NoRoomError(f"no room for {length} more bytes of the replica: {error.strerror}") from error
+                raise NoSpaceError(f"no room for {length} more bytes of the replica: {error.strerror}") from error
             self._reserved.add(extent)
 
     def map_ahead(self, lists: Iterable[Octets]) -> None:
@@ -205,7 +208,7 @@ class Image:
             else:
                 os.ftruncate(fd, 0)
                 disk = os.fstatvfs(fd)
-                if disk.f_bavail * disk.f_frsize < size + DISK_LEFT:
+                if disk.f_bavail * disk.f_frsize < size + DISK_RESERVE:
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             # All of it at once, holes too: a full disk shows now, and not in a commit.
             os.posix_fallocate(fd, 0, size)
@@ -292,3 +295,74 @@ def runs(pfns: native.Bitmap) -> Iterator[tuple[int, int]]:
         length += 1
     if length:
         yield first, length
+
+
+# -------------------------------------------------------------------- overlay
+# Live parts of the epoch in the making, kept beside a committed replica until that epoch is whole.
+
+
+WORD = 8  # bytes of a pfn word
+
+
+class Overlay:
+    """The live parts of one epoch, laid over each other in memory of their own."""
+
+    def __init__(self, name: str, nr_pfns: int, budget: Budget) -> None:
+        """Raises OSError or MemoryError if there is no memory."""
+        self._nr_pfns = nr_pfns
+        self._budget = budget
+        self._reserved = Reservation(budget)
+        self._pages = native.Bitmap(nr_pfns)
+        self._gone: list[bytes] = []  # pfn words
+        self._memory = SparseMemory(os.memfd_create(f"checkpointd-live-{name}", os.MFD_CLOEXEC), nr_pfns)
+
+    def take(self, part: Part) -> None:
+        """Add a live part, over those before it. Raises NoSpaceError; nothing is changed then."""
+        before = self._reserved.size
+        new = sum(memoryview(words).nbytes // WORD for words in words_with_memory(part))
+        if not self._reserved.resize(before + new * PAGE_SIZE + sum(map(len, part[GONE]))):
+            raise NoSpaceError(
+                f"the pages of epoch {part.epoch} do not fit beside the replica: "
+                f"{self._budget.used} of {self._budget.limit} bytes of --epoch-memory are in use"
+            )
+        try:
+            self._allocate(part)
+        except OSError as error:
+            self._reserved.resize(before)
+            raise NoSpaceError(f"no memory for pages beside the replica: {error.strerror}") from error
+        lay(part, self._memory.address, self._nr_pfns, self._pages)
+        self._gone += [bytes(words) for words in part[GONE]]
+        # A page that came before is counted once.
+        self._reserved.resize(self._pages.count() * PAGE_SIZE + sum(map(len, self._gone)))
+
+    def _allocate(self, part: Part) -> None:
+        """Allocate memory for the part's pages, zero ones too: merge() reads them, which takes memory where there is
+        none.
+        """
+        pages = native.Bitmap(self._nr_pfns)
+        for words in words_with_memory(part):
+            native.mark(pages, words)
+        for first, length in runs(pages):
+            self._memory.reserve(first * PAGE_SIZE, length * PAGE_SIZE)
+
+    @property
+    def pages(self) -> tuple[int, native.Bitmap]:
+        """The address of pfn 0 in the overlay, and which pages the overlay has."""
+        return self._memory.address, self._pages
+
+    def merge(self, image: int, populated: native.Bitmap) -> None:
+        """Apply all live parts to the image at the address `image`, and to `populated`, the bitmap of its pages."""
+        # A page that went and came back is in the overlay, so first what went.
+        for words in self._gone:
+            native.drop_pages(image, self._nr_pfns, populated, words)
+        native.merge(image, self._memory.address, self._nr_pfns, self._pages, populated)
+
+    def add_to(self, changed: native.Bitmap) -> None:
+        """Mark the pages that merge() changes."""
+        changed.update(self._pages)
+        for words in self._gone:
+            native.mark(changed, words)
+
+    def close(self) -> None:
+        self._memory.close()
+        self._reserved.release()

@@ -8,11 +8,10 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, REDUCED, ZERO, ReducedPages
-from checkpointd.secondary.receive.decompressor import Expander, NotHeldError
-from checkpointd.secondary.replica.audit import compare
-from checkpointd.secondary.replica.image import Image, NoRoomError, lay, words_with_memory
-from checkpointd.secondary.replica.overlay import Overlay
+from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, REDUCED, ZERO, CompressedPages
+from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
+from checkpointd.secondary.replica.digests import compare
+from checkpointd.secondary.replica.image import Image, NoSpaceError, Overlay, lay, words_with_memory
 from checkpointd.stream.bodies import words_of
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
@@ -22,11 +21,11 @@ if TYPE_CHECKING:
 
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.secondary.receive.content import Part
-    from checkpointd.secondary.replica.audit import PageDigester
+    from checkpointd.secondary.replica.digests import PageDigester
     from checkpointd.wire.frames import Digester, Octets
 
 
-class State(StrEnum):
+class ReplicaState(StrEnum):
     COPYING = "copying"  # there may be pages, but no committed epoch: good for digests only
     TORN = "torn"  # a commit is under way, or was cut short
     WHOLE = "whole"  # exactly one committed epoch
@@ -50,16 +49,16 @@ class Replica(Image):
     """
 
     def __init__(self, uuid: str, nr_pfns: int, budget: Budget, *, directory: Path | None = None) -> None:
-        """`budget`: for live parts beside a committed epoch. Raises NoRoomError."""
+        """`budget`: for live parts beside a committed epoch. Raises NoSpaceError."""
         super().__init__(uuid, nr_pfns, directory)
-        self.state = State.COPYING
+        self.state = ReplicaState.COPYING
         self.epoch: int | None = None  # the committed one; None unless `state` is whole
         self.context = b""  # the tail records of that epoch: registers, and the hypervisor's own devices
         self.devices = b""  # the state of the guest's device model in that epoch; b"": it has none
         self.lock = threading.Lock()
         self.changed: native.Bitmap | None = None  # pages that commits have changed; None: nobody follows them
         self._budget = budget
-        self._expander = Expander()
+        self._expander = Decompressor()
         self._overlay: Overlay | None = None
         self._live_epoch = 0  # the epoch whose parts were admitted last
 
@@ -69,28 +68,28 @@ class Replica(Image):
         """
         self.populated = native.Bitmap.from_bytes(self.nr_pfns, populated)
         self.epoch, self.context, self.devices = epoch, context, devices
-        self.state = State.WHOLE
+        self.state = ReplicaState.WHOLE
 
     @property
     def is_whole(self) -> bool:
         """Whether the image is exactly one committed epoch."""
-        return self.state is State.WHOLE
+        return self.state is ReplicaState.WHOLE
 
     # ------------------------------------------------------------ parts
 
-    def prefetch(self, epoch: int, content: Octets | ReducedPages, key: Digester) -> None:
+    def prefetch(self, epoch: int, content: Octets | CompressedPages, key: Digester) -> None:
         """Do the work of expand() and admit() for one frame, while the rest of its part arrives. Failures are ignored:
         they come again once the part is whole.
         """
         self._begin_epoch(epoch)
-        with suppress(NoRoomError, NotHeldError):
-            record = self._expand(content, key) if isinstance(content, ReducedPages) else content
+        with suppress(NoSpaceError, DeltaBaseError):
+            record = self._expand(content, key) if isinstance(content, CompressedPages) else content
             self.reserve([words_of(record)])
             self.map_ahead([words_of(record)])
 
     def expand(self, part: Part, key: Digester) -> None:
         """Make pages of the reduced frames of a whole part. To be called before admit(), which may change the pages
-        that they are laid over. Raises NotHeldError; the part is worth nothing then.
+        that they are laid over. Raises DeltaBaseError; the part is worth nothing then.
         """
         self._begin_epoch(part.epoch)
         reduced = part[REDUCED]
@@ -99,7 +98,7 @@ class Replica(Image):
             reduced.pop()
 
     def admit(self, part: Part) -> None:
-        """Prepare a whole part, expanded, for its ack: afterwards its commit cannot fail. Raises NoRoomError.
+        """Prepare a whole part, expanded, for its ack: afterwards its commit cannot fail. Raises NoSpaceError.
 
         A live part is copied, and not needed any more. A final one is needed for commit().
         """
@@ -110,14 +109,14 @@ class Replica(Image):
         self._forget_manifest()
         if part.final:
             return
-        if self.state is State.COPYING:
+        if self.state is ReplicaState.COPYING:
             lay(part, self.address, self.nr_pfns, self.populated)
             return
         if self._overlay is None:
             try:
                 self._overlay = Overlay(self._uuid, self.nr_pfns, self._budget)
             except (OSError, MemoryError) as error:
-                raise NoRoomError(f"no room for live parts beside the replica: {error}") from error
+                raise NoSpaceError(f"no room for live parts beside the replica: {error}") from error
         self._overlay.take(part)
 
     def commit(self, part: Part, key: PageDigester) -> tuple[int, tuple[int, ...]]:
@@ -129,7 +128,7 @@ class Replica(Image):
         if part.epoch != self._live_epoch:
             raise StateError(f"epoch {part.epoch} would be mixed with parts of epoch {self._live_epoch}")
         with self.lock:
-            self.state = State.TORN
+            self.state = ReplicaState.TORN
             if self._overlay:
                 self._overlay.merge(self.address, self.populated)
             failpoints.point("secondary.mid-commit")
@@ -137,13 +136,13 @@ class Replica(Image):
             self.context, self.devices = part[CONTEXT], part[DEVICES]
             self.epoch = part.epoch
             self._note_changes(part)
-            self.state = State.WHOLE
+            self.state = ReplicaState.WHOLE
         self.forget_live()
         return compare(part[AUDIT], self.address, self.populated, key)
 
     def give_up_epoch(self) -> None:
         """Give up the committed epoch. Its pages, and live parts, are the beginning of the copy that is under way."""
-        self.state = State.COPYING
+        self.state = ReplicaState.COPYING
         self.epoch = None
         self.context = self.devices = b""
         if self._overlay:
@@ -166,7 +165,7 @@ class Replica(Image):
             self.forget_live()  # of an epoch that was given up
             self._live_epoch = epoch
 
-    def _expand(self, pages: ReducedPages, key: Digester) -> Octets:
+    def _expand(self, pages: CompressedPages, key: Digester) -> Octets:
         overlay = self._overlay.pages if self._overlay else None
         return self._expander.expand(pages, key, self.nr_pfns, (self.address, self.populated), overlay)
 
@@ -184,4 +183,4 @@ class Replica(Image):
             try:
                 self.files.manifest.unlink(missing_ok=True)
             except OSError as error:
-                raise NoRoomError(f"{self.files.manifest} cannot be removed: {error.strerror}") from error
+                raise NoSpaceError(f"{self.files.manifest} cannot be removed: {error.strerror}") from error

@@ -18,9 +18,9 @@ from checkpointd.ha.arbiter import Reason
 from checkpointd.ha.ownership import Phase
 from checkpointd.hypervisor.base import PAGE_SIZE, NothingWholeError
 from checkpointd.native import DIGEST_SIZE, DigestKey
-from checkpointd.secondary.machine.events import CommitDone, CommitFailed, DisksUnfit, GuestStarted, StartFailed
+from checkpointd.secondary.machine.events import CommitDone, CommitFailed, DisksUnusable, GuestStarted, StartFailed
 from checkpointd.secondary.receive.content import ALIKE, PROGRESS, WRITES
-from checkpointd.secondary.replica.image import ImageFiles, NoRoomError
+from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
 from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util import failpoints
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import Activation
     from checkpointd.hypervisor.base import DomainInfo, EndReason, Restorer
     from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.secondary.guest.consent import Consent
+    from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
     from checkpointd.secondary.receive.budget import Budget
-    from checkpointd.secondary.receive.content import Part, ReducedPages
-    from checkpointd.secondary.replica.export import ImageKeeper
+    from checkpointd.secondary.receive.content import CompressedPages, Part
+    from checkpointd.secondary.replica.export import ImageExporter
     from checkpointd.wire.frames import Octets
     from checkpointd.wire.messages import Hello
 
@@ -63,10 +63,10 @@ class ReplicaWorker:
         activations: Activations,
         uuid: str,
         disks: GuestDisks,
-        consent: Consent,
+        consent: OverwriteCheck,
         *,
         image_dir: Path | None,
-        keeper: ImageKeeper | None,
+        keeper: ImageExporter | None,
         clock: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         self.disks = disks
@@ -124,7 +124,7 @@ class ReplicaWorker:
 
     # ------------------------------------------------------------ jobs of the replica's thread
 
-    def begin(self, hello: Hello, address: str) -> DisksUnfit | None:
+    def begin(self, hello: Hello, address: str) -> DisksUnusable | None:
         """Begin a session with the primary at `address`. Its key is used from now on, its description from its first
         commit on. Return why this host cannot be the guest's standby; None: it can.
         """
@@ -145,14 +145,14 @@ class ReplicaWorker:
         except (CheckpointdError, OSError) as error:
             self.disks.refuse()
             code = Reason.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
-            return DisksUnfit(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
+            return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
         return None
 
     def sync(self) -> str:
         """Begin to write the replica's file, if any, to its disk. Return why an earlier call has failed, or ""."""
         return self._replica.sync() if self._replica is not None else ""
 
-    def prefetch(self, session: int, epoch: int, content: Octets | ReducedPages) -> None:
+    def prefetch(self, session: int, epoch: int, content: Octets | CompressedPages) -> None:
         """Prepare one frame for the commit of its part, while the rest of the part arrives. Does nothing before the
         first part of a guest is whole, because none may ever be.
         """
@@ -160,8 +160,8 @@ class ReplicaWorker:
             self._replica.prefetch(epoch, content, self._key)
 
     def admit(self, part: Part) -> None:
-        """Expand a whole part and have the replica and the disks admit it. Raises NotHeldError; or NoRoomError and what
-        GuestDisks.admit() raises, and then the same part may come again.
+        """Expand a whole part and have the replica and the disks admit it. Raises DeltaBaseError; or NoSpaceError and
+        what GuestDisks.admit() raises, and then the same part may come again.
         """
         assert self._key is not None, "parts are of a session"
         replica = self._the_replica()
@@ -214,7 +214,7 @@ class ReplicaWorker:
         assert self._key is not None, "digests are asked for in a session"
         try:
             return self._the_replica().digests(self._key, first, count)
-        except NoRoomError as error:
+        except NoSpaceError as error:
             log.warning("%s", error)
             # No page has such a digest (each half of one is below 2^61 - 1), so the engine sends every page and names
             # every hole. Zeros would say that nothing is here, while an earlier process may have left an image.

@@ -132,7 +132,7 @@ def test_sigterm_leaves_the_guest_running_unprotected(site: Site) -> None:
     assert status_of(site.rig, primary)["state"] == "protected"
     assert primary.stop() == 0
     assert "asked to end by SIGTERM" in primary.tail()
-    secondary.state("retired")
+    secondary.state("invalidated")
     view = site.view()
     assert not view.shut
     assert not view.engine
@@ -262,14 +262,14 @@ def test_a_guest_that_ends_is_not_activated(site: Site, order: str, code: int) -
     else:
         site.tell(f"operator 1 {order}")
     assert primary.wait() == code
-    secondary.state("retired")
+    secondary.state("invalidated")
 
     def domain() -> dict[str, Any]:
         found: dict[str, Any] = status_of(site.rig, secondary)["domains"][0]
         return found
 
     until(lambda: domain()["silent_ns"] > 2 * SILENCE_NS, "a silence that would activate")
-    assert domain()["state"] == "retired"
+    assert domain()["state"] == "invalidated"
     assert not EmbeddedHypervisor("secondary", site.rig.run_dir).domains()
 
 
@@ -366,7 +366,7 @@ def test_a_guest_too_fast_for_the_link_is_given_up(site: Site) -> None:
     site.rig.environment["CHECKPOINTD_MAX_LIVE_ROUNDS"] = "2"
     primary = site.rig.primary(DOMID, "--arena", "1MiB")
     assert primary.wait() == ProtectionLostError.exit_code
-    secondary.state("retired")
+    secondary.state("invalidated")
     assert not site.view().shut
     assert "protection is given up" in primary.tail()
     site.runs_on()

@@ -45,7 +45,7 @@ def heard_before_its_next_step(engine: Engine, standby: Standby, guest: Guest) -
     def sent(message: FromPrimary) -> bool:
         taken = send(message)
         if isinstance(message, Retire):
-            standby.wait(guest, "retired")
+            standby.wait(guest, "invalidated")
         return taken
 
     link.send = sent  # type: ignore[method-assign]  # the tap
@@ -85,7 +85,7 @@ def test_an_engine_that_is_stopped_as_its_guests_host_dies_leaves_the_guest_to_t
         guest.kill()
         engine.service.stop()
         go_on.set()
-        standby.wait(guest, "retired", "active")
+        standby.wait(guest, "invalidated", "active")
     engine.thread.join()
     assert standby.state(guest) == "active"
 
@@ -95,7 +95,7 @@ def test_an_engine_gives_up_no_guest_that_stands_still(pair: Pair) -> None:
     guest, standby, engine = pair.protected(give_up_after=1000 * MS, suspend_timeout=200 * MS)
     os.kill(guest.process.pid, signal.SIGSTOP)
     try:
-        until(lambda: engine.thread.over or standby.state(guest) in ("retired", "active"), "its end")
-        assert standby.state(guest) != "retired"
+        until(lambda: engine.thread.over or standby.state(guest) in ("invalidated", "active"), "its end")
+        assert standby.state(guest) != "invalidated"
     finally:
         os.kill(guest.process.pid, signal.SIGCONT)

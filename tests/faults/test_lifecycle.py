@@ -20,7 +20,7 @@ from checkpointd.hypervisor.embedded.output import EmbeddedOutput
 from checkpointd.net.base import OutputStats
 from checkpointd.primary import service
 from checkpointd.primary.machine.scheduler import SAVED
-from checkpointd.secondary.machine.events import MemoryShort
+from checkpointd.secondary.machine.events import OutOfSpace
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError
 from checkpointd.wire.frames import Kind
@@ -40,7 +40,7 @@ def test_a_standby_that_gave_its_epoch_up_is_known_to_the_primary(pair: Pair) ->
     driver = standby.driver(guest)
     session = driver.machine.session.number
     assert session is not None
-    standby.service._acceptor.post(lambda: driver.handle(MemoryShort(session, "no room")))
+    standby.service._acceptor.post(lambda: driver.handle(OutOfSpace(session, "no room")))
     until(lambda: engine.states.count("syncing") == 2, "the primary's knowing of it")  # the first time: at first
     engine.wait("protected")
     engine.committed()
@@ -328,7 +328,7 @@ def test_a_guest_that_always_rewrites_everything_is_given_up(pair: Pair) -> None
     until(lambda: engine.thread.over, "the engine's end")
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == ProtectionLostError.exit_code
-    assert opened_when == ["retired"]
+    assert opened_when == ["invalidated"]
     assert not toolstack.look(guest.info).shut
     steps_go_on(guest)
 
@@ -347,7 +347,7 @@ def test_without_epoch_numbers_protection_ends_in_order(pair: Pair) -> None:
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == ProtectionLostError.exit_code
     assert "no space left" in engine.thread.ending.text
-    assert standby.state(guest) == "retired"
+    assert standby.state(guest) == "invalidated"
 
 
 # -------------------------------------------------------------------- several guests, several engines

@@ -283,7 +283,7 @@ def test_a_missed_dirty_bit(pair: Pair, planted: bool) -> None:
     if planted:
         until(lambda: engine.service._peer.session is not session, "a new session")
         assert plant.missed
-        assert "retired" in standby.states
+        assert "invalidated" in standby.states
     else:
         engine.acked_beyond(guest.info.nr_pfns // 32 + 1)  # each page's turn has come
     found = standby.alarm(guest)

@@ -23,7 +23,7 @@ def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "python"
     script(path, f'exec {PYTHON} "$@"')
     monkeypatch.setattr(sys, "executable", str(path))
-    monkeypatch.setattr("checkpointd.secondary.guest.monitor.EVERY_NS", 0)
+    monkeypatch.setattr("checkpointd.secondary.guest.monitor.CHECK_INTERVAL_NS", 0)
     return path
 
 

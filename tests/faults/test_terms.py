@@ -75,7 +75,7 @@ def test_an_old_guest_that_still_lives_is_stopped_by_its_engine(installation: In
     secondary = on.start_secondary("--unsafe-no-fencing")
     on.start_primary().state("protected")
     on.named("primary").kill()
-    secondary.state("activating")
+    secondary.state("promoting")
     assert on.look().shut, "nothing may leave the old guest"
     assert on.clients.silent(0.3)
     secondary.state("failed")  # the address is the old guest's: two of them never answer

@@ -193,7 +193,7 @@ def test_an_engine_whose_arena_does_not_fit_retires_the_replica_of_the_one_befor
     first.stop()
     engine = pair.engine(guest, standby, arena=4 << 20)
     engine.thread.join()
-    standby.wait(guest, "retired")
+    standby.wait(guest, "invalidated")
 
 
 def test_an_engine_that_has_no_thread_to_spare_ends_and_says_so(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from checkpointd.admin import overrides
 from checkpointd.secondary.disk import DirectFile
-from checkpointd.secondary.machine import State
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.domain import EndReason
 from checkpointd.util.errors import FenceError, OwnershipError
 from checkpointd.wire import messages as m
@@ -56,7 +56,7 @@ def test_a_guest_goes_on_with_its_disks_as_they_were_at_its_last_epoch(lab: Lab)
     engine.send(engine.frames(3, {1: 3}, final=False, writes=written(0, 0, Y, 3)))
     engine.wait(m.Ack, 4)
     engine.close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     ((_, memory, _),) = lab.secondary.hypervisor.started
     assert (memory[4096], volume(lab)) == (2, X)
 
@@ -68,7 +68,7 @@ def test_the_primary_learns_which_epoch_is_on_stable_storage(lab: Lab) -> None:
     engine.close()
     lab.restart_secondary(silence=60 * 10**9)
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("epoch") == 2, "what is left")
-    assert lab.secondary.domain()["state"] == State.WAITING
+    assert lab.secondary.domain()["state"] == SecondaryState.WAITING
     again = lab.engine(session=8, info=GUEST, first_epoch=3)
     disks = again.wait(m.Welcome).disks
     assert disks.epoch == 2
@@ -118,7 +118,7 @@ def test_a_guest_without_a_volume_here_is_refused_with_its_output_open(lab: Lab)
     assert refused.code == "disks"
     assert "xvda is for the guest's disk xvda, and it is missing here" in refused.text
     assert engine.wait(m.Welcome).replica_epoch is None
-    lab.secondary.wait_state(State.RETIRED)
+    lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
 def test_a_copy_that_does_not_fit_the_journal_costs_the_old_epoch(lab: Lab) -> None:
@@ -130,10 +130,10 @@ def test_a_copy_that_does_not_fit_the_journal_costs_the_old_epoch(lab: Lab) -> N
         data = b"".join(written(0, (2 * part + half) * MIB // 2, Y * 1000, 5) for half in (0, 1))
         engine.send(engine.frames(5, {}, part=part, final=False, writes=data))
         engine.wait(m.Ack, part + 1)
-    assert "more to its disks than the journal" in lab.secondary.wait_state(State.SYNCING)["reason"]
+    assert "more to its disks than the journal" in lab.secondary.wait_state(SecondaryState.SYNCING)["reason"]
     engine.send(engine.frames(5, {1: 5}, part=3))
     engine.wait(m.Committed)
-    lab.secondary.wait_state(State.STANDBY)
+    lab.secondary.wait_state(SecondaryState.STANDBY)
     assert volume(lab) == Y
 
 

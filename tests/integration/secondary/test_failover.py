@@ -18,7 +18,7 @@ from checkpointd.ha.fencing.base import FenceResult, HostView
 from checkpointd.ha.ownership import Activation
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest import monitor
-from checkpointd.secondary.machine import State, failover
+from checkpointd.secondary.machine import SecondaryState, failover
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
@@ -36,10 +36,10 @@ def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> 
     assert engine.wait(m.Ack, 2) == m.Ack(1, 1, final=True)
     engine.protect(2, fill=3)
     engine.send(engine.frames(3, {1: 9})[:-1])  # never whole
-    lab.secondary.wait_state(State.STANDBY)
+    lab.secondary.wait_state(SecondaryState.STANDBY)
     assert lab.secondary.fence.calls == []
     engine.close()
-    domain = lab.secondary.wait_state(State.ACTIVE)
+    domain = lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert (domain["committed_epoch"], domain["term"]) == (2, 2)
     assert lab.secondary.fence.calls == ["probe", "fence"]
     ((info, memory, context),) = lab.secondary.hypervisor.started
@@ -66,11 +66,11 @@ def test_a_guest_that_has_ended_here_is_not_active_in_this_life_nor_in_the_next(
 ) -> None:
     monkeypatch.setattr(failover, "GONE_NS", 0)
     lab.engine().protect().close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     lab.secondary.hypervisor.started.clear()
-    assert "runs here no more" in lab.secondary.wait_state(State.ENDED)["reason"]
+    assert "runs here no more" in lab.secondary.wait_state(SecondaryState.ENDED)["reason"]
     lab.restart_secondary()
-    lab.secondary.wait_state(State.ENDED)
+    lab.secondary.wait_state(SecondaryState.ENDED)
 
 
 @pytest.mark.parametrize("name", ["g", "g--incoming"])
@@ -78,7 +78,7 @@ def test_a_host_that_was_started_anew_hears_that_its_guest_runs_here(lab: Lab, n
     """The second name is what xl leaves a guest where its own is taken."""
     engine = lab.engine().protect()
     engine.close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     ((info, *rest),) = lab.secondary.hypervisor.started
     lab.secondary.hypervisor.started[0] = (replace(info, name=name), *rest)  # type: ignore[assignment]  # as it was
     assert lab.engine(session=8, info=replace(INFO, domid=99)).wait(m.Refused).code != "returned"
@@ -105,7 +105,7 @@ def test_what_came_while_the_old_guest_was_fenced_is_let_go(lab: Lab, whole: boo
     if whole:
         until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.held, "the part")
     going_on.set()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     until(lambda: used.used == 0, "memory given back")
 
 
@@ -113,14 +113,14 @@ def test_without_a_fence_nothing_is_activated_and_a_returning_primary_goes_on(la
     lab.secondary.fence.result = FenceResult(False, "it does not answer; pull its plug")
     engine = lab.engine().protect()
     engine.close()
-    domain = lab.secondary.wait_state(State.FAILED)
+    domain = lab.secondary.wait_state(SecondaryState.FAILED)
     assert "pull its plug" in domain["reason"]
     assert lab.secondary.service.not_ready()
     back = lab.engine(resume=True)
     welcome = back.wait(m.Welcome)
     assert (welcome.last_epoch, welcome.replica_epoch) == (1, 1)
     back.protect(2, fill=2)
-    lab.secondary.wait_state(State.STANDBY)
+    lab.secondary.wait_state(SecondaryState.STANDBY)
     assert lab.secondary.hypervisor.started == []
 
 
@@ -177,7 +177,7 @@ def test_a_new_engine_that_comes_before_the_fence_is_left_alone(
         lab.engine(session=8)
         until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.held, "the new engine's Hello")
         going_on.set()
-        until(lambda: lab.secondary.domain()["state"] != State.FENCING, "the end of the fence")
+        until(lambda: lab.secondary.domain()["state"] != SecondaryState.FENCING, "the end of the fence")
     assert "fence" not in lab.secondary.fence.calls
 
 
@@ -186,7 +186,7 @@ def test_a_survivor_is_known_by_the_standby_that_started_it(lab: Lab, hypervisor
     """A survivor is protected in a later term, but not by its own machine (an embedded guest's is its process)."""
     engine = lab.engine().protect()
     engine.close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     lab.secondary.hypervisor.name = hypervisor
     (survivor,) = lab.secondary.hypervisor.domains()
     if hypervisor == "xen":
@@ -198,7 +198,7 @@ def test_who_returns_is_answered_once_it_is_known_whether_the_guest_runs_here(la
     """The answer to an old runner pauses its guest, and the guest that returns may be the only one there is."""
     engine = lab.engine().protect()
     engine.close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     hypervisor = lab.secondary.hypervisor
     hypervisor.started.clear()  # it was migrated back
     hypervisor.blind = 3
@@ -215,7 +215,7 @@ def test_a_fenced_guest_that_cannot_be_started_holds_up_the_end(
     hypervisor = lab.secondary.hypervisor
     hypervisor.trouble = trouble
     lab.engine().protect().close()
-    lab.secondary.wait_state(State.FAILED)
+    lab.secondary.wait_state(SecondaryState.FAILED)
     lab.secondary.service.stop()
     failed = hypervisor.failed
     lives = lab.secondary._thread.is_alive
@@ -240,7 +240,7 @@ def test_that_a_guest_could_not_be_fenced_is_told_from_the_beginning(lab: Lab) -
     assert "nothing here can stop g on 127.0.0.1: give --fence-command" in domain["no_fence"]
     assert domain["no_fence"] in domain["alarm"]
     engine.close()
-    assert "--fence-command" in lab.secondary.wait_state(State.FAILED)["reason"]
+    assert "--fence-command" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
     lab.engine(resume=True).wait(m.Welcome)  # else the standby would not end: it may have the only copy
 
 
@@ -252,13 +252,13 @@ def test_what_fails_again_and_again_is_logged_once(lab: Lab, caplog: pytest.LogC
     assert sum("fencing -> failed" in text for text in caplog.messages) == 1
     assert sum("failed -> fencing" in text for text in caplog.messages) == 0
     lab.secondary.fence.result = FenceResult(True, "it is off")
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
 def test_what_a_failover_would_lack_is_told_before_it(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("checkpointd.secondary.guest.monitor.EVERY_NS", 0)
+    monkeypatch.setattr("checkpointd.secondary.guest.monitor.CHECK_INTERVAL_NS", 0)
     lab.engine().protect()
-    lab.secondary.wait_state(State.STANDBY)
+    lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
     for lacking in (lab.secondary.fence, lab.secondary.hypervisor):
         lacking.lack = "the command is gone"
@@ -281,10 +281,13 @@ def test_a_fence_is_looked_at_when_a_session_begins_and_then_each_minute(lab: La
     engine.wait(m.Welcome)
     until(lambda: "no route to its IPMI" in str(lab.secondary.domain()["alarm"]), "the alarm")
     engine.protect()
-    lab.secondary.wait_state(State.STANDBY)
+    lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: "no route to its IPMI" in str(lab.secondary.service.not_ready()), "that it is not ready")
     rehearsal = lab.secondary.service._drivers[INFO.uuid]._rehearsal
-    until(lambda: (rehearsal.due_ns or 0) > time.monotonic_ns() + monitor.EVERY_NS // 2, "the next look in a minute")
+    until(
+        lambda: (rehearsal.due_ns or 0) > time.monotonic_ns() + monitor.CHECK_INTERVAL_NS // 2,
+        "the next look in a minute",
+    )
     ipmi.touch()
     assert lab.secondary.service.not_ready()
     rehearsal.due_ns = 0  # a minute later
@@ -301,7 +304,7 @@ def test_a_fence_command_lets_the_guest_go_on(lab: Lab) -> None:
     engine = lab.engine().protect()
     assert lab.secondary.domain()["no_fence"] is None
     engine.close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
 LOST = m.EngineLost(INFO.uuid, m.LeftGuest.RELEASED, "engine 4711 died")
@@ -343,11 +346,11 @@ def test_a_host_is_not_switched_off_for_one_engine_while_others_there_are_heard(
     other.protect()
     engine.protect()
     engine.close()
-    assert "engines of other guests there" in lab.secondary.wait_state(State.ENGINE_LOST)["reason"]
+    assert "engines of other guests there" in lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
     assert "fence" not in lab.secondary.fence.calls
     other.close()
-    lab.secondary.wait_state(State.ACTIVE)
-    lab.secondary.wait_state(State.ACTIVE, OTHER)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE, OTHER)
 
 
 def test_stranded_guest_with_live_neighbour_does_not_get_host_fenced(
@@ -381,35 +384,35 @@ def beside(lab: Lab) -> Path:
 def test_a_command_that_fences_a_machine_is_not_run_while_engines_of_other_guests_there_are_heard(
     lab: Lab, beside: Path
 ) -> None:
-    lab.secondary.wait_state(State.ENGINE_LOST)
+    lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
     assert not beside.exists()
     lab.engines[0].close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert beside.exists()
 
 
 def test_an_operator_who_has_seen_that_such_a_guest_does_not_run_has_it_started_here(lab: Lab, beside: Path) -> None:
-    assert "`checkpointd failover GUEST --force`" in lab.secondary.wait_state(State.ENGINE_LOST)["reason"]
+    assert "`checkpointd failover GUEST --force`" in lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
     until(lambda: lab.secondary.domain()["confirmable"], "that an operator's word would do")
     lab.secondary.service.failover(INFO.uuid)
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert not beside.exists(), "the other guest lives there"
-    assert lab.secondary.domain(OTHER)["state"] == State.STANDBY
+    assert lab.secondary.domain(OTHER)["state"] == SecondaryState.STANDBY
 
 
 def test_a_watcher_of_a_guest_that_goes_on_keeps_the_standby_waiting_without_limit(lab: Lab) -> None:
     with closing(lost_engine(lab)) as watcher:
         answered(watcher, LOST, m.EngineLostHeard)
-        domain = lab.secondary.wait_state(State.ENGINE_LOST)
+        domain = lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
         assert "the guest is released; engine 4711 died" in domain["reason"]
         keep_saying(watcher, 2 * SILENCE_NS / 1e9)
-        assert lab.secondary.domain()["state"] == State.ENGINE_LOST
+        assert lab.secondary.domain()["state"] == SecondaryState.ENGINE_LOST
         lab.engine(session=8).protect(2)
-        lab.secondary.wait_state(State.STANDBY)
+        lab.secondary.wait_state(SecondaryState.STANDBY)
         watcher.say(LOST)  # of the old session: dropped
     dropped = lab.secondary.service.status
     until(lambda: dropped()["dropped"].get("ENGINE_LOST"), "the old session's word")
-    assert lab.secondary.domain()["state"] == State.STANDBY
+    assert lab.secondary.domain()["state"] == SecondaryState.STANDBY
     assert lab.secondary.fence.calls == []
 
 
@@ -417,8 +420,8 @@ def test_a_watcher_that_falls_silent_too_is_a_lost_host(lab: Lab) -> None:
     lab.restart_secondary(engine_restart=3600 * SILENCE_NS)
     with closing(lost_engine(lab)) as watcher:
         answered(watcher, LOST, m.EngineLostHeard)
-        lab.secondary.wait_state(State.ENGINE_LOST)
-    lab.secondary.wait_state(State.ACTIVE)
+        lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert lab.secondary.fence.calls == ["probe", "fence"]
 
 
@@ -428,12 +431,12 @@ def test_a_replica_that_its_guest_has_outrun_waits_for_an_operator(lab: Lab) -> 
     with closing(lost_engine(lab)) as watcher:
         answered(watcher, LOST, m.EngineLostHeard)
         keep_saying(watcher, 1 + SILENCE_NS / 1e9)  # told in whole seconds
-    assert "may have run on there for" in lab.secondary.wait_state(State.FAILED)["reason"]
+    assert "may have run on there for" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
     until(lambda: lab.secondary.domain()["confirmable"], "that an operator's word would do")
     assert "fence" not in lab.secondary.fence.calls
     assert lab.secondary.domain()["committed_epoch"] == 1
     lab.secondary.service.failover(INFO.uuid)
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert "fence" not in lab.secondary.fence.calls
 
 
@@ -443,7 +446,7 @@ def test_a_replica_that_may_be_wrong_is_started_only_by_an_operator_who_hears_wh
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     lab.secondary.fence.result = FenceResult(False, "no power")
     lab.engine().protect().close()
-    lab.secondary.wait_state(State.FAILED)
+    lab.secondary.wait_state(SecondaryState.FAILED)
     machine = lab.secondary.service._drivers[INFO.uuid].machine
     lab.secondary.service._acceptor.post(lambda: machine.pending.append(9))  # the mistake
     lab.secondary.fence.result = FenceResult(True, "it is off")
@@ -451,14 +454,14 @@ def test_a_replica_that_may_be_wrong_is_started_only_by_an_operator_who_hears_wh
     assert "the last events, for a report" in caplog.text
     assert "epochs [9] wait for their commit" in lab.secondary.domain()["suspect"]
     lab.secondary.service.failover(INFO.uuid)
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
 def test_an_operators_word_is_not_about_a_doubt_that_came_after_it(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     lab.secondary.fence.result = FenceResult(False, "no power")
     lab.engine().protect().close()
-    lab.secondary.wait_state(State.FAILED)
+    lab.secondary.wait_state(SecondaryState.FAILED)
     service = lab.secondary.service
 
     def confirm_and_err() -> None:
@@ -468,7 +471,7 @@ def test_an_operators_word_is_not_about_a_doubt_that_came_after_it(lab: Lab, mon
     service._acceptor.post(confirm_and_err)
     until(lambda: "may be wrong" in lab.secondary.domain()["reason"], "what is wrong")
     service.failover(INFO.uuid)
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
 def test_a_watcher_learns_that_its_guest_was_taken_over(lab: Lab) -> None:
@@ -476,7 +479,7 @@ def test_a_watcher_learns_that_its_guest_was_taken_over(lab: Lab) -> None:
     with closing(lab.watcher()) as watcher:
         refused = answered(watcher, STRANDED, m.Refused)  # after the limit, which is 0 here
         assert refused.code == "active"
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     lab.restart_secondary()
     with closing(lab.watcher()) as watcher:
         assert answered(watcher, LOST, m.Refused).code == "active"  # of a session before this life
@@ -486,7 +489,7 @@ def test_a_watcher_learns_that_its_guest_was_taken_over(lab: Lab) -> None:
 def test_a_watcher_of_a_guest_that_came_back_is_not_told_to_pause_it(lab: Lab, restarted: bool) -> None:
     engine = lab.engine().protect()
     engine.close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     if restarted:
         lab.restart_secondary()
     lab.secondary.hypervisor.started.clear()  # it was migrated back
@@ -523,7 +526,7 @@ def test_a_guest_that_ends_after_its_engine_is_not_activated(lab: Lab) -> None:
     lab.engine().protect().close()
     with closing(lab.watcher()) as watcher:
         answered(watcher, m.End(EndReason.POWEROFF), m.Retired)
-    lab.secondary.wait_state(State.RETIRED)
+    lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
 @pytest.mark.parametrize("word", [m.Retire("stopped"), m.End(EndReason.POWEROFF)])
@@ -533,7 +536,7 @@ def test_what_is_retired_is_never_activated(lab: Lab, word: m.Retire | m.End) ->
     engine.wait(m.Retired)
     engine.close()
     until(lambda: lab.secondary.domain()["silent_ns"] > 2 * SILENCE_NS, "silence")
-    assert lab.secondary.domain()["state"] == State.RETIRED
+    assert lab.secondary.domain()["state"] == SecondaryState.INVALIDATED
     assert lab.secondary.fence.calls == []
     kept = sorted(path.name for path in (lab.directory / "keep").iterdir())
     assert kept == []  # static records are empty here, so no image could be written: logged, no more

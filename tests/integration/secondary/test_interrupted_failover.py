@@ -21,7 +21,7 @@ import pytest
 from checkpointd.demo.ports import free_port
 from checkpointd.ha.ownership import Side
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.secondary.machine import State
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.wire import messages as m
 from checkpointd.wire.keys import loopback_pair
 from checkpointd.wire.sockets import new_context
@@ -105,7 +105,7 @@ def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     scene.context.term()
 
 
-def told(life: XenStandby, state: State) -> dict[str, Any]:
+def told(life: XenStandby, state: SecondaryState) -> dict[str, Any]:
     """The guest's status once it is in this state and an alarm was raised."""
 
     def domain() -> dict[str, Any]:
@@ -147,7 +147,7 @@ def test_a_fence_without_a_term_is_told_and_a_primary_that_is_back_begins_anew(s
     record = OwnershipStore(scene.folder).load(UUID)
     assert (record.owner, record.promoted) == (Side.PEER, False)
     with scene.next_life() as life:
-        domain = told(life, State.UNFINISHED)
+        domain = told(life, SecondaryState.FAILOVER_INTERRUPTED)
         assert f"Epoch {EPOCH}" in domain["reason"]
         assert "Start the guest on 127.0.0.1" in domain["alarm"]
         (why,) = life.service.not_ready()
@@ -156,7 +156,7 @@ def test_a_fence_without_a_term_is_told_and_a_primary_that_is_back_begins_anew(s
         back = scene.engine(8)
         try:
             back.wait(m.Welcome)
-            assert life.service.status()["domains"][0]["state"] == State.SYNCING
+            assert life.service.status()["domains"][0]["state"] == SecondaryState.SYNCING
             back.protect(5)
             until(lambda: not life.service.not_ready(), "ready")
             assert back.control.send(m.Retire("stopped"))  # else its silence would be that of a lost host
@@ -172,7 +172,7 @@ def test_a_fence_without_a_term_is_told_and_a_primary_that_is_back_begins_anew(s
 def test_what_may_not_be_the_last_acked_epoch_is_told_and_does_not_run(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
     with scene.next_life() as life:
-        told(life, State.FAILED)
+        told(life, SecondaryState.FAILED)
         (why,) = life.service.not_ready()
         assert "nobody runs guest" in why
         assert scene.pauses in (None, 1)
@@ -186,7 +186,7 @@ def test_with_its_image_on_disk_the_guest_is_built_anew(scene: Scene) -> None:
     scene.protect_and_die("secondary.before-start")
     before = scene.xen.get(UUID)
     with scene.next_life() as life:
-        told(life, State.ACTIVE)
+        told(life, SecondaryState.ACTIVE)
         after = scene.xen.the(UUID)
         assert before is None or after["xl"] != before["xl"]
         assert scene.pauses == 0
@@ -220,7 +220,7 @@ def test_memory_and_disk_of_a_guest_that_is_built_anew_are_of_one_epoch(scene: S
         assert life.wait(TIMEOUT) == -signal.SIGKILL
     runs = image or point == "xl.sealed"
     with scene.next_life() as next_life:
-        domain = told(next_life, State.ACTIVE if runs else State.FAILED)
+        domain = told(next_life, SecondaryState.ACTIVE if runs else SecondaryState.FAILED)
         assert (scene.folder / "xvda").read_bytes()[:512] == b"x" * 512
         if runs:
             assert {pfn: page[0] for pfn, page in scene.xen.pages(UUID).items()} == {1: 3}
@@ -237,7 +237,7 @@ def test_a_guest_that_was_let_go_and_is_gone_is_not_built_a_second_time(scene: S
     assert gone is not None
     scene.xen.destroy(gone.domid, LIMIT_S)
     with scene.next_life() as life:
-        domain = told(life, State.FAILED)
+        domain = told(life, SecondaryState.FAILED)
         assert "not here any more" in domain["reason"]
         assert scene.xen.get(UUID) is None
         assert life.service.not_ready()
@@ -248,7 +248,7 @@ def test_an_image_goes_when_the_next_life_finds_its_guest(scene: Scene) -> None:
     scene.protect_and_die("xl.after-release")
     assert list((scene.folder / "images").iterdir())
     with scene.next_life() as life:
-        told(life, State.ACTIVE)
+        told(life, SecondaryState.ACTIVE)
         until(lambda: not list((scene.folder / "images").iterdir()), "the image is let go")
 
 
@@ -259,7 +259,7 @@ def test_an_image_goes_when_the_next_life_finds_its_guest(scene: Scene) -> None:
 def test_the_whole_last_acked_epoch_runs_in_the_next_life(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
     with scene.next_life() as life:
-        domain = told(life, State.ACTIVE)
+        domain = told(life, SecondaryState.ACTIVE)
         assert domain["term"] == 2
         assert life.service.not_ready() == []
         assert scene.pauses == 0
@@ -269,7 +269,7 @@ def test_the_whole_last_acked_epoch_runs_in_the_next_life(scene: Scene, point: s
         assert scene.fences() == 1
     with scene.next_life() as life:
         (domain,) = life.service.status()["domains"]
-        assert (domain["state"], domain["alarm"]) == (State.ACTIVE, None)
+        assert (domain["state"], domain["alarm"]) == (SecondaryState.ACTIVE, None)
     assert scene.pauses == 0
 
 
@@ -278,7 +278,7 @@ def test_two_lives_that_die_are_followed_by_one_that_finishes(scene: Scene) -> N
     with scene.process("xl.unnoted") as life:
         assert life.wait(TIMEOUT) == -signal.SIGKILL
     with scene.next_life() as last:
-        told(last, State.ACTIVE)
+        told(last, SecondaryState.ACTIVE)
         assert scene.pauses == 0
 
 

@@ -14,7 +14,7 @@ from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.ha.fencing.base import HostView
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary import service
-from checkpointd.secondary.machine import State
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.receive.content import Part
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.secondary.service import SecondaryService
@@ -32,11 +32,11 @@ def test_a_missed_page_is_found_and_a_new_session_begins_with_a_full_copy(lab: L
     audit = struct.pack("<Q", 2) + KEY.digest(b"\7" * 4096)
     engine.send(engine.frames(2, {1: 5}, audit=audit))
     assert "pfn 0x2" in engine.wait(m.FullCopyWanted).reason
-    lab.secondary.wait_state(State.RETIRED)
+    lab.secondary.wait_state(SecondaryState.INVALIDATED)
     again = lab.engine(session=8)
     assert again.wait(m.Welcome).has_image is False
     again.protect(3)
-    lab.secondary.wait_state(State.STANDBY)
+    lab.secondary.wait_state(SecondaryState.STANDBY)
 
 
 def test_a_connection_that_is_no_more_does_not_keep_the_answers(lab: Lab) -> None:
@@ -59,7 +59,7 @@ def test_a_commit_that_fails_all_the_same_retires_the_replica(lab: Lab) -> None:
     failpoints.arm("secondary.mid-commit=fail")
     engine.send(engine.frames(2, {1: 5}))
     assert "injected" in engine.wait(m.FullCopyWanted).reason
-    lab.secondary.wait_state(State.RETIRED)
+    lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
 def test_a_new_engine_learns_what_is_here_already(lab: Lab) -> None:
@@ -180,7 +180,7 @@ def test_a_guest_that_began_anew_is_not_taken_back_to_what_it_was_before(lab: La
     assert (welcome.replica_epoch, welcome.has_image) == (None, False)
     again.close()
     until(lambda: lab.secondary.domain()["silent_ns"] > 2 * SILENCE_NS, "silence")
-    assert lab.secondary.domain()["state"] == State.SYNCING
+    assert lab.secondary.domain()["state"] == SecondaryState.SYNCING
     assert "fence" not in lab.secondary.fence.calls
 
 
@@ -250,15 +250,15 @@ def test_a_copy_that_does_not_fit_beside_the_replica_costs_it_and_goes_on(lab: L
         pages = dict.fromkeys(range(part * 100, part * 100 + 100), 5 + part)
         engine.send(engine.frames(2, pages, part=part, final=False))
         engine.wait(m.Ack, 2 + part)
-    assert lab.secondary.domain()["state"] == State.SYNCING
+    assert lab.secondary.domain()["state"] == SecondaryState.SYNCING
     assert "--epoch-memory" in lab.secondary.domain()["alarm"]
     assert lab.secondary.service.not_ready()
     engine.send(engine.frames(2, {900: 9}, part=3))
-    lab.secondary.wait_state(State.STANDBY)
+    lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
     assert lab.secondary.service.status()["epoch_memory_used"] == 0
     engine.close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     ((_, memory, _),) = lab.secondary.hypervisor.started
     assert [memory[pfn * 4096] for pfn in (0, 99, 100, 299, 300, 900)] == [5, 5, 6, 7, 0, 9]
 
@@ -273,9 +273,9 @@ def test_a_live_part_for_which_there_is_no_memory_is_not_tried_without_end(
         tries.append(offset)
         raise OSError(errno.ENOMEM, "Cannot allocate memory")
 
-    monkeypatch.setattr("checkpointd.secondary.replica.image.Memory.reserve", full)
+    monkeypatch.setattr("checkpointd.secondary.replica.image.SparseMemory.reserve", full)
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
-    until(lambda: lab.secondary.domain()["state"] == State.SYNCING, "the replica is given up")
+    until(lambda: lab.secondary.domain()["state"] == SecondaryState.SYNCING, "the replica is given up")
     echoes = sum(isinstance(got, m.Echo) for got in engine.got)
     engine.wait(m.Echo, echoes + 20)  # long enough for thousands
     # As its frame came, beside the replica, and in its place; a primary that asks for it sends it again.
@@ -297,14 +297,17 @@ def test_the_replica_is_not_given_up_for_a_copy_whose_engine_has_died(
         assert going_on.wait(LIMIT_S)
         raise OSError(errno.ENOMEM, "Cannot allocate memory")
 
-    monkeypatch.setattr("checkpointd.secondary.replica.image.Memory.reserve", full)
+    monkeypatch.setattr("checkpointd.secondary.replica.image.SparseMemory.reserve", full)
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
     assert trying.wait(LIMIT_S)
     engine.close()
     until(lambda: lab.secondary.domain()["silent_ns"] > SILENCE_NS // 4, "all that it had said")
     going_on.set()
-    until(lambda: lab.secondary.domain()["state"] in (State.ACTIVE, State.SYNCING), "what becomes of the replica")
-    assert lab.secondary.domain()["state"] == State.ACTIVE
+    until(
+        lambda: lab.secondary.domain()["state"] in (SecondaryState.ACTIVE, SecondaryState.SYNCING),
+        "what becomes of the replica",
+    )
+    assert lab.secondary.domain()["state"] == SecondaryState.ACTIVE
     until(lambda: lab.secondary.service.status()["epoch_memory_used"] == 0, "memory given back")
 
 
@@ -334,7 +337,7 @@ def test_replicas_that_do_not_fit_together_are_refused_but_not_the_truth(lab: La
     assert refused.code == "memory"
     assert f"replicas take {INFO.ram_pages} already" in refused.text
     first.close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     lab.engine(session=18, info=OTHER).protect()
     assert lab.engine(session=8).wait(m.Refused).code == "term", "its own is over"
 

@@ -14,7 +14,7 @@ import pytest
 from checkpointd.block import stall
 from checkpointd.secondary.disk import freeze, monitor
 from checkpointd.secondary.disk.recovery import recover
-from checkpointd.secondary.machine import State
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.errors import StateError, VolumeError
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed
@@ -141,7 +141,7 @@ def test_volume_replaced_after_fence_starts_only_once_it_is_back(
     until(lambda: "was replaced" in lab.secondary.domain()["reason"], "a refusal")
     assert not lab.secondary.hypervisor.started
     original.replace(volume)
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
 # ---------------------------------------------------------------- growth
@@ -153,7 +153,7 @@ def test_volume_grown_during_session_keeps_the_replica(lab: Lab, volume: Path) -
     await_echo(engine, lambda echo: echo.capacities == (2 * SIZE,))
     commit(engine, 3, written(0, 0, Y, 3))
     engine.close()
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert volume.read_bytes()[:512] == Y
 
 
@@ -206,7 +206,7 @@ def test_storage_hangs_is_reported_and_delays_the_fence(
         commit(engine, 4, written(0, 512, Y, 4))
         engine.close()
         until(lambda: "not fenced" in lab.secondary.domain()["reason"], "a postponed fence")
-    lab.secondary.wait_state(State.ACTIVE)
+    lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert volume.read_bytes()[:1024] == 2 * Y
 
 
@@ -270,7 +270,7 @@ def test_freeze_ended_early_is_reported_as_inconsistent(
         commit(engine, 4, written(0, MIB, Y * 1024, 4))
     if cause == "failover":
         engine.close()
-        lab.secondary.wait_state(State.ACTIVE)
+        lab.secondary.wait_state(SecondaryState.ACTIVE)
     until(lambda: volume.read_bytes()[:512] == Y, "epoch 3 on the volume")
     with pytest.raises(StateError, match=f"{cause}.*may be inconsistent"):
         backup.thaw()

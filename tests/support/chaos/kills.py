@@ -347,7 +347,7 @@ class _Activation(_Scene):
             "the end of the race between engine and standby",
         )
         if reported(primary, "protected"):
-            self.ends_protected(0, ("activating", "active"))  # a fence that has not begun is called off
+            self.ends_protected(0, ("promoting", "active"))  # a fence that has not begun is called off
             return
         code = primary.wait()
         left = (HostLostError.exit_code, RefusedError.exit_code)

@@ -19,7 +19,7 @@ from checkpointd.daemon.history import Change
 from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import Setting
 from checkpointd.primary.machine import State as PrimaryState
-from checkpointd.secondary.machine import State as StandbyState
+from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
 from tests.support.docs.command_line import commands, options, whole
 
@@ -173,7 +173,10 @@ SOURCES: list[tuple[dict[str, str], list[tuple[str, str]]]] = [
             ("primary/stats.py", "Figures._held"),
         ],
     ),
-    (BOTH | STANDBY, [("secondary/guest/driver.py", "Driver.status"), ("secondary/guest/status.py", "Story.status")]),
+    (
+        BOTH | STANDBY,
+        [("secondary/guest/driver.py", "GuestDriver.status"), ("secondary/guest/status.py", "GuestReporter.status")],
+    ),
     (DISKS_HERE, [("primary/stats.py", "DiskCopy.status")]),
     (DISKS_THERE, [("secondary/disk/replica.py", "GuestDisks.status")]),
 ]
@@ -276,7 +279,7 @@ def toml(setting: Setting) -> str:
 
 
 def metrics() -> Iterator[str]:
-    secondary = SecondaryMetrics([*StandbyState])
+    secondary = SecondaryMetrics([*SecondaryState])
     secondary.domain(UUID)
     daemons: dict[str, Metrics] = {
         "of a primary": PrimaryMetrics("web", UUID, [*PrimaryState]),

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import cast
 
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.guest.consent import Consent
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.receive.budget import Budget
 
 
@@ -26,10 +26,10 @@ def no_disks() -> GuestDisks:
     return GuestDisks("", Path("/nowhere"), 0, Budget(0), lambda _: {}, undo_limit=0)
 
 
-def no_record() -> Consent:
-    """Return a Consent that permits every session, and stores nothing."""
+def no_record() -> OverwriteCheck:
+    """Return a OverwriteCheck that permits every session, and stores nothing."""
     return cast(
-        "Consent",
+        "OverwriteCheck",
         SimpleNamespace(
             begin=lambda hello, _address, disks: disks.begin(hello.info, hello.term, hello.first_epoch),
             end=lambda **_: None,

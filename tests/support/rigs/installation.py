@@ -41,7 +41,7 @@ PEER_TIMEOUT = 1.0  # s; twenty heartbeats are missed, on a machine that others 
 NEVER = "1h"  # an engine restart that is not to be given up within a test
 CLIENTS = 3
 GRACE = 10.0  # s; for processes that were killed, or whose creator was, to be gone
-FAILOVER_STATES = ("fencing", "activating", "active")  # states of a secondary that takes over
+FAILOVER_STATES = ("fencing", "promoting", "active")  # states of a secondary that takes over
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
-    from checkpointd.secondary.guest.driver import Driver
+    from checkpointd.secondary.guest.driver import GuestDriver
     from checkpointd.wire.frames import Header, Octets
 
 MS = 1_000_000  # ns
@@ -184,7 +184,7 @@ class Gate(BulkLink):
 class Acks:
     """Sees every word of one standby's driver, and can lose its acks, or all it says, on the way."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: GuestDriver) -> None:
         self.sent: list[int] = []  # epochs acked in whole, in order
         self.lose = False
         self.mute = False
@@ -254,7 +254,7 @@ class Standby:
                 "metrics": Listen("127.0.0.1", 0),
                 **options,
             }
-            self.metrics = SecondaryMetrics(list(standby.State))
+            self.metrics = SecondaryMetrics(list(standby.SecondaryState))
             self.service = SecondaryService(
                 SecondaryOptions(state_dir=state, run_dir=directory / "run", **chosen),
                 EmbeddedHypervisor("secondary", directory / "run"),
@@ -272,7 +272,7 @@ class Standby:
     def ports(self) -> tuple[int, int]:
         return self.service.ports
 
-    def driver(self, guest: Guest) -> Driver:
+    def driver(self, guest: Guest) -> GuestDriver:
         return self.service._drivers[guest.info.uuid]
 
     def acks(self, guest: Guest) -> Acks:

@@ -24,7 +24,7 @@ from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
 from checkpointd.hypervisor.xen.toolstack import migration_detect
 from checkpointd.native import DigestKey
-from checkpointd.secondary.machine import State
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
@@ -161,7 +161,7 @@ class Secondary:
         self.fence = FakeFence()
         played = not more.pop("own_fence", False)
         self.records = OwnershipStore(directory)
-        self.metrics = SecondaryMetrics(list(State))
+        self.metrics = SecondaryMetrics(list(SecondaryState))
         self.failures: list[BaseException] = []
         options = SecondaryOptions(
             state_dir=directory,
@@ -195,7 +195,7 @@ class Secondary:
                 return cast("dict[str, Any]", domain)
         return {"state": "none"}
 
-    def wait_state(self, state: State, info: DomainInfo = INFO) -> dict[str, Any]:
+    def wait_state(self, state: SecondaryState, info: DomainInfo = INFO) -> dict[str, Any]:
         until(lambda: self.domain(info)["state"] == state or self.failures, f"state {state}")
         assert not self.failures
         return self.domain(info)

@@ -6,14 +6,14 @@ from typing import Any
 
 from checkpointd.ha.fencing.base import FenceResult, HostView
 from checkpointd.ha.ownership import Ownership, Side
-from checkpointd.secondary.machine import Policy, Standby, State
+from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SECOND = 1_000_000_000
 RESTART = 10 * SECOND
 FENCE_TIMEOUT = 5 * SECOND
-POLICY = Policy(RESTART, FENCE_TIMEOUT)
+POLICY = FailoverPolicy(RESTART, FENCE_TIMEOUT)
 DEAD = HostView(False, False, "the host has exited")
 ENGINE_GONE = HostView(True, False, "no engine is attached")
 STUCK = HostView(True, True, "an engine is attached")
@@ -21,8 +21,8 @@ FENCED = FenceResult(True, "it has exited")
 NOT_FENCED = FenceResult(False, "it does not answer")
 
 
-def machine(record: Ownership | None = None) -> Standby:
-    return Standby(POLICY, record or Ownership(UUID))
+def machine(record: Ownership | None = None) -> SecondaryMachine:
+    return SecondaryMachine(POLICY, record or Ownership(UUID))
 
 
 def hello(session: int = 1, term: int = 1, **extra: Any) -> ev.HelloReceived:
@@ -30,7 +30,7 @@ def hello(session: int = 1, term: int = 1, **extra: Any) -> ev.HelloReceived:
     return ev.HelloReceived(session, term, **fields)
 
 
-def tell(standby: Standby, *events: ev.Event) -> list[ev.Instruction]:
+def tell(standby: SecondaryMachine, *events: ev.SecondaryEvent) -> list[ev.Instruction]:
     """The instructions that the last event gave; those of Hello's term are done on the way."""
     out: list[ev.Instruction] = []
     for event in events:
@@ -41,7 +41,7 @@ def tell(standby: Standby, *events: ev.Event) -> list[ev.Instruction]:
     return out
 
 
-def state(standby: Standby) -> State:
+def state(standby: SecondaryMachine) -> SecondaryState:
     """Asked anew each time; mypy would take a second `standby.state` for the first."""
     return standby.state
 
@@ -50,19 +50,19 @@ def of_kind(kind: type, out: list[ev.Instruction]) -> list[ev.Instruction]:
     return [step for step in out if isinstance(step, kind)]
 
 
-def final(epoch: int, session: int = 1, part: int = 0) -> ev.PartWhole:
-    return ev.PartWhole(session, epoch, part, final=True)
+def final(epoch: int, session: int = 1, part: int = 0) -> ev.PartComplete:
+    return ev.PartComplete(session, epoch, part, final=True)
 
 
 def committed(epoch: int, *mismatches: int) -> ev.CommitDone:
     return ev.CommitDone(epoch, 16, mismatches, 1000)
 
 
-def standing_by(*, pending: bool = False) -> Standby:
+def standing_by(*, pending: bool = False) -> SecondaryMachine:
     """After epoch 1 was committed; with `pending`, epoch 2 is acked and not committed."""
     standby = machine()
     tell(standby, hello(), final(1), committed(1))
-    assert state(standby) is State.STANDBY
+    assert state(standby) is SecondaryState.STANDBY
     if pending:
         tell(standby, final(2))
     return standby
@@ -72,27 +72,27 @@ def silence(now: int = 0) -> ev.Tick:
     return ev.Tick(now, 2 * SECOND)
 
 
-def fencing() -> Standby:
+def fencing() -> SecondaryMachine:
     standby = standing_by()
     tell(standby, silence(), ev.ProbeDone(1, DEAD, 0))
-    assert state(standby) is State.FENCING
+    assert state(standby) is SecondaryState.FENCING
     return standby
 
 
-def activating() -> Standby:
+def activating() -> SecondaryMachine:
     standby = fencing()
     tell(standby, ev.FenceDone(2, FENCED, 0))
-    assert state(standby) is State.ACTIVATING
+    assert state(standby) is SecondaryState.PROMOTING
     return standby
 
 
-def active() -> Standby:
+def active() -> SecondaryMachine:
     standby = activating()
     tell(standby, ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
-    assert state(standby) is State.ACTIVE
+    assert state(standby) is SecondaryState.ACTIVE
     return standby
 
 
 def refused(out: list[ev.Instruction]) -> list[str]:
-    assert not of_kind(ev.SendWelcome, out)
+    assert not of_kind(ev.SendHelloAck, out)
     return [step.code for step in out if isinstance(step, ev.SendRefused)]

@@ -20,7 +20,7 @@ from checkpointd.hypervisor.xen.restore.orphans import IncomingNotes
 from checkpointd.hypervisor.xen.restore.receiver import Limits
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.hypervisor.xen.toolstack import migration_detect, permissions
-from checkpointd.secondary.machine import State
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.wire.keys import loopback_pair
 from checkpointd.wire.sockets import new_context
@@ -113,7 +113,7 @@ class XenStandby:
             cast("Hypervisor", FakeXen(folder)),
             context=self.context,
             keys=loopback_pair(folder / "keys")[1],
-            metrics=SecondaryMetrics(list(State)),
+            metrics=SecondaryMetrics(list(SecondaryState)),
             make_fence=lambda *_: FenceThatCounts(folder),
         )
 

@@ -119,7 +119,7 @@ def test_units_protect_a_guest_and_let_it_run_on(
     rig.a.ssh(f"systemctl stop {unit}", timeout=300)
     rig.runs_on_a(again)
     assert rig.a.ssh(f"systemctl show -P Result {unit}").out.strip() == "success"
-    assert rig.domain(rig.b, "secondary")["state"] == "retired"
+    assert rig.domain(rig.b, "secondary")["state"] == "invalidated"
 
 
 def test_a_guest_is_given_up_as_the_document_says(

@@ -115,7 +115,7 @@ def test_failover_unknown_or_ambiguous_guest_is_refused(shell: Shell, domains: l
     assert why in shell.output
 
 
-@pytest.mark.parametrize("state", ["syncing", "unfinished", "failed"])
+@pytest.mark.parametrize("state", ["syncing", "failover-interrupted", "failed"])
 def test_failover_from_disks_promotes_only_after_the_secondary_has_released_them(shell: Shell, state: str) -> None:
     shell.stand_by()
     with shell.replica():

@@ -246,7 +246,7 @@ def test_daemons_of_others_are_named(run: Run, monkeypatch: pytest.MonkeyPatch) 
         ([STANDBY, {**STANDBY, "uuid": OTHER, "state": "ended"}], True),
         ([{**STANDBY, "not_ready": "no fence"}], False),
         ([{**STANDBY, "state": "active"}], False),
-        ([{**STANDBY, "state": "retired"}], False),
+        ([{**STANDBY, "state": "invalidated"}], False),
         ([], False),
     ],
 )

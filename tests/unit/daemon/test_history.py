@@ -19,7 +19,7 @@ from checkpointd.daemon.history import Change, History
 from checkpointd.util.errors import HypervisorError, StateError
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
-EVENT = Change("secondary", "shop", UUID, "activating", "active", "its host is lost", 1_700_000_000.5)
+EVENT = Change("secondary", "shop", UUID, "promoting", "active", "its host is lost", 1_700_000_000.5)
 
 
 def write(directory: Path, *events: Change) -> None:

@@ -12,7 +12,7 @@ from checkpointd.daemon.collector import NOT_MEANT, PROTECTED
 from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, SecondaryMetrics, StandbyMetrics
 from checkpointd.net.base import OutputStats
 from checkpointd.primary.machine import State as PrimaryState
-from checkpointd.secondary.machine import State as SecondaryState
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.snapshot.recording import State as RecordingState
 from tests.support import ROOT
 
@@ -201,7 +201,7 @@ def test_each_state_is_protection_or_not() -> None:
     assert known >= PROTECTED | NOT_MEANT
     assert known - PROTECTED - NOT_MEANT == {
         *("connecting", "syncing", "holding", "unprotected"),
-        *("probing", "engine-lost", "fencing", "activating", "active", "failed", "unfinished"),
+        *("probing", "engine-lost", "fencing", "promoting", "active", "failed", "failover-interrupted"),
     }
 
 
@@ -215,7 +215,7 @@ def test_since_when_a_guest_is_protected_or_not(role: str) -> None:
     ]
     good, lost, worse, over = {
         "primary": ("protected", "holding", "connecting", "retiring"),
-        "secondary": ("standby", "probing", "active", "retired"),
+        "secondary": ("standby", "probing", "active", "invalidated"),
     }[role]
 
     def since() -> tuple[float | None, float | None]:

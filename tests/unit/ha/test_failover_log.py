@@ -15,7 +15,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
-from checkpointd.secondary.guest.fencer import Authority
+from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import HostIdentity, boot_id
 
@@ -47,8 +47,8 @@ def activations(tmp_path: Path) -> Activations:
     return Activations(OwnershipStore(tmp_path))
 
 
-def authority(activations: Activations, fence: Fence) -> Authority:
-    made = Authority(UUID, activations, lambda *_: fence, 1.0, lambda: 0)
+def authority(activations: Activations, fence: Fence) -> Fencer:
+    made = Fencer(UUID, activations, lambda *_: fence, 1.0, lambda: 0)
     assert made.begin(INFO, "192.0.2.1") == ""
     return made
 

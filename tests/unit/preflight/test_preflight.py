@@ -27,7 +27,7 @@ from checkpointd.preflight.local_checks import exit_code, judge
 from checkpointd.preflight.peer_checks import XL_ROUNDS
 from checkpointd.preflight.result import Item, Verdict
 from checkpointd.secondary import preflight as answering
-from checkpointd.secondary.fences import fence_of
+from checkpointd.secondary.guest.fencer import create_fence
 from checkpointd.util.domain import CpuPolicy
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -641,7 +641,7 @@ def test_an_embedded_guest_of_another_machine_is_not_stopped_by_its_process(tmp_
     for where in ("another", boot_id()):
         info = replace(INFO, hypervisor="embedded", host=HostIdentity(where, 1, 1))
         options = SecondaryOptions(run_dir=tmp_path, state_dir=tmp_path, fence_command=power)
-        fence = fence_of(options, EmbeddedHypervisor("secondary", tmp_path), info, "192.0.2.1")
+        fence = create_fence(options, EmbeddedHypervisor("secondary", tmp_path), info, "192.0.2.1")
         assert isinstance(fence, CommandFence if where == "another" else EmbeddedFence)
         fence.close()
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from checkpointd.primary.machine import State as PrimaryState
-from checkpointd.secondary.machine import State as SecondaryState
+from checkpointd.secondary.machine import SecondaryState
 from tests.support.rigs.prometheus import DEPLOY, program
 
 RULES = DEPLOY / "prometheus" / "alerts.yml"
@@ -42,7 +42,7 @@ def states(labels: dict[str, str], *spans: tuple[float, str]) -> Story:
     for state in map(str, known):
         each = [(minutes, float(now == state) if now else None) for minutes, now in spans]
         story |= series("state", {**labels, "checkpointd_state": state}, *each)
-    good, idle = {"protected", "standby"}, {"", "retired", "ended"}
+    good, idle = {"protected", "standby"}, {"", "invalidated", "ended"}
     for name, wanted in (("protected", True), ("unprotected", False)):
         moments: list[tuple[float, Value]] = []
         since, before, now = 0.0, None, 0.0
@@ -173,12 +173,12 @@ STORIES: dict[str, tuple[Story, dict[float, set[str]]]] = {
         {5: set(), 7: {"NotCommitting"}},
     ),
     "protection is stopped": (
-        states(ENGINE, (5, "protected"), (75, "")) | states(STANDBY, (5, "standby"), (75, "retired")),
+        states(ENGINE, (5, "protected"), (75, "")) | states(STANDBY, (5, "standby"), (75, "invalidated")),
         {6: set(), 8: {"ProtectionEnded"}, 60: {"ProtectionEnded"}, 70: set()},
     ),
     "another standby takes its place": (
         states(ENGINE, (5, "protected"), (1, "syncing"), (9, "protected"))
-        | states(STANDBY, (5, "standby"), (10, "retired"))
+        | states(STANDBY, (5, "standby"), (10, "invalidated"))
         | states({**STANDBY, "instance": "c"}, (5, ""), (1, "syncing"), (9, "standby")),
         {8: set(), 14: set()},
     ),

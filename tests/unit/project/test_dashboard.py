@@ -18,7 +18,7 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.primary.machine import State as PrimaryState
-from checkpointd.secondary.machine import State as SecondaryState
+from checkpointd.secondary.machine import SecondaryState
 from tests.support.rigs.prometheus import DEPLOY
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())

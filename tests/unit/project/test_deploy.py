@@ -10,7 +10,7 @@ from checkpointd.cli.main import exit_codes
 from checkpointd.daemon import config, options
 from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.primary.machine import State as PrimaryState
-from checkpointd.secondary.machine import State as SecondaryState
+from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
 
 DEPLOY = ROOT / "deploy"

@@ -340,7 +340,7 @@ class Estate(Closing):
                 # True: no process that runs it is left anywhere.
                 code, text = machine.call("failover", "failover", guest.uuid, "--force")
                 self.say(f"{guest.name}: failover --force on {machine.name}: {code} {text.strip()}")
-            if state in ("probing", "fencing", "activating", "failed", "engine-lost"):
+            if state in ("probing", "fencing", "promoting", "failed", "engine-lost"):
                 return f"{guest.name} is {state} on {machine.name}"
         if now - guest.gone_since > LOST_AFTER[not guest.copies.left]:
             self._lost(guest)

@@ -39,7 +39,7 @@ ACK_WAIT = 0.1  # s; several epochs. Later acknowledgements are collected with t
 SETTLE = 4.0  # s that the operator waits for a daemon that may be unable to proceed
 START_TIMEOUT = 60.0  # s until a process has started or a command has ended, on an overloaded machine
 REPAIR_STEPS = 16  # the longest repair has about six; each step waits for its effect
-FAILING_OVER = ("standby", "probing", "fencing", "activating", "engine-lost", "failed")  # with a replica of memory
+FAILING_OVER = ("standby", "probing", "fencing", "promoting", "engine-lost", "failed")  # with a replica of memory
 KEY = re.compile(rb"write-(\d+)\0")
 
 

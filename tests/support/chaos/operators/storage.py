@@ -154,7 +154,7 @@ class StorageCampaign:
     def _maybe_await_failover(self, lost: Machine) -> None:
         """Let the other host fail over, or race with it."""
         site, peer = self.site, self.site.other(lost)
-        if self._coin() and peer.standing_by().get(site.guest.uuid) in ("standby", "probing", "fencing", "activating"):
+        if self._coin() and peer.standing_by().get(site.guest.uuid) in ("standby", "probing", "fencing", "promoting"):
             wait(lambda: site.running(peer), SETTLE / 2)
 
     # ------------------------------------------------------------ the guest and its daemons

@@ -15,7 +15,7 @@ from checkpointd.cli.main import main
 from checkpointd.ha.ownership import Source
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.secondary.guest.consent import Consent
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from checkpointd.util.errors import SplitBrainError, VolumeError
 from tests.support.lvm import LVM_CONF, sh
@@ -42,7 +42,9 @@ class Standby:
         config = json.dumps({"disks": [{"vdev": "xvda", "pdev_path": str(path), "script": "block-checkpointd"}]})
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), {"xl": config}, disks={"xvda": 1024})
         hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
-        Consent(OwnershipStore(self.folder / "state"), cast("Any", hypervisor), UUID).check(info, Source(("a",)), ())
+        OverwriteCheck(OwnershipStore(self.folder / "state"), cast("Any", hypervisor), UUID).check(
+            info, Source(("a",)), ()
+        )
 
 
 @pytest.fixture

@@ -29,8 +29,8 @@ from checkpointd.primary.send.compression_policy import (
     ReduceWherePaid,
 )
 from checkpointd.primary.send.compressor import Reducer
-from checkpointd.secondary.receive.content import ReducedPages
-from checkpointd.secondary.receive.decompressor import Expander, NotHeldError
+from checkpointd.secondary.receive.content import CompressedPages
+from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
 from checkpointd.wire.frames import Kind, Octets
 from tests.support.fakes.hypervisor import PAGE, page_data
 
@@ -67,22 +67,22 @@ class Pair:
 
     def __init__(self, plan: ReducePolicy | None = None) -> None:
         self.reducer = Reducer(plan or ReduceAlways(), MIB, Ticks())
-        self.expander = Expander()
+        self.expander = Decompressor()
         self.image = bytearray(NR_PFNS * PAGE)
         self.populated = Bitmap(NR_PFNS)
         self.octets = 0  # sent by the last part
 
     def part(self, *frames: Frame) -> None:
-        """Ships a part and lays it in; raises NotHeldError."""
+        """Ships a part and lays it in; raises DeltaBaseError."""
         self.reducer.begin(final=True)
         self.octets = 0
-        came: list[ReducedPages] = []
+        came: list[CompressedPages] = []
         records: list[Octets] = []
         for frame in frames:
             reduced = self.reducer.reduce(frame)
             self.octets += frame.payload.nbytes if reduced is None else len(reduced)
             if reduced is not None:
-                came.append(ReducedPages(reduced))
+                came.append(CompressedPages(reduced))
             elif frame.kind is Kind.PAGES:
                 records.append(frame.payload)
         self.reducer.sent(10)
@@ -156,7 +156,7 @@ def test_a_history_that_is_wrong_is_found_and_nothing_is_taken_in(pair: Pair) ->
     pair.part(pages_frame({3: page}))
     pair.image[3 * PAGE + 100] ^= 1  # the standby has something else
     before = bytes(pair.image)
-    with pytest.raises(NotHeldError, match="differ from what the primary staged"):
+    with pytest.raises(DeltaBaseError, match="differ from what the primary staged"):
         pair.part(pages_frame({3: poked(page, random.Random(1), 1)}))
     assert pair.image == before
     # Sent again as it is; what is known begins anew.
@@ -169,7 +169,7 @@ def test_a_history_that_is_wrong_is_found_and_nothing_is_taken_in(pair: Pair) ->
 def test_changes_of_a_page_that_is_not_there_are_refused(pair: Pair) -> None:
     pair.part(pages_frame({3: noise(1)}))
     pair.populated = Bitmap(NR_PFNS)
-    with pytest.raises(NotHeldError, match="not held"):
+    with pytest.raises(DeltaBaseError, match="not held"):
         pair.part(pages_frame({3: noise(1)}))
 
 

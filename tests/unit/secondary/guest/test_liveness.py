@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, cast
 
-from checkpointd.secondary.guest.context import Limits
-from checkpointd.secondary.guest.liveness import LifeSigns
-from checkpointd.secondary.machine.peer import Engine
+from checkpointd.secondary.guest.context import DriverConfig
+from checkpointd.secondary.guest.liveness import PeerLiveness
+from checkpointd.secondary.machine.peer import EngineStatus
 from checkpointd.util.domain import HostIdentity
 from checkpointd.wire.messages import Heartbeat
 
@@ -21,11 +21,11 @@ HOST = HostIdentity("a0", 7, 7)
 class Standby:
     now: int = 100 * S
     others: Standby | None = None  # for another guest of the same host
-    signs: LifeSigns = field(init=False)
+    signs: PeerLiveness = field(init=False)
 
     def __post_init__(self) -> None:
-        self.old = SimpleNamespace(engine=Engine.PRESENT)
-        limits = Limits(1 * S, 15 * S, 20 * S, 50 * MS, 5 * S, activate_paused=False)
+        self.old = SimpleNamespace(engine=EngineStatus.PRESENT)
+        limits = DriverConfig(1 * S, 15 * S, 20 * S, 50 * MS, 5 * S, activate_paused=False)
         others = self.others
         around = SimpleNamespace(
             limits=limits,
@@ -33,7 +33,7 @@ class Standby:
             others_turns=lambda host, uuid: others.signs.turns_with(host) if others else None,
         )
         machine = SimpleNamespace(old=self.old, deaf=False, committed=1)
-        self.signs = LifeSigns("uuid", cast("Any", machine), cast("Any", around))
+        self.signs = PeerLiveness("uuid", cast("Any", machine), cast("Any", around))
 
     def beats(self, times: int, *, heard: bool) -> None:
         """Let the primary send heartbeats. `heard`: the answers come through."""
@@ -79,7 +79,7 @@ def test_a_dead_engine_has_nobody_switched_off() -> None:
     standby = Standby()
     standby.signs.begin(HOST, fences=True)
     standby.beats(3, heard=True)
-    standby.old.engine = Engine.TOLD_LOST
+    standby.old.engine = EngineStatus.TOLD_LOST
     assert standby.may(8000) == [True]
 
 
@@ -92,5 +92,5 @@ def test_another_guests_engine_may_still_have_this_host_switched_off() -> None:
     standby.signs.begin(HOST, fences=False)
     standby.beats(3, heard=True)
     assert standby.may(1000, 8000, 15_100) == [True, False, True]
-    other.old.engine = Engine.TOLD_LOST
+    other.old.engine = EngineStatus.TOLD_LOST
     assert standby.may(8000) == [True]

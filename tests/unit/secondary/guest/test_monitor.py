@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from checkpointd.secondary.guest.monitor import HANGS_NS, NOT_YET, Lookout
+from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, NOT_YET, BackgroundCheck
 from tests.support.processes import until
 
 LIMIT = 20.0  # s
@@ -22,7 +22,7 @@ class Host:
         self.found = ""
         self.looks = 0
         self.told: list[str] = []
-        self.lookout = Lookout("look", self._look, lambda: self.told.append(self.found))
+        self.lookout = BackgroundCheck("look", self._look, lambda: self.told.append(self.found))
 
     def _look(self) -> str:
         self.looks += 1
@@ -56,8 +56,8 @@ def test_a_look_that_hangs_is_told_and_no_other_begins(host: Host) -> None:
     host.answers.clear()
     host.lookout.begin(0)
     until(lambda: host.looks == 2, "the look")
-    host.lookout.begin(HANGS_NS)
-    assert host.lookout.trouble(HANGS_NS) == ""
+    host.lookout.begin(CHECK_HUNG_NS)
+    assert host.lookout.trouble(CHECK_HUNG_NS) == ""
     assert "has not ended for 120 s" in host.lookout.trouble(120_000_000_000)
     host.answers.set()
     host.lookout.close()

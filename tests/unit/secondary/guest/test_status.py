@@ -9,81 +9,88 @@ import pytest
 
 from checkpointd.daemon.history import Change, utc
 from checkpointd.ha.ownership import Ownership, Side
-from checkpointd.secondary.guest.status import Story
-from checkpointd.secondary.machine import State
+from checkpointd.secondary.guest.status import GuestReporter
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from tests.support.rigs.secondary_machine import SECOND, UUID, activating, active, machine, standing_by, state, tell
 
 
 def test_a_failover_is_one_warning_with_all_that_matters(caplog: pytest.LogCaptureFixture) -> None:
     standby = activating()
-    story = Story(UUID, standby)
+    story = GuestReporter(UUID, standby)
     story.begin("shop", "192.0.2.1")
     with caplog.at_level(logging.INFO):
         tell(standby, ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
-        change = story.changed(State.ACTIVATING, 1_700_000_000.0)
+        change = story.changed(SecondaryState.PROMOTING, 1_700_000_000.0)
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
     for part in (f"shop ({UUID})", "domain 7", "epoch 1 of 192.0.2.1", "22:13:20Z", utc(change.time), "not protected"):
         assert part in record.getMessage(), part
     assert story.reason == change.reason
-    assert (change.guest, change.before, change.state, change.news) == ("shop", "activating", "active", True)
+    assert (change.guest, change.before, change.state, change.news) == ("shop", "promoting", "active", True)
 
 
-@pytest.mark.parametrize("trying", [State.FENCING, State.ACTIVATING])
-def test_what_fails_again_for_the_same_reason_is_no_news(caplog: pytest.LogCaptureFixture, trying: State) -> None:
+@pytest.mark.parametrize("trying", [SecondaryState.FENCING, SecondaryState.PROMOTING])
+def test_what_fails_again_for_the_same_reason_is_no_news(
+    caplog: pytest.LogCaptureFixture, trying: SecondaryState
+) -> None:
     standby = standing_by()
-    story = Story(UUID, standby, "shop")
+    story = GuestReporter(UUID, standby, "shop")
     news = []
     with caplog.at_level(logging.INFO):
-        for after in (trying, State.FAILED) * 3:
+        for after in (trying, SecondaryState.FAILED) * 3:
             standby.enter(after, "no power switch")
-            news.append(story.changed(State.STANDBY, None).news)
+            news.append(story.changed(SecondaryState.STANDBY, None).news)
     assert news == [True, True, False, False, False, False]
     assert len(caplog.records) == 2
 
 
 def test_a_fence_that_fails_with_other_words_each_second_is_told_each_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     standby = standing_by()
-    story = Story(UUID, standby, "shop")
+    story = GuestReporter(UUID, standby, "shop")
     told = []
     for second in range(180):
         monkeypatch.setattr(time, "monotonic", lambda second=second: float(second))
-        for after in (State.FENCING, State.FAILED):
-            standby.enter(after, standby.reason if after is State.FENCING else f"failed at {second}")
-            if story.changed(State.STANDBY, None).news:
+        for after in (SecondaryState.FENCING, SecondaryState.FAILED):
+            standby.enter(after, standby.reason if after is SecondaryState.FENCING else f"failed at {second}")
+            if story.changed(SecondaryState.STANDBY, None).news:
                 told.append((second, after))
-    assert told == [(0, State.FENCING), (0, State.FAILED), (60, State.FAILED), (120, State.FAILED)]
+    assert told == [
+        (0, SecondaryState.FENCING),
+        (0, SecondaryState.FAILED),
+        (60, SecondaryState.FAILED),
+        (120, SecondaryState.FAILED),
+    ]
 
 
 def test_the_next_life_knows_since_when_a_guest_runs_here() -> None:
-    last = Change("secondary", "shop", UUID, "activating", "active", "from epoch 7 of A", 1_700_000_000.0)
-    story = Story(UUID, machine(Ownership(UUID, 2, next_epoch=20, promoted=True)), last=last)
+    last = Change("secondary", "shop", UUID, "promoting", "active", "from epoch 7 of A", 1_700_000_000.0)
+    story = GuestReporter(UUID, machine(Ownership(UUID, 2, next_epoch=20, promoted=True)), last=last)
     assert (story.name, story.since, story.reason) == ("shop", last.time, last.reason)
 
 
 def test_the_next_life_does_not_tell_of_an_end_again() -> None:
     standby = machine(Ownership(UUID, 2, next_epoch=20, promoted=True))
     last = Change("secondary", "shop", UUID, "active", "ended", "powered off", 1_700_000_000.0)
-    story = Story(UUID, standby, last=last)
-    tell(standby, ev.GuestSeen(False, 100 * SECOND))
-    assert state(standby) is State.ENDED
-    assert not story.changed(State.ACTIVE, None).news
+    story = GuestReporter(UUID, standby, last=last)
+    tell(standby, ev.GuestPolled(False, 100 * SECOND))
+    assert state(standby) is SecondaryState.ENDED
+    assert not story.changed(SecondaryState.ACTIVE, None).news
     assert story.since == last.time
 
 
 def test_a_guest_that_has_ended_here_has_its_end_for_a_reason() -> None:
     standby = active()
-    story = Story(UUID, standby, "shop")
-    tell(standby, ev.GuestSeen(False, 1 * SECOND), ev.GuestSeen(False, 9 * SECOND))
-    story.changed(State.ACTIVE, None)
+    story = GuestReporter(UUID, standby, "shop")
+    tell(standby, ev.GuestPolled(False, 1 * SECOND), ev.GuestPolled(False, 9 * SECOND))
+    story.changed(SecondaryState.ACTIVE, None)
     assert "runs here no more" in story.reason
 
 
 def test_status_state_not_yet_announced_has_no_stale_duration() -> None:
     standby = standing_by()
-    story = Story(UUID, standby, "shop")
+    story = GuestReporter(UUID, standby, "shop")
     story.since = 1.0
     assert story.status(None, None, 0)["since"] == 1.0
-    standby.enter(State.FENCING, "no heartbeat")
+    standby.enter(SecondaryState.FENCING, "no heartbeat")
     assert story.status(None, None, 0)["since"] > 1.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from checkpointd.secondary.machine.failure_detector import Detector
+from checkpointd.secondary.machine.failure_detector import FailureDetector
 
 MS = 1_000_000
 LIMIT, STUCK, TICK = 1000 * MS, 5000 * MS, 50 * MS
@@ -15,7 +15,7 @@ class Listener:
 
     def __init__(self) -> None:
         self.now = 7_000 * MS
-        self.detector = Detector(LIMIT, STUCK, TICK, self.now)
+        self.detector = FailureDetector(LIMIT, STUCK, TICK, self.now)
 
     def run(self, ms: int, *, heartbeats: bool = False, progress: bool = False) -> int:
         """Tick on time for so long; gives the last verdict."""
@@ -98,7 +98,7 @@ def test_ticks_a_little_late_are_no_stall(listener: Listener) -> None:
 
 def test_a_busy_host_with_a_long_limit_gives_its_verdict() -> None:
     """A host that is late for each tick is what a long --silence is set for."""
-    detector = Detector(15 * LIMIT, STUCK, TICK, 0)
+    detector = FailureDetector(15 * LIMIT, STUCK, TICK, 0)
     verdicts = [detector.tick(n * 300 * MS) for n in range(1, 52)]
     assert verdicts == [0] * 50 + [15_300 * MS]
 

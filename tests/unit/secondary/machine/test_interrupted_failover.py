@@ -6,7 +6,7 @@ import pytest
 
 from checkpointd.ha.ownership import Activation, Ownership, Phase, Side
 from checkpointd.secondary.guest.shutdown import at_end
-from checkpointd.secondary.machine import RESUME_RETRY_NS, Standby, State
+from checkpointd.secondary.machine import RESUME_RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from tests.support.rigs.secondary_machine import POLICY, SECOND, UUID, state
 
@@ -18,21 +18,21 @@ def note(phase: Phase = Phase.SEALED) -> Activation:
     return Activation(UUID, "web", "192.0.2.1", 2, 8, phase, "boot")
 
 
-def life(record: Ownership, left: Activation) -> Standby:
-    return Standby(POLICY, record, left)
+def life(record: Ownership, left: Activation) -> SecondaryMachine:
+    return SecondaryMachine(POLICY, record, left)
 
 
 def hello(term: int, *, guest_here: bool = False) -> ev.HelloReceived:
     return ev.HelloReceived(5, term, False, guest_here)
 
 
-def resuming(phase: Phase = Phase.SEALED) -> Standby:
+def resuming(phase: Phase = Phase.SEALED) -> SecondaryMachine:
     standby = life(OURS, note(phase))
-    assert state(standby) is State.ACTIVATING
+    assert state(standby) is SecondaryState.PROMOTING
     alarm, resume = standby.handle(ev.Tick(0, 0))
     assert isinstance(alarm, ev.Alarm)
     assert f"activated epoch 8 in term 2 ({phase})" in alarm.text
-    assert resume == ev.ResumeActivation()
+    assert resume == ev.ResumeFailover()
     return standby
 
 
@@ -41,8 +41,8 @@ def test_an_activation_whose_term_is_ours_is_resumed_at_once(phase: Phase) -> No
     """FENCING, too: its note was late, and the term tells more."""
     standby = resuming(phase)
     assert standby.handle(ev.Tick(SECOND, 0)) == []
-    assert standby.handle(ev.GuestStarted(4)) == [ev.ForgetActivation()]
-    assert state(standby) is State.ACTIVE
+    assert standby.handle(ev.GuestStarted(4)) == [ev.ClearFailoverRecord()]
+    assert state(standby) is SecondaryState.ACTIVE
     assert standby.handle(ev.Tick(100 * SECOND, 0)) == []
 
 
@@ -58,12 +58,12 @@ def test_what_cannot_be_resumed_is_told_once_and_looked_at_again() -> None:
     standby = resuming()
     (alarm,) = standby.handle(ev.StartFailed("nothing is left", 0))
     assert alarm == ev.Alarm("fenced, but the guest could not be started: nothing is left")
-    assert state(standby) is State.FAILED
+    assert state(standby) is SecondaryState.FAILED
     assert standby.handle(ev.Tick(RESUME_RETRY_NS - 1, 0)) == []
-    assert standby.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [ev.ResumeActivation()]
+    assert standby.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [ev.ResumeFailover()]
     assert standby.handle(ev.StartFailed("nothing is left", RESUME_RETRY_NS)) == []
     standby.handle(ev.Tick(2 * RESUME_RETRY_NS, 0))
-    assert standby.handle(ev.GuestStarted(4)) == [ev.ForgetActivation()]
+    assert standby.handle(ev.GuestStarted(4)) == [ev.ClearFailoverRecord()]
 
 
 @pytest.mark.parametrize("failed", [False, True])
@@ -87,8 +87,8 @@ def test_a_primary_of_a_later_term_makes_it_history_but_not_while_it_is_resumed(
     assert standby.handle(hello(3)) == [ev.StoreTerm(3, Side.PEER, 9)]
     assert standby.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [], "nothing is started meanwhile"
     out = standby.handle(ev.TermStored(3, Side.PEER))
-    assert out == [ev.BeginSession(5), ev.SendWelcome(5, 0, None)]
-    assert state(standby) is State.SYNCING
+    assert out == [ev.BeginSession(5), ev.SendHelloAck(5, 0, None)]
+    assert state(standby) is SecondaryState.SYNCING
     assert standby.handle(ev.Tick(100 * SECOND, 0)) == []
 
 
@@ -101,24 +101,24 @@ def test_a_primary_of_a_later_term_makes_it_history_but_not_while_it_is_resumed(
 )
 def test_a_fence_without_a_term_is_told_and_nothing_is_ever_started(phase: Phase, says: str) -> None:
     standby = life(BEFORE, note(phase))
-    assert state(standby) is State.UNFINISHED
+    assert state(standby) is SecondaryState.FAILOVER_INTERRUPTED
     assert says in standby.reason
     assert "Start the guest on 192.0.2.1" in standby.reason
     (alarm,) = standby.handle(ev.Tick(0, 0))
     assert alarm == ev.Alarm(standby.reason)
     for now in range(0, 100 * SECOND, SECOND):
         assert standby.handle(ev.Tick(now, 5 * SECOND)) == []
-    assert state(standby) is State.UNFINISHED
+    assert state(standby) is SecondaryState.FAILOVER_INTERRUPTED
 
 
 def test_a_primary_that_is_back_begins_anew() -> None:
     standby = life(BEFORE, note(Phase.FEEDING))
     out = standby.handle(hello(1))
-    assert out == [ev.BeginSession(5), ev.SendWelcome(5, 0, None)]
-    assert state(standby) is State.SYNCING
+    assert out == [ev.BeginSession(5), ev.SendHelloAck(5, 0, None)]
+    assert state(standby) is SecondaryState.SYNCING
     assert standby.handle(ev.Tick(0, 0)) == [], "no alarm of what is over"
 
 
 def test_a_note_of_another_term_is_void() -> None:
-    assert life(Ownership(UUID, 3, next_epoch=9, promoted=True), note()).state is State.ACTIVE
-    assert life(Ownership(UUID, 2, next_epoch=9), note()).state is State.WAITING
+    assert life(Ownership(UUID, 3, next_epoch=9, promoted=True), note()).state is SecondaryState.ACTIVE
+    assert life(Ownership(UUID, 2, next_epoch=9), note()).state is SecondaryState.WAITING

@@ -15,22 +15,22 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from checkpointd.ha.fencing.base import FenceResult, HostView
 from checkpointd.ha.ownership import Activation, Ownership, Phase, Side
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.secondary.machine import Policy, Standby, State
+from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SECOND = 1_000_000_000
 RESTART = 3 * SECOND
-POLICY = Policy(RESTART, fence_timeout_ns=SECOND)
-JOBS = (ev.Commit, ev.Probe, ev.Fence, ev.StoreTerm, ev.StartGuest, ev.ResumeActivation)
-ON_REPLICA = (ev.Commit, ev.StartGuest, ev.ResumeActivation)
+POLICY = FailoverPolicy(RESTART, fence_timeout_ns=SECOND)
+JOBS = (ev.Commit, ev.ProbePeer, ev.FencePeer, ev.StoreTerm, ev.StartGuest, ev.ResumeFailover)
+ON_REPLICA = (ev.Commit, ev.StartGuest, ev.ResumeFailover)
 
 
 @dataclass
 class Life:
     """Facts of one life of the secondary's process."""
 
-    machine: Standby
+    machine: SecondaryMachine
     jobs: list[ev.Instruction] = field(default_factory=list)
     session: int | None = None  # welcomed last
     session_term: int = 0
@@ -71,10 +71,10 @@ class Life:
             self.kept_up = self.lived
 
 
-def of_a_guest_that_goes_on(word: ev.Event) -> bool:
+def of_a_guest_that_goes_on(word: ev.SecondaryEvent) -> bool:
     """Whether it is to go on over there. (With its result comes what was said while a fence was under way.)"""
     match word:
-        case ev.RetireReceived() | ev.FenceDone():
+        case ev.InvalidateReceived() | ev.FenceDone():
             return True
         case ev.EndReceived(_, reason):
             return reason is EndReason.REBOOT
@@ -98,7 +98,7 @@ class World(RuleBasedStateMachine):
         self.starts: list[int] = []  # terms in which a guest was started here
         self.void = 0  # a primary was told that no epoch up to this one can be started
         self.taken_by_copy = False  # should the Hello that is being told begin a session
-        self.life = Life(Standby(POLICY, self.stored))
+        self.life = Life(SecondaryMachine(POLICY, self.stored))
         self.stand_by()
 
     def stand_by(self) -> None:
@@ -156,7 +156,7 @@ class World(RuleBasedStateMachine):
             self.life.whole.add((session, self.epoch, 0))
         elif not stale:
             return  # the driver takes no frame of it
-        self.tell(ev.PartWhole(session, self.epoch, 0, final))
+        self.tell(ev.PartComplete(session, self.epoch, 0, final))
 
     @precondition(lambda self: self.life.session is not None)
     @rule()
@@ -167,7 +167,7 @@ class World(RuleBasedStateMachine):
             self.life.lost_since = None
             self.life.stranded = False
             self.life.engine_speaks(self.now)
-        self.tell(ev.Heard(self.life.session))
+        self.tell(ev.MessageReceived(self.life.session))
 
     @precondition(lambda self: self.life.session is not None)
     @rule(step=st.sampled_from([0, SECOND, 2 * RESTART]), stale=st.booleans(), released=st.booleans())
@@ -185,7 +185,7 @@ class World(RuleBasedStateMachine):
                 life.lost_since = self.now
             life.released = released and not life.fencing  # nothing is heard then; it will be said again
             life.stranded = not released if not life.fencing else life.stranded
-        self.tell(ev.EngineLostHeard(life.session - int(stale), released, "killed", self.now))
+        self.tell(ev.EngineLostReceived(life.session - int(stale), released, "killed", self.now))
         if life.silent:  # it was of nobody who counts
             self.silence(step)
             return
@@ -204,7 +204,7 @@ class World(RuleBasedStateMachine):
         self.now += step
         life = self.life
         life.silent = True
-        lost = life.machine.state in (State.ENGINE_LOST, State.FAILED) and not life.fenced
+        lost = life.machine.state in (SecondaryState.ENGINE_LOST, SecondaryState.FAILED) and not life.fenced
         life.released = others and lost and not (life.stranded or life.machine.deaf)
         if life.released:
             life.went_on = life.lost_since = self.now
@@ -234,19 +234,19 @@ class World(RuleBasedStateMachine):
                     self.life.engine_lives(self.now)
                 self.all_is_heard()
             case "retire":
-                self.tell(ev.RetireReceived(session - int(flag), "stop"))
+                self.tell(ev.InvalidateReceived(session - int(flag), "stop"))
             case "end":
                 self.tell(ev.EndReceived(session, reason))
             case "fault":
                 self.tell(ev.ProtocolFault(session, "garbage"))
             case "memory":
-                self.tell(ev.MemoryShort(session, "full"))
+                self.tell(ev.OutOfSpace(session, "full"))
             case "disks" if self.life.lost_since is None:
-                self.tell(ev.DisksUnfit(session - int(flag), "a volume is missing"))
+                self.tell(ev.DisksUnusable(session - int(flag), "a volume is missing"))
             case "poweroff here":
                 self.runs_here = False
-                self.tell(ev.GuestSeen(False, self.now))
-                self.tell(ev.GuestSeen(False, self.now + 2 * RESTART))
+                self.tell(ev.GuestPolled(False, self.now))
+                self.tell(ev.GuestPolled(False, self.now + 2 * RESTART))
             case "crash":
                 self.crash(term_written=flag)
 
@@ -260,7 +260,7 @@ class World(RuleBasedStateMachine):
         self.now += step
         self.heard()
         self.all_is_heard()
-        self.tell(ev.RetireReceived(self.life.session, "its machine shuts down"))
+        self.tell(ev.InvalidateReceived(self.life.session, "its machine shuts down"))
 
     @rule(delta=st.sampled_from([-1, 0, 1, 5]))
     def hello_of_a_diverged_copy(self, delta: int) -> None:
@@ -317,14 +317,14 @@ class World(RuleBasedStateMachine):
                     life.replica = None
                     life.retired = life.worthless = True
                 self.tell(ev.CommitDone(epoch, 4, (7,), 1))
-            case ev.Probe(attempt):
+            case ev.ProbePeer(attempt):
                 if life.released:  # as the driver understands it
                     view = (True, view[1])
                 another = another and view == (True, True)
                 if another and life.silent and attempt == life.probe:
                     life.went_on = life.lost_since = self.now
                 self.tell(ev.ProbeDone(attempt, HostView(*view, "seen", another_engine=another), self.now))
-            case ev.Fence(attempt, outrun_ns):
+            case ev.FencePeer(attempt, outrun_ns):
                 self.note = self.noted(Phase.FEEDING) if good else None
                 life.fencing = False
                 if not good and not outrun_ns:  # else nobody was touched
@@ -346,7 +346,7 @@ class World(RuleBasedStateMachine):
                 life.owed = False
                 self.starts.append(self.stored.term)
                 self.tell(ev.GuestStarted(7))
-            case ev.ResumeActivation() if good:
+            case ev.ResumeFailover() if good:
                 assert self.note is not None
                 assert self.note.is_of(self.stored), "a term that is not ours"
                 assert self.note.epoch > self.void, "started what the primary was told is not here"
@@ -354,7 +354,7 @@ class World(RuleBasedStateMachine):
                     self.starts.append(self.stored.term)
                 self.runs_here = life.started = True
                 self.tell(ev.GuestStarted(7))
-            case ev.ResumeActivation():
+            case ev.ResumeFailover():
                 self.tell(ev.StartFailed("it may not be the whole epoch", self.now))
             case ev.StartGuest():
                 self.tell(ev.StartFailed("address in use", self.now))
@@ -373,13 +373,13 @@ class World(RuleBasedStateMachine):
         left = self.note
         if left is not None and not left.is_of(self.stored) and not left.is_ahead_of(self.stored):
             left = self.note = None
-        self.life = Life(Standby(POLICY, self.stored, left))
-        assert left is None or self.life.machine.state not in (State.WAITING, State.ACTIVE)
+        self.life = Life(SecondaryMachine(POLICY, self.stored, left))
+        assert left is None or self.life.machine.state not in (SecondaryState.WAITING, SecondaryState.ACTIVE)
         self.stand_by()
 
     # ------------------------------------------------------------ what it checks
 
-    def tell(self, event: ev.Event) -> None:
+    def tell(self, event: ev.SecondaryEvent) -> None:
         for step in self.life.machine.handle(event):
             self.check(step)
             if isinstance(step, ev.DropReplica) and of_a_guest_that_goes_on(event):
@@ -391,12 +391,12 @@ class World(RuleBasedStateMachine):
     def check(self, step: ev.Instruction) -> None:
         life = self.life
         match step:
-            case ev.SendEngineLostHeard():
+            case ev.SendEngineLostAck():
                 assert not life.fencing
                 assert not life.fenced
-            case ev.Probe(attempt):
+            case ev.ProbePeer(attempt):
                 life.probe = attempt
-            case ev.ForgetActivation():
+            case ev.ClearFailoverRecord():
                 self.note = None
             case ev.BeginSession(session):
                 assert not self.taken_by_copy, "a copy took the place of a guest that is served, or of its last copy"
@@ -411,7 +411,7 @@ class World(RuleBasedStateMachine):
                 life.fenced = life.fenced and not life.started  # what was started is history
                 if life.started:
                     life.replica, life.started = None, False  # it became the guest
-            case ev.SendWelcome(session, _, replica_epoch):
+            case ev.SendHelloAck(session, _, replica_epoch):
                 assert session == life.session
                 if replica_epoch is None:
                     self.void = self.epoch
@@ -440,10 +440,10 @@ class World(RuleBasedStateMachine):
                 life.acked.clear()
                 life.retired = life.retired or not step.keep_pages
                 life.owed = life.owed and step.keep_pages  # else the guest has ended
-            case ev.SendRetired():
+            case ev.SendInvalidated():
                 life.retired = True
                 assert not life.fenced
-            case ev.Fence(_, outrun_ns):
+            case ev.FencePeer(_, outrun_ns):
                 outrun = life.went_on - life.kept_up > RESTART
                 assert outrun_ns or not outrun, "fenced for a replica that its guest has outrun"
                 waited = life.lost_since is not None and self.now - life.lost_since >= RESTART
@@ -472,7 +472,7 @@ class World(RuleBasedStateMachine):
     def a_silent_guest_is_owed_until_it_runs_here(self) -> None:
         if hasattr(self, "life"):
             life = self.life
-            unproved = life.machine.state is State.FAILED and life.replica is not None and life.silent
+            unproved = life.machine.state is SecondaryState.FAILED and life.replica is not None and life.silent
             assert life.machine.owes_guest == (life.owed or unproved)
 
     @invariant()

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from checkpointd.native import DigestKey
-from checkpointd.secondary.receive.assembler import FRAME_OVERHEAD, ONLY_THE_END, PUT_OFF_MAX, EpochAssembler
+from checkpointd.secondary.receive.assembler import FRAME_OVERHEAD, MAX_DEFERRALS, PART_END_ONLY, EpochAssembler
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, REDUCED, WRITES, ZERO, Part
 from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
@@ -452,7 +452,7 @@ def test_what_lies_beside_a_replica_is_not_waited_for_for_ever() -> None:
     bench.ack(whole)
     assert bench.others.resize(bench.budget.limit - bench.budget.used)
     assert bench.feed(*a_part(1, 1)) == [Missing(1, 1, ())]
-    for _ in range(PUT_OFF_MAX):
+    for _ in range(MAX_DEFERRALS):
         assert not bench.assembler.is_stuck
         assert bench.assembler.query(1, 1) == Missing(1, 1, ())
     assert bench.assembler.is_stuck
@@ -466,7 +466,7 @@ def test_how_much_a_part_takes_is_asked_for_where_its_end_was_lost() -> None:
     bench = Bench()
     assert bench.others.resize(bench.budget.limit)
     assert bench.feed(*a_part()[:-1]) == [LATER]
-    assert bench.assembler.query(1, 0) == Missing(1, 0, ONLY_THE_END)
+    assert bench.assembler.query(1, 0) == Missing(1, 0, PART_END_ONLY)
     assert bench.assembler.turn() is None
     assert bench.feed(a_part()[-1]) == []
     bench.others.release()
@@ -490,7 +490,7 @@ def test_what_a_silent_primary_has_sent_of_a_part_is_let_go_for_others() -> None
     bench.assembler.leave()
     assert bench.budget.used == filled
     bench.others.release()
-    assert other.assembler.query(1, 0) == Missing(1, 0, ONLY_THE_END)
+    assert other.assembler.query(1, 0) == Missing(1, 0, PART_END_ONLY)
     other.feed(*a_part())
     assert other.assembler.turn() is not None
     other.feed(*a_part())

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.native import DigestKey
-from checkpointd.secondary.machine import State
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import Part
-from checkpointd.secondary.receive.receiver import Intake
+from checkpointd.secondary.receive.receiver import EpochReceiver
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
@@ -37,7 +37,7 @@ INFO = DomainInfo(
 )
 TAIL = record(RecordType.HVM_CONTEXT, b"registers" * 9)
 LIMIT = 100_000  # some parts, not all
-METRICS = SecondaryMetrics(list(State)).domain(INFO.uuid)
+METRICS = SecondaryMetrics(list(SecondaryState)).domain(INFO.uuid)
 
 
 class Secondary:
@@ -49,11 +49,11 @@ class Secondary:
         self.jobs: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
         # The standby machine:
         self.session = SimpleNamespace(number=0)
-        self.state = State.SYNCING
+        self.state = SecondaryState.SYNCING
         self.committed: int | None = None
         self.pending: list[int] = []
         self.taking = self.fencing = False
-        self.held: list[ev.PartWhole] = []
+        self.held: list[ev.PartComplete] = []
 
         anything: Any = SimpleNamespace(do=lambda work, then: self.jobs.append((work, then)))
         nothing = lambda *_, **__: None  # noqa: E731
@@ -67,7 +67,7 @@ class Secondary:
         admit, commit = self.worker.admit, self.worker.commit
         self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap
         self.worker.commit = lambda part: commit(self.reserved(part))  # type: ignore[method-assign]  # a tap
-        self.intake = Intake(
+        self.intake = EpochReceiver(
             machine, self.worker, anything, self.budget, METRICS, handle=self.handle, send=nothing, alarm=nothing
         )
 
@@ -75,28 +75,28 @@ class Secondary:
         assert part.memory.size > 0, "it is still in use"
         return part
 
-    def handle(self, event: ev.Event) -> None:
+    def handle(self, event: ev.SecondaryEvent) -> None:
         match event:
-            case ev.PartWhole() if self.fencing:
+            case ev.PartComplete() if self.fencing:
                 self.held.append(event)
-            case ev.PartWhole(_, epoch, part, final) if self.taking:
+            case ev.PartComplete(_, epoch, part, final) if self.taking:
                 self.intake.acked(epoch, part, final=final)
                 if final:
                     self.pending.append(epoch)
                     self.intake.commit(epoch)
-            case ev.EpochGivenUp():
+            case ev.EpochAborted():
                 self.held.clear()
             case ev.CommitDone(epoch) if epoch in self.pending:
                 self.pending.remove(epoch)
-                self.committed, self.state = epoch, State.STANDBY
+                self.committed, self.state = epoch, SecondaryState.STANDBY
             case ev.CommitFailed(epoch) if epoch in self.pending:
                 self.drop(keep_pages=False)
-            case ev.MemoryShort() if self.state is State.STANDBY:
+            case ev.OutOfSpace() if self.state is SecondaryState.STANDBY:
                 self.drop(keep_pages=True)
 
     def drop(self, *, keep_pages: bool) -> None:
         self.pending.clear()
-        self.committed, self.state = None, State.SYNCING
+        self.committed, self.state = None, SecondaryState.SYNCING
         self.taking &= keep_pages
         self.intake.drop(keep_pages=keep_pages)
 

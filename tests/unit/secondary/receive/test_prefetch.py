@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.secondary.receive.prefetch import AT_ONCE, Prefetch
+from checkpointd.secondary.receive.receiver import PREFETCH_DEPTH, Prefetcher
 
 
 class Jobs:
@@ -30,7 +30,7 @@ class Bench:
         self.jobs = Jobs()
         self.worked: list[tuple[int, Any]] = []
         self.frames: deque[tuple[int, Any]] = deque()
-        self.prefetch = Prefetch(
+        self.prefetch = Prefetcher(
             self.jobs,  # type: ignore[arg-type]  # a fake
             lambda epoch, content: self.worked.append((epoch, content)),
             lambda: self.frames.popleft() if self.frames else None,
@@ -47,13 +47,13 @@ def bench() -> Bench:
 
 
 def test_a_few_frames_at_a_time_in_order(bench: Bench) -> None:
-    frames = [(7, bytes([number])) for number in range(2 * AT_ONCE)]
+    frames = [(7, bytes([number])) for number in range(2 * PREFETCH_DEPTH)]
     for number, frame in enumerate(frames, 1):
         bench.arrives(*frame)
-        assert len(bench.jobs.waiting) == min(number, AT_ONCE)
+        assert len(bench.jobs.waiting) == min(number, PREFETCH_DEPTH)
     for left in range(len(frames) - 1, -1, -1):
         bench.jobs.one()
-        assert len(bench.jobs.waiting) == min(left, AT_ONCE)
+        assert len(bench.jobs.waiting) == min(left, PREFETCH_DEPTH)
     assert bench.worked == frames
 
 
@@ -62,9 +62,9 @@ def test_what_was_thrown_away_is_not_worked_on(bench: Bench) -> None:
     for epoch in range(100):
         bench.arrives(epoch, bytes(1))
         bench.frames.clear()
-    assert len(bench.jobs.waiting) == AT_ONCE
+    assert len(bench.jobs.waiting) == PREFETCH_DEPTH
     bench.arrives(100, b"new")
-    for _ in range(AT_ONCE + 1):
+    for _ in range(PREFETCH_DEPTH + 1):
         bench.jobs.one()
-    assert bench.worked == [*((epoch, bytes(1)) for epoch in range(AT_ONCE)), (100, b"new")]
+    assert bench.worked == [*((epoch, bytes(1)) for epoch in range(PREFETCH_DEPTH)), (100, b"new")]
     assert bench.jobs.waiting == []

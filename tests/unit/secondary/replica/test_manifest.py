@@ -17,7 +17,7 @@ from checkpointd.native import Bitmap, DigestKey
 from checkpointd.secondary.machine.events import GuestStarted, StartFailed
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, DEVICES, ZERO
-from checkpointd.secondary.replica import ImageFiles, Replica, State
+from checkpointd.secondary.replica import ImageFiles, Replica, ReplicaState
 from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.stream.libxl import LibxlType
@@ -72,7 +72,7 @@ class Restorer:
         raise NothingWholeError("nothing is here")
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
-        assert replica.state is State.WHOLE
+        assert replica.state is ReplicaState.WHOLE
         page = b"".join(bytes(contents) for _, contents in replica.pages())
         self.started.append((info, replica.epoch, replica.context, replica.devices, page, paused))
         return replace(info, domid=9)

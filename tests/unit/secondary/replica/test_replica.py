@@ -21,8 +21,8 @@ from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, ZERO, Part
-from checkpointd.secondary.replica import NoRoomError, Replica, State
-from checkpointd.secondary.replica.export import ImageKeeper
+from checkpointd.secondary.replica import NoSpaceError, Replica, ReplicaState
+from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.stream.image import read_image
 from checkpointd.stream.libxl import LibxlType
 from checkpointd.stream.records import DomainType, RecordType
@@ -118,10 +118,10 @@ def commit(replica: Replica, part: Part) -> tuple[int, tuple[int, ...]]:
 def test_the_first_copy_goes_straight_into_the_image(replica: Replica, budget: Budget) -> None:
     replica.admit(load(1, 0, final=False, data={1: page(1), 699: page(2)}, zero=[3]))
     assert budget.used == 0
-    assert replica.state is State.COPYING
+    assert replica.state is ReplicaState.COPYING
     assert replica.populated
     commit(replica, load(1, 1, data={1: page(5)}, gone=[699]))
-    assert (replica.state, replica.epoch, replica.context) == (State.WHOLE, 1, TAIL)
+    assert (replica.state, replica.epoch, replica.context) == (ReplicaState.WHOLE, 1, TAIL)
     assert contents(replica) == {1: page(5), 3: bytes(4096)}
 
 
@@ -155,7 +155,7 @@ def test_an_epoch_is_never_mixed_with_parts_of_another(replica: Replica) -> None
     replica.admit(load(3, 0, final=False, data={4: page(4)}))
     with pytest.raises(StateError, match="mixed with parts of epoch 3"):
         replica.commit(late, KEY)
-    assert (replica.state, contents(replica)) == (State.WHOLE, {1: page(1)})
+    assert (replica.state, contents(replica)) == (ReplicaState.WHOLE, {1: page(1)})
 
 
 @settings(max_examples=40, deadline=None)
@@ -178,9 +178,9 @@ def test_any_epochs_leave_what_a_dict_says(seed: int) -> None:
             made = load(epoch, number, final=final, data=data, zero=zero, gone=gone)
             apply(making, data, zero, gone)
             replica.admit(made)
-            if replica.state is State.WHOLE:
+            if replica.state is ReplicaState.WHOLE:
                 assert replica.epoch == last
-        if dice.random() < 0.3 and replica.state is State.WHOLE:
+        if dice.random() < 0.3 and replica.state is ReplicaState.WHOLE:
             continue  # given up before its commit
         replica.commit(made, KEY)
         committed, last = making, epoch
@@ -222,13 +222,13 @@ def test_a_part_that_does_not_fit_beside_the_replica_is_refused_and_changes_noth
     replica.admit(load(2, 0, final=False, data={2: page(2)}))
     used = budget.used
     big = load(2, 1, final=False, data={pfn: page(pfn) for pfn in range(20)})
-    with pytest.raises(NoRoomError, match="--epoch-memory"):
+    with pytest.raises(NoSpaceError, match="--epoch-memory"):
         replica.admit(big)
     assert budget.used == used
     assert contents(replica) == {1: page(1)}
     replica.give_up_epoch()  # what the standby decides then
     assert budget.used == 0
-    assert replica.state is State.COPYING
+    assert replica.state is ReplicaState.COPYING
     replica.admit(big)
     commit(replica, load(2, 2, data={40: page(40)}))
     assert contents(replica) == {**{pfn: page(pfn) for pfn in range(20)}, 40: page(40)}
@@ -241,7 +241,7 @@ def test_live_parts_for_which_there_is_no_descriptor_are_no_end_of_the_daemon(
     commit(replica, load(1, data={1: page(1)}))
 
     monkeypatch.setattr(os, "memfd_create", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
-    with pytest.raises(NoRoomError, match="Too many open files"):
+    with pytest.raises(NoSpaceError, match="Too many open files"):
         replica.admit(load(2, data={1: page(2)}, final=False))
 
 
@@ -256,7 +256,7 @@ def test_what_a_live_part_brings_has_its_memory_beside_the_replica(
     used = budget.used
 
     monkeypatch.setattr(os, "posix_fallocate", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
-    with pytest.raises(NoRoomError, match="No space left"):
+    with pytest.raises(NoSpaceError, match="No space left"):
         replica.admit(load(2, data={1: page(4)}, final=False))
     assert budget.used == used
 
@@ -268,7 +268,7 @@ def test_an_overlay_that_cannot_be_mapped_leaves_no_descriptor(
     before = len(os.listdir("/proc/self/fd"))
 
     monkeypatch.setattr(mmap, "mmap", Mock(side_effect=OSError(errno.ENOMEM, "Cannot allocate memory")))
-    with pytest.raises(NoRoomError, match="Cannot allocate memory"):
+    with pytest.raises(NoSpaceError, match="Cannot allocate memory"):
         replica.admit(load(2, data={1: page(2)}, final=False))
     assert len(os.listdir("/proc/self/fd")) <= before
 
@@ -284,9 +284,9 @@ def test_what_the_commit_writes_is_reserved_before_the_ack(replica: Replica) -> 
 
 
 def test_an_image_that_cannot_be_had_is_told(tmp_path: Path) -> None:
-    with pytest.raises(NoRoomError, match="no room for a replica"):
+    with pytest.raises(NoSpaceError, match="no room for a replica"):
         Replica(UUID, 1 << 40, Budget(1))
-    with pytest.raises(NoRoomError, match="no room for a replica"):
+    with pytest.raises(NoSpaceError, match="no room for a replica"):
         Replica(UUID, NR_PFNS, Budget(1), directory=tmp_path / "missing")
 
 
@@ -296,7 +296,7 @@ def test_an_image_of_an_earlier_life_is_good_for_its_digests(tmp_path: Path, bud
     first.close()
 
     second = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
-    assert (second.state, second.epoch) == (State.COPYING, None)  # good for its digests only
+    assert (second.state, second.epoch) == (ReplicaState.COPYING, None)  # good for its digests only
     assert second.digests(KEY, 0, 64)[16:48] == KEY.digest(page(1)) + KEY.digest(page(2))
     part = load(9, data={2: page(3)}, gone=[pfn for pfn in range(NR_PFNS) if pfn not in (1, 2)])
     second.admit(part)
@@ -330,8 +330,8 @@ def test_an_image_too_large_for_the_disk_takes_nothing_of_it(
     if late:
         monkeypatch.setattr(os, "posix_fallocate", fills_it)
     else:
-        monkeypatch.setattr("checkpointd.secondary.replica.image.DISK_LEFT", 1 << 62)
-    with pytest.raises(NoRoomError, match="No space left"):
+        monkeypatch.setattr("checkpointd.secondary.replica.image.DISK_RESERVE", 1 << 62)
+    with pytest.raises(NoSpaceError, match="No space left"):
         Replica(UUID, NR_PFNS, budget, directory=tmp_path)
     assert list(tmp_path.iterdir()) == []
 
@@ -390,7 +390,7 @@ def test_only_a_whole_replica_is_started(replica: Replica) -> None:
     with pytest.raises(failpoints.InjectedFault):
         replica.commit(part, KEY)
     failpoints.arm("")
-    assert replica.state is State.TORN
+    assert replica.state is ReplicaState.TORN
     with pytest.raises(StateError, match="not one whole epoch"):
         restorer.start(info, replica, paused=False)
     replica.commit(part, KEY)
@@ -403,11 +403,11 @@ def test_only_a_whole_replica_is_started(replica: Replica) -> None:
 
 def test_a_kept_image_is_a_stream_that_verifies_and_holds_the_guest(replica: Replica, tmp_path: Path) -> None:
     directory = tmp_path / "keep"
-    assert ImageKeeper(directory).keep(UUID, STATIC, replica) is None  # nothing is committed
+    assert ImageExporter(directory).keep(UUID, STATIC, replica) is None  # nothing is committed
     pages = {pfn: page(pfn) for pfn in (0, 1, 2, 300, 699)}
     for epoch in (1, 2):
         commit(replica, load(epoch, data=pages))
-        path = ImageKeeper(directory).keep(UUID, STATIC, replica)  # each in a life of its own
+        path = ImageExporter(directory).keep(UUID, STATIC, replica)  # each in a life of its own
         assert path is not None
     assert sorted(entry.name for entry in (tmp_path / "keep").iterdir()) == [f"{UUID}.2.xen", f"{UUID}.latest"]
     assert (tmp_path / "keep" / f"{UUID}.latest").resolve() == path
@@ -450,7 +450,7 @@ def test_replica_with_scattered_pages_is_bounded_by_guest_memory(
         replica.max_pages = 1024
         for extent in range(68):
             replica.admit(load(extent + 1, zero=[extent * 512]))
-        with pytest.raises(NoRoomError, match=r"scattered its 4 MiB.*exceed 136 MiB"):
+        with pytest.raises(NoSpaceError, match=r"scattered its 4 MiB.*exceed 136 MiB"):
             replica.admit(load(69, zero=[68 * 512]))
         replica.admit(load(70, zero=[1]))
     assert reserve.call_count == 68

@@ -17,9 +17,9 @@ from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget, Reservation
-from checkpointd.secondary.receive.content import CONTEXT, PAGES, REDUCED, Part, ReducedPages
-from checkpointd.secondary.receive.decompressor import NotHeldError
-from checkpointd.secondary.replica import NoRoomError
+from checkpointd.secondary.receive.content import CONTEXT, PAGES, REDUCED, CompressedPages, Part
+from checkpointd.secondary.receive.decompressor import DeltaBaseError
+from checkpointd.secondary.replica import NoSpaceError
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
@@ -45,11 +45,11 @@ def page_data_of(count: int, first: int = 0) -> bytes:
     return record(RecordType.PAGE_DATA, struct.pack("<II", count, 0) + words + data)
 
 
-def reduced_pages(page_data: bytes, *, length: int | None = None, digest: bytes = b"") -> ReducedPages:
+def reduced_pages(page_data: bytes, *, length: int | None = None, digest: bytes = b"") -> CompressedPages:
     """Pages reduced by the codec. `length` and `digest` are true unless they are given."""
     body = Codec().compress(page_data)
     length = len(page_data) if length is None else length
-    return ReducedPages(Reduced(digest or KEY.digest(page_data), length, length, ZSTD, body).pack())
+    return CompressedPages(Reduced(digest or KEY.digest(page_data), length, length, ZSTD, body).pack())
 
 
 class Bench:
@@ -145,7 +145,7 @@ def test_a_part_that_did_not_fit_may_come_again(bench: Bench) -> None:
     others = Reservation(bench.budget)
     assert others.resize(other)
     live = bench.part(2, 0, 0, 500, final=False, reduced=True)
-    with pytest.raises(NoRoomError):
+    with pytest.raises(NoSpaceError):
         bench.worker.admit(live)
     assert (len(live[REDUCED]), len(live[PAGES])) == (0, 500 // FRAME)
     others.release()
@@ -160,7 +160,7 @@ def test_a_part_that_is_not_what_was_staged_leaves_no_trace(bench: Bench) -> Non
     part = bench.part(2, 0, 0, 8, final=False, reduced=True)
     part[REDUCED].append(reduced_pages(page_data_of(3), digest=bytes([1] * 16)))
     before = bench.worker.digests(0, 64)
-    with pytest.raises(NotHeldError, match="differ from what the primary staged"):
+    with pytest.raises(DeltaBaseError, match="differ from what the primary staged"):
         bench.worker.admit(part)
     assert bench.worker.digests(0, 64) == before
 
@@ -186,7 +186,7 @@ def test_an_image_that_cannot_be_looked_at_is_not_said_to_be_empty(
     for it.
     """
     monkeypatch.setattr(
-        "checkpointd.secondary.replica.worker.Replica", Mock(side_effect=NoRoomError("too many open files"))
+        "checkpointd.secondary.replica.worker.Replica", Mock(side_effect=NoSpaceError("too many open files"))
     )
     assert bench.worker.digests(0, 3) == b"\xff" * 48
 
@@ -197,7 +197,7 @@ def test_prefetching_what_will_fail_fails_when_it_is_due(bench: Bench) -> None:
     part[REDUCED][0] = bad = reduced_pages(page_data_of(3), length=8)
     bench.worker.prefetch(7, 2, bad)
     assert bad.record is None
-    with pytest.raises(NotHeldError, match="octets, not 8"):
+    with pytest.raises(DeltaBaseError, match="octets, not 8"):
         bench.worker.admit(part)
 
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class Consent:
+class OverwriteCheck:
     """The secondary's permission to keep a replica of one guest. The methods may block on the guest's volumes."""
 
     def __init__(self, records: OwnershipStore, hypervisor: Hypervisor, uuid: str) -> None:
