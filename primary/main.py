@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.base import Domain, DomainInfo, Hypervisor
     from checkpointd.primary.service import Ending, PrimaryService
-    from checkpointd.snapshot.recording import Recording
     from checkpointd.wire.sockets import Context
 
 log = logging.getLogger(__name__)
@@ -51,9 +50,7 @@ REBOOT_TIMEOUT = 60.0
 GAP = 10.0
 REBOOT_LOOK = 0.05  # s; between two looks, for there is no event to wait for
 
-# Texts for the log: what follows when somebody ends a daemon.
-PROTECTION_ENDS = "the secondary is to drop its replica, then the guest goes on unprotected"
-RECORDING_ENDS = "the file keeps every epoch that is whole"
+SHUTDOWN_EFFECT = "the secondary invalidates its replica, then the guest continues unprotected"  # logged on a signal
 
 
 def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None] | None = None) -> int:
@@ -66,13 +63,8 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         malloc.keep()
         allow = Allowances(disk=options.unsafe_disk, output=options.unsafe_output, untested=options.unsafe_untested_xen)
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
-        wish = stack.enter_context(stop_on_signal(RECORDING_ENDS if options.to is not None else PROTECTION_ENDS))
+        wish = stack.enter_context(stop_on_signal(SHUTDOWN_EFFECT))
         info = _find(hypervisor, options, lambda: wish.told)
-        if options.to is not None:
-            ending = _record(options, options.to, hypervisor, info, writer, wish, on_progress)
-            _log_ending(ending)
-            hypervisor.settle(info, ending.guest)
-            return ending.exit_code
         stack.enter_context(lock_guest(options.state_dir, info))
         records = hypervisor.records(options.state_dir)
         context = new_context()
@@ -298,46 +290,17 @@ def _protect(
         return _run_engine(stack, options, info, service, metrics, wish, on_progress, orders=orders, on_state=changed)
 
 
-def _record(
-    options: PrimaryOptions,
-    path: Path,
-    hypervisor: Hypervisor,
-    info: DomainInfo,
-    writer: logs.Writer,
-    wish: StopRequest,
-    on_progress: Callable[[int, int], None] | None,
-) -> Ending:
-    """Record the guest's epochs to the file `path` (--to), without a secondary or a term. A reboot ends the recording,
-    because a stream is of one domain.
-    """
-    from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.snapshot.recording import Recording, RecordingFile, State
-    from checkpointd.snapshot.writer import refuse_disks
-
-    if not options.unsafe_disk:
-        refuse_disks(info, "Protect it with --secondary, which gets its disks, too; or accept it: --unsafe-disk")
-    with ExitStack() as stack:
-        domain: Domain = hypervisor.attach(info.domid)
-        stack.callback(domain.close)
-        file = RecordingFile(path)
-        stack.callback(file.close)
-        metrics = PrimaryMetrics(info.name, info.uuid, list(State))
-        metrics.follow_logs(lambda: writer.lost)
-        recording = Recording(options, domain, file, metrics)
-        return _run_engine(stack, options, info, recording, metrics, wish, on_progress)
-
-
 def _run_engine(
     stack: ExitStack,
     options: PrimaryOptions,
     info: DomainInfo,
-    engine: PrimaryService | Recording,
+    engine: PrimaryService,
     metrics: PrimaryMetrics,
     wish: StopRequest,
     on_progress: Callable[[int, int], None] | None,
     *,
-    orders: dict[str, Callable[..., Any]] | None = None,
-    on_state: Callable[[Change], None] = lambda change: None,
+    orders: dict[str, Callable[..., Any]],
+    on_state: Callable[[Change], None],
 ) -> Ending:
     """Run an engine until it ends. Meanwhile take orders, serve metrics, and write each change of its state to the
     history. `orders`: those beside `status`. `on_state` gets each change, too.
@@ -361,7 +324,7 @@ def _run_engine(
         domid=info.domid,
         metrics=metrics.text,
         ready=engine.not_ready,
-        orders={"status": engine.status, **(orders or {})},
+        orders={"status": engine.status, **orders},
     )
     wish.serving(engine.stop)
     systemd.notify(systemd.READY, systemd.status("connecting"))

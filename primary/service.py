@@ -23,7 +23,7 @@ from checkpointd.primary.checkpointer import Stager
 from checkpointd.primary.disk.capture import DiskTaker
 from checkpointd.primary.disk.checksums import Comparison, Read, Reader
 from checkpointd.primary.fencer import StandbyFence
-from checkpointd.primary.machine import Protection, State, readiness
+from checkpointd.primary.machine import Protection, State, problems
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.policy import policy_of
 from checkpointd.primary.machine.scheduler import Early
@@ -261,7 +261,7 @@ class PrimaryService:
 
     def _trouble(self, state: State, since: float) -> str:
         machine, timeout = self._machine, self._options.standby_timeout
-        why = readiness.trouble(
+        why = problems.trouble(
             state,
             machine.reason,
             since=since,

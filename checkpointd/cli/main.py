@@ -26,7 +26,6 @@ COMMANDS = {
     "primary": "protect a guest: send its checkpoints to a secondary",
     "secondary": "stand by: keep replicas of guests, and go on with them when their host is lost",
     "save": "save a running guest to a file",
-    "restore": "start a guest from the last whole epoch of a recording",
     "release": "let a guest go on that a dead engine has left suspended",
     "failover": "start a guest from its replica here, without a fence",
     "standalone": "let a guest continue or boot here without its peer",

@@ -19,14 +19,13 @@ only once the secondary has the epoch in which they were sent.
 
   checkpointd primary --domid 4                          a secondary on this machine
   checkpointd primary --domid 4 --secondary standby.lan  on another (first: checkpointd keys --help)
-  checkpointd primary --domid 4 --to /disk/web.remus     no second host: record, for `checkpointd restore`
 
 SIGTERM or Ctrl-C ends protection in order, and the guest goes on unprotected. SIGHUP, which a closed
 terminal sends, changes nothing. Changed options need a restart."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s --domid DOMID [--secondary HOST | --to FILE] [--interval TIME] [option ...]"
+    parser.usage = "%(prog)s --domid DOMID [--secondary HOST] [--interval TIME] [option ...]"
     settings.add_arguments(parser, PrimaryOptions)
 
 

@@ -22,8 +22,6 @@ goes on running, unless you say otherwise. FILE appears only when it is whole.
   checkpointd save --domid 4 /backup/web.save      the guest goes on, as after `xl save -c`
   xl restore /backup/web.save                      it runs again as it was in the pause
 
-`checkpointd restore` starts an embedded guest from its file.
-
 ONLY ONE OF THE TWO MAY RUN: restore a guest only after the saved one was destroyed."""
 
 

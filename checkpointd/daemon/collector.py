@@ -35,7 +35,7 @@ SECONDS = (
 # States of an engine or a standby. In those of PROTECTED the guest is protected. In those of NOT_MEANT nobody means to
 # protect it. In every other state it ought to be protected and is not.
 PROTECTED = frozenset({"protected", "standby"})
-NOT_MEANT = frozenset({"retiring", "over", "copying", "recording", "waiting", "ended", "invalidated"})
+NOT_MEANT = frozenset({"retiring", "over", "waiting", "ended", "invalidated"})
 
 NS = 1e9  # nanoseconds in a second
 NEVER = math.nan  # the value of a gauge for a moment that has not come: a scrape leaves such a gauge out

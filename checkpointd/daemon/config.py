@@ -141,7 +141,6 @@ class PrimaryOptions(CommonOptions):
         "standby_fence_command",
         "unsafe_disk",
         "unsafe_output",
-        "to",
         "metrics",
         "config",
     )
@@ -168,12 +167,6 @@ class PrimaryOptions(CommonOptions):
         NAMESPACE, "primary", "group of embedded guests to look in, as `checkpointd guest --namespace` names it"
     )
     secondary: Endpoint = setting(endpoint(CONTROL_PORT, BULK_PORT), _HERE, "host of the secondary, with the replica")
-    to: Path | None = setting(
-        directory(),
-        "",
-        "where there is no second host: record epochs to this new file. After a crash `checkpointd restore` starts the "
-        "guest from its last moments. NO PROTECTION: nobody takes the guest over, and what it had sent stays sent",
-    )
     interval: int | None = setting(
         duration_or_auto("5ms", "10s"),
         "100ms",
@@ -325,10 +318,6 @@ class PrimaryOptions(CommonOptions):
             yield ("on_demand", "interval"), "give the least time between two epochs, not auto"
         if self.on_demand and self.interval is not None and self.max_interval < self.interval:
             yield ("max_interval", "interval"), "the longest time between two epochs is less than the shortest"
-        if self.on_demand and self.to is not None:
-            yield ("on_demand", "to"), "a recording holds no output, so none ever waits for an epoch"
-        if self.to is not None and self.added_latency is not None:
-            yield ("to", "added_latency"), "a recording holds no output back: give --pause-share"
         if self.interval is not None and self.ack_timeout < self.interval:
             yield ("ack_timeout", "interval"), "the timeout must be at least one interval"
         if self.standby_fence_command is not None and self.standby_loss != "run":
@@ -336,8 +325,6 @@ class PrimaryOptions(CommonOptions):
                 ("standby_fence_command", "standby_loss"),
                 "the guest goes on without its secondary only with --standby-loss run: give that as well",
             )
-        if self.to is not None and self.secondary.host != _HERE:
-            yield ("to", "secondary"), "epochs go to a file or to a secondary, not to both"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,1 +1,1 @@
-"""Saves guests to files and starts guests from files, for `checkpointd save` and `checkpointd restore`."""
+"""Saves a running guest to a file (`checkpointd save`)."""

@@ -14,16 +14,55 @@ from checkpointd import native
 from checkpointd.daemon.signals import ending_orderly
 from checkpointd.hypervisor.base import PAGE_SIZE, Allowances
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.snapshot.live_save import save
-from checkpointd.snapshot.writer import Limits, refuse_disks
+from checkpointd.snapshot.writer import Capture, Limits, refuse_disks
 from checkpointd.stream import files
 from checkpointd.util.errors import StateError, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.snapshot.live_save import Saved
+    from checkpointd.hypervisor.base import Domain, DomainInfo
+    from checkpointd.stream.records import Octets
+
+
+# -------------------------------------------------------------------- live_save
+# `checkpointd save`: writes a guest's image as `xl save` does, but stops the guest only for one short pause.
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    octets: int
+    pause_ns: int  # how long the guest stood still; with `stay` it still does
+
+
+def save(
+    domain: Domain,
+    write: Callable[[Octets], object],
+    limits: Limits,
+    *,
+    stay: bool,
+    progress: Callable[[int, int], None],
+) -> Saved:
+    """Write an attached domain as a plain stream: live rounds until little is dirty, then one pause. With `stay` the
+    guest is left suspended, in the state that the image has, until the domain is closed. Raises as Capture.begin()
+    does. The guest runs on after an error, at the latest once the domain is closed.
+    """
+    octets = 0
+
+    def count(part: Octets) -> None:
+        nonlocal octets
+        write(part)
+        octets += memoryview(part).nbytes
+
+    capture = Capture(domain, count, limits, progress=progress)
+    try:
+        capture.begin()
+        outcome = capture.take(stay=stay)
+        capture.end()
+    finally:
+        capture.close()
+    return Saved(octets, outcome.pause_ns)
+
 
 # How many times over a guest's memory may be copied while it runs. A guest that writes faster needs a larger arena.
 LIVE_ROUNDS = 10

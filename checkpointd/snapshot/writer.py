@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import TOO_MANY, DigestKey
-from checkpointd.primary.machine.precopy import LiveRounds
+from checkpointd.primary.machine.next_epoch import LiveRounds
 from checkpointd.primary.memory.capture import EpochTaker
 from checkpointd.stream.bodies import words_of
 from checkpointd.stream.remus import RemusStream

@@ -83,7 +83,7 @@ def _xl_remus(guest: Guest, stops: Stops, epochs: int) -> None:
 
 
 def _checkpointd(guest: Guest, stops: Stops, epochs: int) -> None:
-    """Take checkpoints as `checkpointd primary --to` does, into a process that reads and forgets."""
+    """Take checkpoints, and write them to a process that discards them."""
     with (
         guest.attached() as domain,
         subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as sink,

@@ -23,13 +23,11 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.records import Context
-from checkpointd.snapshot.live_save import Saved
-from checkpointd.snapshot.restore import Restore, run_restore
-from checkpointd.snapshot.save import After, Save, run_save
+from checkpointd.snapshot.save import After, Save, Saved, run_save
 from checkpointd.stream.files import read_chunks
-from checkpointd.stream.rebuild import rebuild
 from checkpointd.stream.verify import Shape, verify
 from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError, StreamError, UsageError
+from tests.support.rebuild import rebuild
 from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 
@@ -123,21 +121,12 @@ def test_a_guest_that_is_to_be_paused_is_as_it_is_in_the_file(
     wait_step(info, step + 1)
 
 
-def test_a_guest_that_is_to_be_destroyed_is_gone_and_comes_back(
-    primary: Side, secondary: Side, save: Callable[..., Saved], run_dir: Path
-) -> None:
+def test_save_with_destroy_destroys_guest(primary: Side, save: Callable[..., Saved], run_dir: Path) -> None:
     info = primary.guest("dirty:200@50", pages=1024)
     save(info, after=After.DESTROY)
     wait_exit(info.host.pid)
     assert primary.hypervisor.domains() == []
-    path = run_dir / "guest.save"
-    step = same_as_oracle(path, info, primary)
-    restored = run_restore(Restore(source=path, paused=True, namespace="secondary", run_dir=run_dir), nothing)
-    assert (restored.epochs, restored.left_over, restored.name) == (0, 0, info.name)
-    there = secondary.hypervisor.find(uuid=info.uuid)
-    assert toolstack.look(there).step == step
-    toolstack.unpause(there)
-    wait_step(there, step + 1)
+    same_as_oracle(run_dir / "guest.save", info, primary)
 
 
 def test_a_guest_that_could_not_be_destroyed_does_not_go_on_beside_its_image(
@@ -165,13 +154,6 @@ def test_a_guest_that_has_grown_beyond_its_configuration_is_not_saved(
         save(info, after=After.DESTROY)
     assert left(run_dir) == []
     assert not toolstack.look(info).paused
-
-
-def test_two_of_one_guest_are_refused(primary: Side, save: Callable[..., Saved], run_dir: Path) -> None:
-    info = primary.guest()
-    save(info)
-    with pytest.raises(HypervisorError, match=f"domain {info.domid} .* lives here"):
-        run_restore(Restore(source=run_dir / "guest.save", run_dir=run_dir), nothing)
 
 
 def test_pages_that_the_guest_gave_back_are_not_in_the_image(

@@ -266,7 +266,7 @@ def example() -> str:
     for cls in (PrimaryOptions, SecondaryOptions, ExporterOptions):
         lines += ["", f"[{cls.role}]"]
         for name, setting in settings.rows(cls).items():
-            if name not in ("domid", "uuid", "to", "config"):  # they belong to one guest, or on the command line
+            if name not in ("domid", "uuid", "config"):  # they belong to one guest, or on the command line
                 text = textwrap.wrap(setting.help, 116, break_on_hyphens=False)
                 lines += [*(f"# {line}" for line in text), f"#{settings.name_of(name)} = {toml(setting)}"]
     return "\n".join(lines) + "\n"

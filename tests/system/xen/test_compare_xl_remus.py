@@ -21,12 +21,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import product
+from pathlib import Path
 from typing import Self
 
 import pytest
 
+from tests.support import recorder
 from tests.support.docs.report import commit, machine, write_section
-from tests.support.lab import daemons
 from tests.support.lab.guests import Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
@@ -189,16 +190,9 @@ def checkpoints(rig: Rig, living: Living, way: str, interval: int, stops: Stops)
 def taken(rig: Rig, living: Living, way: str, interval: int) -> Iterator[None]:
     host = rig.a
     if way == "checkpointd":
-        daemon = daemons.start(
-            host, "beside", "primary", "--domid", str(living.domid), "--interval", f"{interval}ms", "--to", SINK
-        )
-        try:
-            yield
-        finally:
-            daemon.end()
-        living.console.wait_ticks(3, after=time.monotonic())
-        return
-    if way.startswith("floor"):
+        source = Path(recorder.__file__).read_text(encoding="utf-8")
+        command = f"exec {VENV}/bin/python3 -c {shlex.quote(source)} {living.domid} {SINK} {interval / 1000}"
+    elif way.startswith("floor"):
         log = "log" if way.endswith("log") else "none"
         command = f"exec {VENV}/bin/python3 -c {shlex.quote(FLOOR)} {living.domid} {interval / 1000} {log}"
     else:
@@ -208,8 +202,8 @@ def taken(rig: Rig, living: Living, way: str, interval: int) -> Iterator[None]:
     try:
         yield
     finally:
-        # The floor ends in order; `xl remus`, killed, leaves the guest suspended if it was.
-        signal = "TERM" if way.startswith("floor") else "KILL"
+        # The floor and the recorder shut down cleanly. `xl remus` is killed, and may leave the guest suspended.
+        signal = "KILL" if way == "xl remus" else "TERM"
         host.ssh(
             f"pkill -{signal} -s $(cat /root/beside.pid); while pgrep -s $(cat /root/beside.pid); do sleep 0.2; done;"
             f" checkpointd release --domid {living.domid} --force"

@@ -24,7 +24,7 @@ DAEMON_OPTIONS: dict[str, Any] = {
     "exporter": ExporterOptions,
 }
 LINES = ["primary --domid 4", "check --domid 4", "secondary", "exporter", "status", "top", "history", "diagnose"]
-LINES += ["disk list", "disk add backend/vbd/4/51712", "keys show", "release --domid 4", "restore FILE"]
+LINES += ["disk list", "disk add backend/vbd/4/51712", "keys show", "release --domid 4"]
 
 
 @pytest.fixture

@@ -66,7 +66,6 @@ def test_each_command_is_what_the_list_says(command: str, capsys: pytest.Capture
         (["demo", "--memory", "3"], "--memory: '3' is not a size"),
         (["guest", "--namespace", "a/b"], "--namespace: 'a/b' is not a name"),  # no engine could look there
         (["save", "--domid", "4", "--namespace", "", "x"], "--namespace: '' is not a name"),
-        (["restore", "--namespace", "..", "x"], "--namespace: '..' is not a name"),
         (["guest", "--replay", "x", "--until", "9" * 20], "--until: '99999999999999999999' is not a whole number"),
     ],
 )

@@ -109,19 +109,10 @@ def test_an_interval_that_is_chosen_needs_one_target(words: list[str], told: str
             ["--on-demand", "--interval", "2s"],
             "--max-interval and --interval: the longest time between two epochs is less than the shortest",
         ),
-        (
-            ["--on-demand", "--to", "x"],
-            "--on-demand and --to: a recording holds no output, so none ever waits for an epoch",
-        ),
     ],
 )
 def test_options_of_the_interval_that_do_not_go_together(words: list[str], told: str) -> None:
     assert faults_of("--domid", "4", *words) == [told]
-
-
-def test_a_recording_has_no_answers_that_wait() -> None:
-    words = ("--domid", "4", "--to", "x", "--interval", "auto", "--added-latency", "30ms")
-    assert faults_of(*words) == ["--to and --added-latency: a recording holds no output back: give --pause-share"]
 
 
 @pytest.mark.parametrize("text", ["5", "0%", "51%", "five%", "1e1%", "5 %"])

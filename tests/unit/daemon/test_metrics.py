@@ -13,7 +13,6 @@ from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, Seconda
 from checkpointd.net.base import OutputStats
 from checkpointd.primary.machine import State as PrimaryState
 from checkpointd.secondary.machine import SecondaryState
-from checkpointd.snapshot.recording import State as RecordingState
 from tests.support import ROOT
 
 STATES = ("connecting", "protected")
@@ -197,7 +196,7 @@ def test_every_series_says_whose_it_is(primary: PrimaryMetrics) -> None:
 def test_each_state_is_protection_or_not() -> None:
     """A new state has to be judged: what is in neither set counts as unprotected, and raises an alarm."""
     assert not PROTECTED & NOT_MEANT
-    known = {str(state) for state in (*PrimaryState, *RecordingState, *SecondaryState)}
+    known = {str(state) for state in (*PrimaryState, *SecondaryState)}
     assert known >= PROTECTED | NOT_MEANT
     assert known - PROTECTED - NOT_MEANT == {
         *("connecting", "syncing", "holding", "unprotected"),

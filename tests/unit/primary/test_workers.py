@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import Ship, ShipFailed, Shipped
-from checkpointd.primary.machine.precopy import LiveRounds
+from checkpointd.primary.machine.next_epoch import LiveRounds
 from checkpointd.primary.memory import capture
 from checkpointd.primary.memory.audit import WAIT_NS
 from checkpointd.primary.memory.capture import EpochTaker, Frame

@@ -28,7 +28,6 @@ BEFORE = [
         "delta-history=32MiB zero-pages=false unsafe-disk=true unsafe-output=true metrics=127.0.0.1:auto",
     ),
     ("primary", "uuid=2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11 interval=auto added-latency=30ms"),
-    ("primary", "domid=4 to=/file"),
     (
         "secondary",
         f"{BOTH} listen=::1 control-port=1 bulk-port=2 namespace=x silence=2s engine-restart=9s fence-timeout=4s "

@@ -1,20 +1,16 @@
-"""The framing of a Remus stream, and the search for whole epochs in one that was cut."""
+"""The framing of a Remus stream."""
 
 from __future__ import annotations
 
-import io
 import struct
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from checkpointd.stream import bodies
 from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.stream.reader import Reader, Record
 from checkpointd.stream.records import PAGE_SIZE, Layer, Octets, RecordType
 from checkpointd.stream.remus import RemusStream, seal
-from checkpointd.stream.scan import Survey, survey, whole_epochs
 from checkpointd.stream.verify import Shape, verify
 from checkpointd.stream.writer import record
 from checkpointd.util.errors import StreamError
@@ -152,96 +148,3 @@ def test_static_records_without_their_end_are_refused() -> None:
     with pytest.raises(StreamError, match="STATIC_DATA_END"):
         output.stream.begin(CONFIG, STATIC[:-8])
     assert output.octets == b""
-
-
-# -- the scan -------------------------------------------------------------------------------------
-
-
-def recording(epochs: int) -> tuple[bytes, list[int], list[int]]:
-    """A stream, where its epochs end, and where each of its records does."""
-    output = Output()
-    output.stream.begin(CONFIG, STATIC)
-    ends = []
-    for number in range(1, epochs + 1):
-        output.stream.pages(fuzz.pages(0, 1, XTAB | 2, seed=number)[1])
-        output.stream.zero(words(3))
-        output.stream.gone(words(XTAB | 4))
-        end_epoch(output, number)
-        ends.append(len(output.octets))
-    events = list(Reader().feed(output.octets))
-    return output.octets, ends, [event.position.offset for event in events]
-
-
-STREAM, ENDS, BOUNDARIES = recording(3)
-
-
-def whole(data: bytes) -> list[int]:
-    return list(whole_epochs(io.BytesIO(data)))
-
-
-def test_the_whole_epochs_of_a_whole_recording() -> None:
-    assert whole(STREAM) == ENDS
-    assert survey(io.BytesIO(STREAM)) == Survey(len(STREAM), 3, ENDS[-1], plain=False)
-
-
-@pytest.mark.parametrize("cut", BOUNDARIES)
-def test_a_cut_between_two_records_leaves_the_epochs_before_it(cut: int) -> None:
-    assert whole(STREAM[:cut]) == [end for end in ENDS if end <= cut]
-
-
-@given(st.integers(0, len(STREAM)))
-def test_a_cut_anywhere_leaves_the_epochs_before_it(cut: int) -> None:
-    assert whole(STREAM[:cut]) == [end for end in ENDS if end <= cut]
-
-
-@given(st.integers(ENDS[0], len(STREAM)), st.integers(1, 10_000))
-def test_a_tail_of_zeros_is_no_epoch(cut: int, zeros: int) -> None:
-    """A power failure may leave zeros in place of data that was written and not synced."""
-    found = whole(STREAM[:cut] + bytes(zeros))
-    assert found[: len(ENDS)] == found
-    assert {end for end in ENDS if end <= cut} <= set(found)
-    # An epoch whose last bytes are zeros anyway may be completed by the very bytes that it lacks.
-    extra = [end for end in found if end > cut]
-    assert all(not any(STREAM[cut:end]) for end in extra)
-
-
-@pytest.mark.parametrize("name", fuzz.samples())
-def test_streams_of_every_shape(name: str) -> None:
-    data = fuzz.join(fuzz.samples()[name])
-    report = verify([data])
-    found = survey(io.BytesIO(data))
-    assert found.epochs == report.whole_epochs
-    assert found.plain == (report.shape is Shape.PLAIN)
-    if not report.closed:
-        assert found.end == len(data)
-
-
-@pytest.mark.parametrize("cut", [8, 100])
-def test_an_image_that_was_cut_is_not_plain(cut: int) -> None:
-    data = fuzz.join(fuzz.samples()["xl"])
-    assert not survey(io.BytesIO(data[:-cut])).plain
-    assert not survey(io.BytesIO(data + bytes(8))).plain
-
-
-def test_nothing_is_whole_in_an_empty_file() -> None:
-    assert survey(io.BytesIO()) == Survey(0, 0, 0, plain=False)
-
-
-def test_what_is_no_stream_is_told() -> None:
-    with pytest.raises(StreamError, match="begins no stream"):
-        survey(io.BytesIO(b"#!/bin/sh\nexit 0\n"))
-
-
-def test_bodies_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    file = io.BytesIO(STREAM)
-    read = file.read
-    octets = 0
-
-    def counting(size: int = -1) -> bytes:
-        nonlocal octets
-        octets += size
-        return read(size)
-
-    monkeypatch.setattr(file, "read", counting)
-    assert list(whole_epochs(file)) == ENDS
-    assert octets < 4096 + 8 * len(BOUNDARIES) + 8

@@ -30,9 +30,9 @@ from checkpointd.stream.files import read_chunks
 from checkpointd.stream.libxl import XlHeader
 from checkpointd.stream.reader import Reader, Record
 from checkpointd.stream.records import DomainHeader, ImageHeader, Layer, RecordType
-from checkpointd.stream.scan import whole_epochs
 from checkpointd.stream.writer import encode
 from checkpointd.util.proc import boot_id
+from tests.support import recorder
 from tests.support.fakes.parts import part
 from tests.support.lab.guests import Guest, ticks
 
@@ -79,26 +79,12 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     xl("create", "-q", str(config))
     try:
         until(lambda: said() >= 2, "the guest does not come up")
-        words = ["primary", "--domid", xl("domid", NAME), "--to", str(file), "--interval", "500ms"]
-        words += ["--hypervisor", "xen", "--run-dir", str(folder), "--state-dir", str(folder), "--no-metrics"]
-        with subprocess.Popen([sys.executable, "-m", "checkpointd.cli.main", *words]) as primary:
-            try:
-                until(
-                    lambda: (file.exists() and epochs_in(file) >= EPOCHS) or primary.poll() is not None,
-                    "it records no epochs",
-                )
-            finally:
-                primary.terminate()
-            assert primary.wait(LIMIT) in (0, 1), "recording failed"
+        command = [sys.executable, "-m", recorder.__name__, xl("domid", NAME), str(file), "0.5", str(EPOCHS)]
+        subprocess.run(command, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}, timeout=LIMIT, check=True)
     finally:
         subprocess.run(["xl", "destroy", NAME], timeout=LIMIT, check=False)
     yield file
     file.unlink()
-
-
-def epochs_in(file: Path) -> int:
-    with file.open("rb") as stream:
-        return sum(1 for _ in whole_epochs(stream))
 
 
 class Recorded:

@@ -7,8 +7,8 @@ from dataclasses import replace
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.machine import LAST_WRITES_NS
 from checkpointd.primary.machine.scheduler import Early
-from checkpointd.primary.machine.shutdown import LAST_WRITES_NS
 from tests.support.rigs.primary_machine import BASE, MS, kinds, protected
 
 GIB = 1 << 30

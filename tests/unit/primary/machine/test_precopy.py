@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from checkpointd.primary.machine.precopy import MOMENT, LiveRounds
+from checkpointd.primary.machine.next_epoch import MOMENT, LiveRounds
 
 ARENA = 1 << 21  # pages: 8 GiB
 

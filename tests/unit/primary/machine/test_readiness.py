@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from checkpointd.primary.machine import State
-from checkpointd.primary.machine.readiness import NO_ANSWERS, trouble
+from checkpointd.primary.machine.problems import NO_ANSWERS, trouble
 
 SECOND = 10**9
 
