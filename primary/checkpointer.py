@@ -70,7 +70,7 @@ class Stager:
         if self._disks:
             self._disks.meet(there)
         if not self._log_on:
-            self._domain.enable_log()
+            self._domain.enable_dirty_log()
             self._log_on = True
         self._taker.dirty.begin_anew()
         self._taker.known = None

@@ -16,7 +16,7 @@ from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Ownership, PeerAddress, Side
 from checkpointd.ha.store import DaemonLock, Epochs, HeldError
-from checkpointd.hypervisor.base import Allowances, Contact, EndReason
+from checkpointd.hypervisor.base import EndReason, PeerEndpoint, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import (
@@ -61,7 +61,9 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         writer = stack.enter_context(logs.started(options.log_level, options.log_format, warnings=options.warnings))
         native.self_test()
         malloc.keep()
-        allow = Allowances(disk=options.unsafe_disk, output=options.unsafe_output, untested=options.unsafe_untested_xen)
+        allow = UnsafeOptions(
+            disk=options.unsafe_disk, output=options.unsafe_output, untested=options.unsafe_untested_xen
+        )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         wish = stack.enter_context(stop_on_signal(SHUTDOWN_EFFECT))
         info = _find(hypervisor, options, lambda: wish.told)
@@ -83,7 +85,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
             if ending.guest is EndReason.REBOOT:
                 start_gate.wait(records, info.uuid, log.error, lambda: wish.told)
             if not resizing:
-                hypervisor.settle(info, ending.guest)
+                hypervisor.handle_shutdown(info, ending.guest)
             alone = ending.text if ending.later_term is not None and not ending.replicated else ""
             if resizing:
                 info = _resized(hypervisor, options.run_dir, info)
@@ -142,7 +144,7 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
         log.warning("domain %d (%s) has ended while it had no engine: %s", info.domid, info.name, reason)
         if reason is EndReason.REBOOT:
             start_gate.wait(hypervisor.records(options.state_dir), uuid, log.error, stopped)
-        hypervisor.settle(info, reason)
+        hypervisor.handle_shutdown(info, reason)
     # A toolstack may be creating the guest anew, and there is no domain for a while. Do not wait if the last engine has
     # ended in order: it has seen to that.
     _await_domain(hypervisor, uuid, stopped, GAP if left or record.standby is not None else 0.0)
@@ -278,7 +280,7 @@ def _protect(
             bulk=lambda control: BulkLink(context, endpoint, keys, lambda: control.peer_address),
             watch=ProcessWatch,
             metrics=metrics,
-            introduce=lambda session: domain.guard.introduce(Contact(session, record.term, endpoint, keys)),
+            introduce=lambda session: domain.supervisor.set_peer(PeerEndpoint(session, record.term, endpoint, keys)),
         )
 
         def changed(change: Change) -> None:

@@ -18,7 +18,7 @@ from checkpointd.daemon.crash_report import Report, Trail
 from checkpointd.daemon.history import Change
 from checkpointd.ha.ownership import LATER
 from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
-from checkpointd.hypervisor.capacity import most_mapped
+from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.primary.checkpointer import Stager
 from checkpointd.primary.disk.capture import DiskTaker
 from checkpointd.primary.disk.checksums import Comparison, Read, Reader
@@ -156,7 +156,7 @@ class PrimaryService:
             self._peer.session.key,
             arenas=options.arenas,
             arena_pages=arena_pages,
-            mapping_budget=most_mapped(info.hypervisor, info.nr_pfns * PAGE_SIZE, options.mapping_budget),
+            mapping_budget=mapping_limit(info.hypervisor, info.nr_pfns * PAGE_SIZE, options.mapping_budget),
             audit_pages=options.audit_pages,
             suspend_timeout_ns=options.suspend_timeout,
             unlogged=domain.unlogged,
@@ -312,7 +312,7 @@ class PrimaryService:
                 self._turn()
             return self._ending
         except BaseException:
-            self._domain.guard.abandon()
+            self._domain.supervisor.report_failure()
             raise
         finally:
             watchdog.stop()
@@ -356,7 +356,7 @@ class PrimaryService:
         ended = self._domain.ended() if self._ending is None else None
         if ended is not None:
             self._handle(e.GuestEnded(ended))
-        elif self._ending is None and (trouble := self._domain.trouble):
+        elif self._ending is None and (trouble := self._domain.problem):
             self._handle(e.Unprotectable(trouble))
         self._observe()
 
@@ -442,7 +442,7 @@ class PrimaryService:
                 self._say_hello(resume=resume)
             case e.AskMissing(epoch, part):
                 self._control.send(messages.Query(epoch, part))
-            case e.SayRetire() if not self._domain.goes_on():
+            case e.SayRetire() if not self._domain.is_alive():
                 pass  # the replica may be all that is left of the guest; the state machine repeats this
             case e.SayRetire() | e.SayEnd():
                 self._control.send(_last_word(step))
@@ -458,7 +458,7 @@ class PrimaryService:
                 self._metrics.alarm()
             case e.Finish(code, text, unanswered, later_term):
                 if unanswered is not None:
-                    self._domain.guard.entrust(_last_word(unanswered))
+                    self._domain.supervisor.hand_over(_last_word(unanswered))
                 guest, left = self._domain.ended(), self._machine.output.replicated
                 resize = self._resize and guest is None and later_term is None and code <= 1  # 1: RETIRE had no reply
                 self._ending = Ending(

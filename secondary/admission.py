@@ -147,5 +147,5 @@ class LocalDomains:
         """Return whether one of the domains is this guest. Raises HypervisorError while any domain of this guest is
         being created or destroyed.
         """
-        same = [self._hypervisor.is_guest(info, activated=activated) for info in domains if info.uuid == uuid]
+        same = [self._hypervisor.is_guest(info, promoted=activated) for info in domains if info.uuid == uuid]
         return any(same)

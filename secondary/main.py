@@ -10,7 +10,7 @@ from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.history import Change, History
 from checkpointd.daemon.lifecycle import serve, stop_on_signal
 from checkpointd.ha.store import DaemonLock
-from checkpointd.hypervisor.base import Allowances
+from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.wire.keys import KeyStore, loopback_pair
 from checkpointd.wire.sockets import is_loopback, new_context, raise_file_limit
@@ -34,13 +34,13 @@ def run_secondary(options: SecondaryOptions) -> int:
         native.self_test()
         malloc.keep()
         raise_file_limit()
-        allow = Allowances(
+        allow = UnsafeOptions(
             disk=False, output=False, untested=options.unsafe_untested_xen, settings=options.allow_guest_settings or ()
         )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         # With an unfinished failover a guest may run nowhere until this secondary starts it.
         if not Activations(hypervisor.records(options.state_dir)).left():
-            hypervisor.require_standby()
+            hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
         context = new_context()
         stack.callback(context.term)

@@ -77,7 +77,7 @@ class Guest:
         namespace = self.records.namespace
         hypervisor = choose_hypervisor("xen" if namespace is None else "embedded", run_dir, namespace or "")
         domains = (info for info in hypervisor.domains() if info.uuid == self.record.uuid)
-        found = next((info for info in domains if hypervisor.is_guest(info, activated=self.record.promoted)), None)
+        found = next((info for info in domains if hypervisor.is_guest(info, promoted=self.record.promoted)), None)
         return None if found is None else (hypervisor, found)
 
 
@@ -200,7 +200,7 @@ def standalone(guest: Guest, run_dir: Path) -> Report:
         for disk in changed:  # only now: until the record has changed, the fingerprint must keep the gate closed
             ChangeLog(records.host_dir, record.uuid, disk).remove()
         if running:
-            running[0].open_output(running[1])
+            running[0].unblock_output(running[1])
     if running:
         report.data = "that of the running guest"
         report.result = f"{guest.quoted} continues here, unprotected. Start `checkpointd primary` for it again"

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from checkpointd.bench.engine import PAGE, SUSPEND_TIMEOUT_NS, BenchError, Engine
 from checkpointd.bench.lib import ffi
 from checkpointd.daemon.signals import ending_orderly
-from checkpointd.hypervisor.base import EXTENT_PAGES, Allowances
-from checkpointd.hypervisor.capacity import most_mapped
+from checkpointd.hypervisor.base import EXTENT_PAGES, UnsafeOptions
+from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.hypervisor.factory import choose_hypervisor
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class Guest:
     def __init__(self, which: Which) -> None:
         """Find the guest. Raises NoSuchDomainError, HypervisorError."""
         # Nothing is protected here, so that disks and networks are as they always are.
-        allow = Allowances(disk=True, output=True, untested=False)
+        allow = UnsafeOptions(disk=True, output=True, untested=False)
         self.hypervisor = choose_hypervisor("auto", which.run_dir, "primary", allow)
         self.info = self.hypervisor.find(domid=which.domid)
         self.run_dir = which.run_dir
@@ -66,7 +66,7 @@ def measured(which: Which) -> Iterator[Guest]:
         try:
             yield guest
         finally:
-            guest.hypervisor.settle(guest.info, guest.ended)
+            guest.hypervisor.handle_shutdown(guest.info, guest.ended)
 
 
 class Calls:
@@ -109,13 +109,13 @@ class Running(Engine):
     """Takes epochs of a guest that runs. Each epoch also has the pages that the guest itself has written."""
 
     def __init__(self, domain: Domain, arena_pages: int) -> None:
-        domain.enable_log()
+        domain.enable_dirty_log()
         info = domain.info
         super().__init__(
             domain.table,
             info.nr_pfns,
             min(arena_pages, info.nr_pfns),
-            mapping_budget=most_mapped(info.hypervisor, info.nr_pfns * PAGE, None),
+            mapping_budget=mapping_limit(info.hypervisor, info.nr_pfns * PAGE, None),
         )
         self.calls = Calls(domain.table)
         self._bases: dict[int, int] = {}  # addresses of the extents that map_again() has mapped, by their first pfn

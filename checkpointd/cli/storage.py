@@ -148,8 +148,8 @@ def _xen_uuid(run_dir: Path, guest: str) -> str:
 
     if not versions.is_dom0():
         return guest
-    from checkpointd.hypervisor.base import Allowances
+    from checkpointd.hypervisor.base import UnsafeOptions
     from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 
-    domains = XenHypervisor(run_dir, Allowances(disk=False, output=False, untested=True)).domains()
+    domains = XenHypervisor(run_dir, UnsafeOptions(disk=False, output=False, untested=True)).domains()
     return next((info.uuid for info in domains if info.name == guest), guest)

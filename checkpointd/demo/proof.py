@@ -79,7 +79,7 @@ def read_guest(hypervisor: EmbeddedHypervisor, domid: int) -> tuple[Snapshot, in
     mappings = native.Mappings(domain.table, info.nr_pfns, READ_BUDGET)
     arena = native.Arena(min(READ_PAGES, info.nr_pfns), info.nr_pfns)
     try:
-        domain.enable_log()
+        domain.enable_dirty_log()
         pending, carried = native.Bitmap(info.nr_pfns), native.Bitmap(info.nr_pfns)
         pending.fill()
         snapshot = Snapshot(info.nr_pfns)

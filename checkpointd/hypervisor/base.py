@@ -42,7 +42,7 @@ EXTENT_PAGES = 512  # CK_EXTENT_PAGES in hypervisor.h
 
 
 @dataclass(frozen=True, slots=True)
-class Allowances:
+class UnsafeOptions:
     """The dangers that the user accepts, each by an option."""
 
     disk: bool  # --unsafe-disk: writable disks, which are not replicated
@@ -52,7 +52,7 @@ class Allowances:
 
 
 @dataclass(frozen=True, slots=True)
-class Contact:
+class PeerEndpoint:
     """What a Guard needs to tell a session's secondary that the engine was lost (docs/wire-protocol.md, 4.8)."""
 
     session: int
@@ -62,45 +62,45 @@ class Contact:
 
 
 @dataclass(frozen=True, slots=True)
-class Configuration:
+class SavedConfig:
     """The description of a guest at the beginning of a saved stream, from which a toolstack builds the domain anew."""
 
     text: str  # JSON
-    most_pages: int | None = None  # so many pages of memory the domain may have at most; None: no limit
+    max_pages: int | None = None  # so many pages of memory the domain may have at most; None: no limit
 
 
-class Guard(Protocol):
+class EngineSupervisor(Protocol):
     """Speaks to the secondary in the engine's name once the engine has ended or died. For a Xen guest this is the
     watcher.
     """
 
-    def introduce(self, contact: Contact) -> None:
+    def set_peer(self, contact: PeerEndpoint) -> None:
         """Remember the secondary of the engine's new session. If the engine dies, the guard tells this secondary."""
         ...
 
-    def entrust(self, word: Retire | End) -> None:
+    def hand_over(self, word: Retire | End) -> None:
         """Take over the engine's last message, which the secondary has not answered. Once the domain is closed, the
         guard repeats the message for a while.
         """
         ...
 
-    def abandon(self) -> None:
+    def report_failure(self) -> None:
         """Tell the secondary from now on, also after close(), that the engine ends because of an error of its own. If
         the secondary heard nothing, it would fence this host.
         """
         ...
 
 
-class NoGuard:
+class NullSupervisor:
     """A Guard that does nothing. It is enough where the secondary can ask the guest's host whether an engine is
     attached.
     """
 
-    def introduce(self, contact: Contact) -> None: ...
+    def set_peer(self, contact: PeerEndpoint) -> None: ...
 
-    def entrust(self, word: Retire | End) -> None: ...
+    def hand_over(self, word: Retire | End) -> None: ...
 
-    def abandon(self) -> None: ...
+    def report_failure(self) -> None: ...
 
 
 class Disks(Protocol):
@@ -119,9 +119,9 @@ class Disks(Protocol):
         ...
 
     def watch(self) -> None:
-        """Have each write recorded from now on. Call Recorder.begin() first. Writes that were not recorded have ended
-        once this returns, so read() shows them; and `recorder` knows to which regions they went. A copy that is under
-        way goes on. Raises HypervisorError.
+        """Have each write recorded from now on. Call Recorder.set_guest() first. Writes that were not recorded have
+        ended once this returns, so read() shows them; and `recorder` knows to which regions they went. A copy that is
+        under way goes on. Raises HypervisorError.
         """
         ...
 
@@ -181,9 +181,9 @@ class Domain(Protocol):
         ...
 
     @property
-    def guard(self) -> Guard: ...
+    def supervisor(self) -> EngineSupervisor: ...
 
-    def configuration(self) -> Configuration:
+    def configuration(self) -> SavedConfig:
         """Describe the guest for the beginning of a saved stream, so that a toolstack can build the domain anew."""
         ...
 
@@ -191,7 +191,7 @@ class Domain(Protocol):
         """Return how the guest's stream begins: image header, domain header, static records and STATIC_DATA_END."""
         ...
 
-    def enable_log(self) -> None:
+    def enable_dirty_log(self) -> None:
         """Begin the dirty log, with no page dirty. The caller then has to send every page, because no earlier log is
         trusted.
         """
@@ -201,7 +201,7 @@ class Domain(Protocol):
         """Return why the guest has ended. None: it has not, be it running, suspended or paused."""
         ...
 
-    def goes_on(self) -> bool:
+    def is_alive(self) -> bool:
         """Ask the guest's host whether the guest still runs or can run on. Call this right before telling the secondary
         something that cannot be taken back. ended() is not enough then: it learns that the host was killed only once
         the kernel has unmapped the guest, and never learns that the host was stopped.
@@ -209,7 +209,7 @@ class Domain(Protocol):
         ...
 
     @property
-    def trouble(self) -> str | None:
+    def problem(self) -> str | None:
         """Why the guest, which lives, cannot be protected any longer, in one sentence. None: it can."""
         ...
 
@@ -264,11 +264,11 @@ class Hypervisor(Protocol):
         """Find a domain by domid, UUID or both. Raises NoSuchDomainError, whose message lists the domains here."""
         ...
 
-    def is_guest(self, info: DomainInfo, *, activated: bool) -> bool:
+    def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
         """Return whether this domain is a guest that may run. False: it is a copy that the toolstack is still
         receiving, or what is left of a guest that the toolstack has sent to another host.
 
-        `activated`: this host has started the guest of that UUID from a replica. Raises HypervisorError while the
+        `promoted`: this host has started the guest of that UUID from a replica. Raises HypervisorError while the
         toolstack is creating or destroying the domain: ask again later.
         """
         ...
@@ -283,7 +283,7 @@ class Hypervisor(Protocol):
         """
         ...
 
-    def open_output(self, info: DomainInfo) -> None:
+    def unblock_output(self, info: DomainInfo) -> None:
         """Let out all output of the guest that a dead engine has left held, and hold nothing from now on. Call this
         only once no standby can have a replica of the guest. Raises DomainBusyError while an engine is attached, and
         HypervisorError.
@@ -296,7 +296,7 @@ class Hypervisor(Protocol):
         """
         ...
 
-    def settle(self, info: DomainInfo, reason: EndReason | None) -> None:
+    def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
         """Clean up after a domain that has ended: destroy it, and create it anew if its configuration says so. Does so
         only if the toolstack itself does not. Call this once no engine is attached. `reason`: why the domain has ended;
         None: it lives on. Raises HypervisorError. May take minutes.
@@ -309,11 +309,11 @@ class Hypervisor(Protocol):
 
     # ------------------------------------------------------------ guests that are to run here
 
-    def require_standby(self) -> None:
+    def require_secondary_host(self) -> None:
         """Raise UsageError if a setting of this host keeps it from being a standby."""
         ...
 
-    def lacks(self, config: str) -> str:
+    def check_can_restore(self, config: str) -> str:
         """Say why this host could not start a guest from a replica; "": it could, as far as can be tried without a
         replica. `config`: the configuration of a Xen guest, as xl has it. Takes a second, or longer if the host's file
         systems hang.
@@ -321,7 +321,7 @@ class Hypervisor(Protocol):
         ...
 
     def unverified(self, config: str) -> list[str]:
-        """Name what a start of the guest needs and lacks() cannot test. Performs no I/O."""
+        """Name what a start of the guest needs and check_can_restore() cannot test. Performs no I/O."""
         ...
 
     def require_allowed(self, info: DomainInfo) -> None:
@@ -337,9 +337,9 @@ class Hypervisor(Protocol):
         """
         ...
 
-    def unannounced(self, config: str) -> str:
+    def check_can_announce(self, config: str) -> str:
         """Say why this host could not tell its network where the guest is once it runs here; "": it could, or the guest
-        has no network. `config`: see lacks().
+        has no network. `config`: see check_can_restore().
         """
         ...
 
@@ -382,7 +382,7 @@ class Replica(Protocol):
         ...
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the image is exactly one committed epoch: no commit is under way, and none was cut short."""
         ...
 
@@ -391,17 +391,18 @@ class Replica(Protocol):
         ...
 
 
-class NothingWholeError(HypervisorError):
+class NoCompleteCheckpointError(HypervisorError):
     """An earlier process of the secondary has left no domain that certainly has the whole last acked epoch."""
 
 
 class Restorer(Protocol):
     """Starts one guest from its replica, and prepares the start while epochs still arrive.
 
-    One thread at a time calls the methods, except status(), look() and trouble(), which any thread may call.
+    One thread at a time calls the methods, except status(), check_can_restore() and problem(), which any thread may
+    call.
     """
 
-    def begin(self, info: DomainInfo, static_records: bytes) -> None:
+    def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         """Take the guest's description and the records that begin its stream. Both hold for all epochs until the next
         call.
         """
@@ -427,9 +428,9 @@ class Restorer(Protocol):
 
     def resume(self, left: Activation) -> int:
         """Finish an activation that an earlier process of this secondary began, and return the guest's domid. This side
-        must have stored the activation's term before. Raises NothingWholeError unless a domain is here that certainly
-        has the whole last acked epoch, and HypervisorError, which says what to do, if no replica could help either. May
-        be called again.
+        must have stored the activation's term before. Raises NoCompleteCheckpointError unless a domain is here that
+        certainly has the whole last acked epoch, and HypervisorError, which says what to do, if no replica could help
+        either. May be called again.
         """
         ...
 
@@ -437,7 +438,7 @@ class Restorer(Protocol):
         """Say how far the prepared domain has come, for `checkpointd status`."""
         ...
 
-    def look(self, info: DomainInfo, in_memory: int) -> str:
+    def check_can_restore(self, info: DomainInfo, in_memory: int) -> str:
         """Try whether this host could run the guest, and say why not; "": it could. `in_memory`: bytes of this host's
         memory that the replica takes; 0: none, or not known. Hangs as long as the host's file systems hang.
         """
@@ -447,7 +448,7 @@ class Restorer(Protocol):
         """Name what start() needs and cannot be tested in advance. Performs no I/O; any thread may call this."""
         ...
 
-    def trouble(self) -> str:
+    def problem(self) -> str:
         """Say why start() is likely to fail although the replica is whole; "": no lasting reason is known."""
         ...
 
@@ -457,7 +458,7 @@ class Restorer(Protocol):
         """
         ...
 
-    def forget(self, uuid: str) -> None:
+    def purge(self, uuid: str) -> None:
         """Undo prepare(), and destroy what earlier processes of this secondary had prepared for this guest. None of it
         will be started.
         """

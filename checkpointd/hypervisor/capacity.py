@@ -31,7 +31,7 @@ class Capacity:
 MAPPED_WITH_MEMORY: Final = 1 << 30
 
 
-def most_mapped(hypervisor: str, guest_octets: int, wanted: int | None) -> int:
+def mapping_limit(hypervisor: str, guest_octets: int, wanted: int | None) -> int:
     """Return how many bytes of a guest the engine may keep mapped: `wanted`, or what suits this host if that is None.
     It is never more than one process can map. For embedded guests their adapter keeps that limit, so it is not applied
     here.
@@ -63,9 +63,15 @@ def measure(hypervisor: str) -> Capacity:
     from checkpointd.hypervisor.xen import inspection  # only on a Xen host
     from checkpointd.hypervisor.xen.toolstack import requirements
 
-    host = inspection.host()
+    host = inspection.inspect_host()
     return Capacity(
-        memory, host.guest_memory_free, host.xen, host.cpu, host.ballooned, mappable(), emulator=requirements.emulator()
+        memory,
+        host.guest_memory_free,
+        host.xen,
+        host.cpu,
+        host.ballooned,
+        mappable(),
+        emulator=requirements.device_model_version(),
     )
 
 

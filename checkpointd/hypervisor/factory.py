@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.hypervisor.base import Allowances
+from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.xen import versions
 
 if TYPE_CHECKING:
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import Hypervisor
 
 
-def choose_hypervisor(wanted: str, run_dir: Path, namespace: str, allow: Allowances | None = None) -> Hypervisor:
+def choose_hypervisor(wanted: str, run_dir: Path, namespace: str, allow: UnsafeOptions | None = None) -> Hypervisor:
     """Return the adapter for the hypervisor `wanted`; for "auto", Xen's on a Xen host and the embedded one elsewhere.
     `allow`: the dangers of a Xen guest that the user accepts; None: no danger.
     """
@@ -22,7 +22,7 @@ def choose_hypervisor(wanted: str, run_dir: Path, namespace: str, allow: Allowan
     if wanted == "xen":
         from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 
-        return XenHypervisor(run_dir, allow or Allowances(disk=False, output=False, untested=False))
+        return XenHypervisor(run_dir, allow or UnsafeOptions(disk=False, output=False, untested=False))
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 
     return EmbeddedHypervisor(namespace, run_dir)

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.capacity import Capacity
     from checkpointd.hypervisor.xen.devices import Device
-    from checkpointd.hypervisor.xen.eligibility import Build
+    from checkpointd.hypervisor.xen.eligibility import BuildInfo
     from checkpointd.net.checks import Obstacles
     from checkpointd.util.errors import CheckpointdError
     from checkpointd.wire.preflight import Checked
@@ -39,7 +39,7 @@ class DomainFacts:
     """Describes the guest, and what was seen of it on its own host: its state, its engine, its devices."""
 
     info: DomainInfo
-    build: Build | None  # None: an embedded guest, which has nothing that could make it unfit
+    build: BuildInfo | None  # None: an embedded guest, which has nothing that could make it unfit
     state: str  # "running", "paused", "suspended", "ended", "crashed"
     engine: Engine | None = None
     says_it_suspends: bool = True  # the guest's kernel has said that it can suspend

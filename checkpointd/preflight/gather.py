@@ -20,7 +20,7 @@ from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha import start_gate
 from checkpointd.ha.fencing.command import unusable
-from checkpointd.hypervisor.base import Allowances, EndReason
+from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.xen import inspection, versions
@@ -77,7 +77,7 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
     try:
         facts = replace(facts, here=measure(kind))
         # Accept any release of Xen here: local_checks.py says whether tests have run on it.
-        allow = Allowances(disk=True, output=True, untested=True)
+        allow = UnsafeOptions(disk=True, output=True, untested=True)
         hypervisor = choose_hypervisor(kind, options.run_dir, options.namespace, allow)
     except CheckpointdError as error:
         facts = replace(facts, hypervisor_trouble=error)
@@ -152,9 +152,9 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
     described = lib.ffi.new("struct xen_dominfo *")
     status = lib.lib.xen_domain_state(libs, info.domid, described)
     lib.check(status, f"Xen does not describe domain {info.domid}")
-    look = inspection.survey(info.domid, engine_attached=attached)
+    look = inspection.inspect_domain(info.domid, engine_attached=attached)
     config = xl.configuration(info.domid)
-    store = lib.Store(libs)
+    store = lib.Xenstore(libs)
     try:
         devices = devices_of(store, info.domid)
         says = store.read(f"/local/domain/{info.domid}/control/feature-suspend")
@@ -185,9 +185,9 @@ def _state(flags: int, *, attached: bool) -> str:
     """Return the state of a Xen guest, as DomainFacts names it. A guest that an engine has stopped for an epoch counts
     as running.
     """
-    from checkpointd.hypervisor.xen.lib import end_of, lib
+    from checkpointd.hypervisor.xen.lib import end_reason, lib
 
-    end = end_of(flags)
+    end = end_reason(flags)
     if end is not None:
         return "crashed" if end is EndReason.CRASH else "ended"
     if flags & lib.XEN_STATE_SHUTDOWN:

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, Allowances
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY
-from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH
-from checkpointd.hypervisor.xen.devices import judge as judge_devices
+from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH, check_devices
 from checkpointd.hypervisor.xen.disks.nbd_server import RING
-from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M, reasons, reconnects
+from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M, outdated_driver, reasons
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.preflight.peer_checks import judge_secondary
 from checkpointd.preflight.result import MIB, PER_PFN, Item, Verdict, failed, mib, refused, version_item
@@ -104,7 +103,7 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
             "if it is booting, look again; if it came here by a failover or a migration, it does not say so again, and "
             "all is well; Linux needs CONFIG_XEN and CONFIG_HIBERNATE_CALLBACKS",
         )
-    if driver := reconnects(domain.drivers):
+    if driver := outdated_driver(domain.drivers):
         yield Item(
             "drivers",
             Verdict.WARNING,
@@ -192,10 +191,10 @@ _DISK_ELSEWHERE: Final = Item(
 
 def _devices(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
     wanted = facts.wanted
-    allow = Allowances(wanted.unsafe_disk, wanted.unsafe_output, wanted.unsafe_untested_xen)
+    allow = UnsafeOptions(wanted.unsafe_disk, wanted.unsafe_output, wanted.unsafe_untested_xen)
     for device in domain.devices:
         name = _DEVICE_ITEMS.get(device.kind, "device")
-        judgement = judge_devices((device,), allow, domain.obstacles)
+        judgement = check_devices((device,), allow, domain.obstacles)
         for text in judgement.refused:
             risk, _, remedy = text.partition("; ")
             yield refused(name, risk, remedy, UnfitError)

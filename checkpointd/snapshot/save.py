@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.daemon.signals import ending_orderly
-from checkpointd.hypervisor.base import PAGE_SIZE, Allowances
+from checkpointd.hypervisor.base import PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.snapshot.writer import Capture, Limits, refuse_disks
 from checkpointd.stream import files
@@ -106,7 +106,7 @@ def run_save(wanted: Save, progress: Callable[[int, int], None]) -> Saved:
     native.self_test()
     stays = wanted.after is not After.RUN
     # Disk and image fit each other as long as the guest does nothing after the image.
-    allow = Allowances(disk=wanted.unsafe_disk or stays, output=False, untested=wanted.unsafe_untested_xen)
+    allow = UnsafeOptions(disk=wanted.unsafe_disk or stays, output=False, untested=wanted.unsafe_untested_xen)
     hypervisor = choose_hypervisor(wanted.hypervisor, wanted.run_dir, wanted.namespace, allow)
     info = hypervisor.find(domid=wanted.domid, uuid=wanted.uuid)
     if not allow.disk:
@@ -137,7 +137,7 @@ def run_save(wanted: Save, progress: Callable[[int, int], None]) -> Saved:
         else:
             ended = domain.ended()
     if wanted.after is not After.DESTROY:
-        hypervisor.settle(info, ended)
+        hypervisor.handle_shutdown(info, ended)
     return saved
 
 

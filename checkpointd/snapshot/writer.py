@@ -96,7 +96,7 @@ class Capture:
         """Write the headers, and then the guest's memory in live rounds, until little is left. This and each method
         below raise HypervisorError, ProtectionLostError, and whatever `write` does.
         """
-        self._domain.enable_log()
+        self._domain.enable_dirty_log()
         self._stream.begin(self._config.text, self._domain.static_records())
         self._taker.dirty.begin_anew()
         self._taker.mappings.replica_has(None)
@@ -141,7 +141,7 @@ class Capture:
         """Finish the stream as a single image, with tail records and END. Raises HypervisorError if no domain could be
         built from it.
         """
-        most, pages = self._config.most_pages, self._sent.count()
+        most, pages = self._config.max_pages, self._sent.count()
         if most is not None and pages > most:
             raise HypervisorError(
                 f"{self._domain.info.name} has grown while it was copied: {pages} pages have come, and its "
@@ -160,7 +160,7 @@ class Capture:
         ended = self._domain.ended()
         if ended is not None:
             raise GuestEndedError(f"the guest has ended ({ended})")
-        if trouble := self._domain.trouble:
+        if trouble := self._domain.problem:
             raise HypervisorError(trouble)
 
     def close(self) -> None:
@@ -201,7 +201,7 @@ class Capture:
 
     def _check(self, outcome: Outcome) -> None:
         if not outcome.status:
-            if trouble := self._domain.trouble:
+            if trouble := self._domain.problem:
                 raise HypervisorError(trouble)
             return
         ended = self._domain.ended()

@@ -71,7 +71,7 @@ class Replica(Image):
         self.state = ReplicaState.WHOLE
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the image is exactly one committed epoch."""
         return self.state is ReplicaState.WHOLE
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.ha.arbiter import Reason
 from checkpointd.ha.ownership import Phase
-from checkpointd.hypervisor.base import PAGE_SIZE, NothingWholeError
+from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.secondary.machine.events import CommitDone, CommitFailed, DisksUnusable, GuestStarted, StartFailed
 from checkpointd.secondary.receive.content import ALIKE, PROGRESS, WRITES
@@ -98,7 +98,7 @@ class ReplicaWorker:
 
     def look(self, info: DomainInfo) -> str:
         """Try whether this host could run the guest. Return why not; "": it could. May hang with the host's files."""
-        return self._restorer.look(info, self.octets if self.in_memory else 0) or self._lacks_disk(info)
+        return self._restorer.check_can_restore(info, self.octets if self.in_memory else 0) or self._lacks_disk(info)
 
     def unverified(self, info: DomainInfo) -> list[str]:
         """Name what a failover needs and cannot be tested in advance."""
@@ -120,7 +120,7 @@ class ReplicaWorker:
         """Return why an activation is likely to fail though the replica is whole; "": nothing is known."""
         disks = self.disks
         of_disks = disks.changed or disks.trouble
-        return self._restorer.trouble() or of_disks or next(iter([*disks.unreadable.values()]), "")
+        return self._restorer.problem() or of_disks or next(iter([*disks.unreadable.values()]), "")
 
     # ------------------------------------------------------------ jobs of the replica's thread
 
@@ -196,7 +196,7 @@ class ReplicaWorker:
         """
         if description is not None and description != self._committed:
             self._committed = description
-            self._restorer.begin(description.info, description.static_records)
+            self._restorer.set_guest(description.info, description.static_records)
 
     def prepare(self) -> None:
         """Have the restorer make ready what shortens an activation. A failure is logged: start() tries again."""
@@ -233,7 +233,7 @@ class ReplicaWorker:
         if trouble and ended is None:  # else it is tried again
             log.error("%s: %s", self._uuid, trouble)
         self._keep()
-        self._restorer.forget(self._uuid)
+        self._restorer.purge(self._uuid)
         self._forget(remove=True)
 
     def end_disks(self, ended: EndReason | None = None) -> str:
@@ -289,7 +289,7 @@ class ReplicaWorker:
                 )
             try:
                 domid = self._restorer.resume(left)
-            except NothingWholeError as error:
+            except NoCompleteCheckpointError as error:
                 if left.phase is Phase.FINISHED or not self._take_up(left):
                     raise
                 log.error("%s: building it anew from its image on disk: %s", self._uuid, error)

@@ -67,7 +67,7 @@ class Traffic:
         now = self.begun
         until(lambda: self.seen[-1] > now, "a frame of the guest's")
 
-    def goes_on(self, frames: int = 50) -> int:
+    def is_alive(self, frames: int = 50) -> int:
         """Wait until the guest has sent so many more. Returns the number of the last one."""
         last = self.begun + frames
         until(lambda: self.sent > last, "the guest sends")
@@ -105,7 +105,7 @@ class Place:
 
     def shut_since(self, last: int) -> None:
         """No frame after `last` has arrived, or arrives until an operator opens the output."""
-        before = self.traffic.goes_on()
+        before = self.traffic.is_alive()
         unplug.let_out(self.side.run_dir, DOMID, UUID)
         self.traffic.flows()
         early = [number for number in self.traffic.seen if last < number <= before]
@@ -163,7 +163,7 @@ def test_what_no_standby_has_acked_never_leaves_a_guest_whose_engine_dies(place:
     last = place.traffic.begun
     closed: list[tuple[str, int]] = []  # epochs that are not released, each with the last frame that may be in it
     for _ in range(dice.randrange(20)):
-        place.traffic.goes_on(dice.randrange(10))
+        place.traffic.is_alive(dice.randrange(10))
         if closed and dice.random() < 0.5:
             epoch, last = closed.pop(0)
             place.side.order(engine, f"release {epoch}")
@@ -187,12 +187,12 @@ def test_output_is_shut_until_the_secondary_has_retired_its_replica(rig: Rig, pl
     last = place.traffic.begun
     place.side.order(engine, "bye retire")
     if seed % 2:
-        place.traffic.goes_on(random.Random(seed).randrange(10))
+        place.traffic.is_alive(random.Random(seed).randrange(10))
     else:
         assert place.side.says(engine) == "bye"
     engine.kill()
     until(lambda: said(rig, Retire) or released(rig), "a word of the watcher")
-    before = place.traffic.goes_on()
+    before = place.traffic.is_alive()
     assert not [number for number in place.traffic.seen if last < number <= before]
     if said(rig, Retire):
         answer(rig, Retire, Retired(SESSION))

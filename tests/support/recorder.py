@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from checkpointd.hypervisor.base import Allowances, Domain
+from checkpointd.hypervisor.base import Domain, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.snapshot.writer import Capture, Limits, NotTakenError
 
@@ -49,7 +49,7 @@ def record(
 def main(domid: str, path: str, interval: str, epochs: str = "") -> None:
     signals = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-    unsafe = Allowances(disk=False, output=False, untested=False)
+    unsafe = UnsafeOptions(disk=False, output=False, untested=False)
     hypervisor = choose_hypervisor("xen", Path("/run/checkpointd"), "primary", unsafe)
     with closing(hypervisor.attach(int(domid))) as domain:
         record(domain, Path(path), float(interval), lambda count: bool(signals) or str(count) == epochs)

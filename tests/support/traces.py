@@ -74,7 +74,7 @@ def record(program: str, *, clients: int = 0) -> dict[str, object]:
             load = Load(stack.enter_context(closing(UdpTransport(address))), seed=number)
             load.start()
             stack.callback(load.stop)
-        domain.enable_log()
+        domain.enable_dirty_log()
         table = ffi.cast("struct ck_hypervisor *", domain.table)
         due = time.monotonic()
         for slot in range(-100, SECONDS * 1000 // SLOT_MS):  # the first ones only tell what was dirty before

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from checkpointd.hypervisor.base import Configuration, DomainInfo, EndReason, NoGuard
+from checkpointd.hypervisor.base import DomainInfo, EndReason, NullSupervisor, SavedConfig
 from checkpointd.hypervisor.embedded import protocol, records
 from checkpointd.hypervisor.embedded.disks import EmbeddedDisks, tracker_of
 from checkpointd.hypervisor.embedded.domain_dir import parse_info
@@ -20,7 +20,7 @@ from checkpointd.hypervisor.embedded.output import EmbeddedOutput
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
 
-# s that goes_on() waits for the host. A host answers within milliseconds. If it is stopped or gets no processor for
+# s that is_alive() waits for the host. A host answers within milliseconds. If it is stopped or gets no processor for
 # longer, its guest does not run either.
 ANSWER_TIME = 0.5
 
@@ -107,7 +107,7 @@ class EmbeddedDomain:
         return self._disks
 
     @property
-    def trouble(self) -> None:
+    def problem(self) -> None:
         return None
 
     @property
@@ -119,16 +119,16 @@ class EmbeddedDomain:
         return frozenset()
 
     @property
-    def guard(self) -> NoGuard:
-        return NoGuard()
+    def supervisor(self) -> NullSupervisor:
+        return NullSupervisor()
 
-    def configuration(self) -> Configuration:
-        return Configuration(json.dumps({"checkpointd": asdict(self._info)}))
+    def configuration(self) -> SavedConfig:
+        return SavedConfig(json.dumps({"checkpointd": asdict(self._info)}))
 
     def static_records(self) -> bytes:
         return records.static_records()
 
-    def enable_log(self) -> None:
+    def enable_dirty_log(self) -> None:
         """Begin the dirty log. Raises HypervisorError if it is on already, as the Xen adapter does."""
         self._call({"op": "enable-log"})
 
@@ -141,7 +141,7 @@ class EmbeddedDomain:
             self._ended = REASONS.get(stats.ended, EndReason.HOST_LOST if hung_up else None)
         return self._ended
 
-    def goes_on(self) -> bool:
+    def is_alive(self) -> bool:
         try:
             with closing(protocol.connect(Path(self._info.host.control), ANSWER_TIME)) as connection:
                 protocol.call(connection, {"op": "info"})

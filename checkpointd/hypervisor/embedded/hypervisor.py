@@ -74,7 +74,7 @@ class EmbeddedHypervisor:
             "`checkpointd guest`"
         )
 
-    def is_guest(self, info: DomainInfo, *, activated: bool) -> bool:
+    def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
         """Return True: domains() lists only guests that have been started, and never a copy."""
         return True
 
@@ -82,23 +82,23 @@ class EmbeddedHypervisor:
         """Attach an engine. `output_limit` has no effect, because the guest's host holds the output (port.py)."""
         return EmbeddedDomain(self.find(domid=domid))
 
-    def open_output(self, info: DomainInfo) -> None:
+    def unblock_output(self, info: DomainInfo) -> None:
         with closing(self.attach(info.domid)) as domain:
             domain.output.open()
 
     def ended(self, uuid: str) -> None:
         """Return None always, because nothing is left of an embedded guest that has ended."""
 
-    def settle(self, info: DomainInfo, reason: EndReason | None) -> None:
+    def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
         """Do nothing: the guest's host has cleaned up, and has run the guest anew if that rebooted."""
 
     def destroy(self, info: DomainInfo) -> None:
         toolstack.destroy(info)
 
-    def require_standby(self) -> None:
+    def require_secondary_host(self) -> None:
         """Do nothing: no setting keeps a host from being a standby of embedded guests."""
 
-    def lacks(self, config: str) -> str:
+    def check_can_restore(self, config: str) -> str:
         """Rehearse the start of a guest, and say why it failed; "": it did not. Callers that come while a rehearsal
         runs share the next one, so that a secondary with many guests need not rehearse for each.
         """
@@ -120,7 +120,7 @@ class EmbeddedHypervisor:
         paths.private(self.namespace)
         return {name: volume.make(self.namespace, info.uuid, size) for name, size in info.disks.items()}
 
-    def unannounced(self, config: str) -> str:
+    def check_can_announce(self, config: str) -> str:
         """Return "" always: an embedded guest has the addresses of its machine."""
         return ""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import lost
-from checkpointd.hypervisor.base import PAGE_SIZE, NothingWholeError
+from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.util.errors import StateError
 
@@ -29,7 +29,7 @@ class EmbeddedRestorer:
         self._hypervisor = hypervisor
         self._incoming: EmbeddedIncoming | None = None
 
-    def begin(self, info: DomainInfo, static_records: bytes) -> None:
+    def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         """Do nothing, because start() gets the description, too."""
 
     def prepare(self, info: DomainInfo, replica: Replica) -> None:
@@ -42,7 +42,7 @@ class EmbeddedRestorer:
         """Do nothing, because the guest will run on the image itself."""
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
-        if not replica.is_whole:
+        if not replica.is_complete:
             raise StateError("the replica is not one whole epoch: it is not started")
         self.prepare(info, replica)
         assert self._incoming is not None
@@ -63,16 +63,16 @@ class EmbeddedRestorer:
         for info in self._hypervisor.domains():
             if info.uuid == left.uuid:
                 return info.domid
-        raise NothingWholeError(lost(left))
+        raise NoCompleteCheckpointError(lost(left))
 
     def status(self) -> dict[str, object]:
         return {}
 
-    def look(self, info: DomainInfo, in_memory: int) -> str:
+    def check_can_restore(self, info: DomainInfo, in_memory: int) -> str:
         """Rehearse a start, and check that this host has enough memory left for pages that are all zero in the replica:
         they take memory once the guest writes to them. Says what is wrong; "": nothing.
         """
-        if lack := self._hypervisor.lacks(""):
+        if lack := self._hypervisor.check_can_restore(""):
             return lack
         more, free = info.ram_pages * PAGE_SIZE - in_memory, available_memory()
         if in_memory and more > free:
@@ -85,7 +85,7 @@ class EmbeddedRestorer:
     def unverified(self, info: DomainInfo) -> list[str]:
         return []
 
-    def trouble(self) -> str:
+    def problem(self) -> str:
         return ""
 
     def discard(self) -> None:
@@ -93,6 +93,6 @@ class EmbeddedRestorer:
             self._incoming.discard()
             self._incoming = None
 
-    def forget(self, uuid: str) -> None:
+    def purge(self, uuid: str) -> None:
         """Undo prepare(). What an earlier process had prepared has ended with that process."""
         self.discard()

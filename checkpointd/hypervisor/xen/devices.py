@@ -26,7 +26,7 @@ from checkpointd.util.errors import UnfitError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from checkpointd.hypervisor.base import Allowances
+    from checkpointd.hypervisor.base import UnsafeOptions
     from checkpointd.net.checks import Obstacles
 
 DISK: Final = "vbd"
@@ -47,7 +47,7 @@ NO_PERSISTENT_GRANTS: Final = (
 )
 
 
-class Reader(Protocol):
+class StoreReader(Protocol):
     """The part of lib.Store that this module needs."""
 
     def read(self, path: str) -> str | None:
@@ -82,14 +82,14 @@ class Device:
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class DeviceCheck:
     """What a guest's devices mean for its protection, with one sentence for each problem."""
 
     refused: tuple[str, ...]  # why protection must not begin, and what to do
     unprotected: tuple[str, ...]  # the risks that an unsafe option allows; `status` shows them
 
 
-def devices_of(store: Reader, domid: int) -> tuple[Device, ...]:
+def devices_of(store: StoreReader, domid: int) -> tuple[Device, ...]:
     """List every device of a domain, in the order of class and number.
 
     Xenstore is read node by node, and the toolstack may remove a device meanwhile. So it is read until two readings in
@@ -98,11 +98,11 @@ def devices_of(store: Reader, domid: int) -> tuple[Device, ...]:
     now = _read_all(store, domid)
     while True:
         before, now = now, _read_all(store, domid)
-        if not changed(before, now):
+        if not device_changes(before, now):
             return now
 
 
-def _read_all(store: Reader, domid: int) -> tuple[Device, ...]:
+def _read_all(store: StoreReader, domid: int) -> tuple[Device, ...]:
     top = f"/libxl/{domid}/device"
     return tuple(
         _read(store, domid, kind, ident)
@@ -111,7 +111,7 @@ def _read_all(store: Reader, domid: int) -> tuple[Device, ...]:
     )
 
 
-def _read(store: Reader, domid: int, kind: str, ident: str) -> Device:
+def _read(store: StoreReader, domid: int, kind: str, ident: str) -> Device:
     entry = f"/libxl/{domid}/device/{kind}/{ident}"
     backend = store.read(f"{entry}/backend") or ""
     frontend = store.read(f"{entry}/frontend") or ""
@@ -151,7 +151,7 @@ def _read(store: Reader, domid: int, kind: str, ident: str) -> Device:
     return Device(kind, ident, f"{kind} {ident}")
 
 
-def judge(devices: Iterable[Device], allow: Allowances, obstacles: Obstacles | None) -> Judgement:
+def check_devices(devices: Iterable[Device], allow: UnsafeOptions, obstacles: Obstacles | None) -> DeviceCheck:
     """Judge what the devices mean for protection under these allowances. `obstacles`: None if nobody is to hold the
     guest's output, as when it is only saved. Then its networks are no problem, and no disk is taken along.
     """
@@ -163,7 +163,7 @@ def judge(devices: Iterable[Device], allow: Allowances, obstacles: Obstacles | N
                 unprotected.append(f"{device}: {problem.risk} (--unsafe-{problem.option})")
             else:
                 refused.append(f"{device}: {problem.risk}; {problem.remedy}")
-    return Judgement(tuple(refused), tuple(unprotected))
+    return DeviceCheck(tuple(refused), tuple(unprotected))
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,7 +258,7 @@ def _obstacle(vif: Device, obstacles: Obstacles) -> Obstacle | None:
     return obstacles.get(vif.interface) or obstacles.get(vif.interface + EMULATED)
 
 
-def interfaces_of(store: Reader, domid: int) -> dict[str, str]:
+def interfaces_of(store: StoreReader, domid: int) -> dict[str, str]:
     """Return the names by which a domain may send in dom0, each with the guest's MAC address. Empty: the domain has
     no network, or is gone.
 
@@ -276,22 +276,22 @@ def interfaces(devices: Iterable[Device]) -> dict[str, str]:
     return {device.interface: device.mac for device in devices if device.interface and device.mac}
 
 
-def unheld(devices: Iterable[Device], obstacles: Obstacles) -> list[Device]:
+def unbufferable(devices: Iterable[Device], obstacles: Obstacles) -> list[Device]:
     """Return the networks whose output cannot be held."""
     return [device for device in devices if device.kind == NETWORK and _obstacle(device, obstacles)]
 
 
-def refuse_or_list(devices: Iterable[Device], allow: Allowances, obstacles: Obstacles | None) -> list[str]:
+def require_supported(devices: Iterable[Device], allow: UnsafeOptions, obstacles: Obstacles | None) -> list[str]:
     """Return a sentence for each risk that the user has allowed, which `status` shows as unprotected. Raises
-    UnfitError, with every reason, if a device is not allowed. `obstacles`: see judge().
+    UnfitError, with every reason, if a device is not allowed. `obstacles`: see check_devices().
     """
-    judgement = judge(devices, allow, obstacles)
+    judgement = check_devices(devices, allow, obstacles)
     if judgement.refused:
         raise UnfitError("the guest's devices cannot be protected: " + "; and ".join(judgement.refused))
     return list(judgement.unprotected)
 
 
-def changed(before: Iterable[Device], now: Iterable[Device]) -> list[str]:
+def device_changes(before: Iterable[Device], now: Iterable[Device]) -> list[str]:
     """Say in words which devices have come and gone. Persistent grants do not count, because both ends agree on them
     only when they connect; nor does a buffer of `xl remus`.
     """

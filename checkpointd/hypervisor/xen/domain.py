@@ -12,15 +12,15 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.hypervisor.base import Allowances, Configuration, DomainInfo, EndReason
-from checkpointd.hypervisor.xen.devices import changed, devices_of, refuse_or_list, unheld
+from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, UnsafeOptions
+from checkpointd.hypervisor.xen.devices import device_changes, devices_of, require_supported, unbufferable
 from checkpointd.hypervisor.xen.disks.mirror import XenDisks
 from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M
-from checkpointd.hypervisor.xen.lib import EMULATORS, Store, check, end_of, ffi, lib
+from checkpointd.hypervisor.xen.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import WatcherHandle
 from checkpointd.hypervisor.xen.toolstack import migration_detect
-from checkpointd.hypervisor.xen.toolstack.adjust_config import room, with_room
+from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
 from checkpointd.hypervisor.xen.vifs import GuestNetwork, obstacles_for
 from checkpointd.net.null import UntouchedOutput
 from checkpointd.util import failpoints
@@ -58,10 +58,10 @@ class Throttle:
 
 
 # Bytes for the static records: both CPU policies, some 2 KiB. Xen's own tools would take less than this.
-STATIC_ROOM: Final = 1 << 20
+STATIC_RECORDS_MAX: Final = 1 << 20
 # Bytes for what a device model says that it cannot save.
-ANSWER_ROOM: Final = 1 << 13
-PAUSED_LOOK: Final = 0.5  # s; between two looks at a paused domain, because no event tells when it runs again
+QMP_REPLY_MAX: Final = 1 << 13
+PAUSED_POLL: Final = 0.5  # s; between two looks at a paused domain, because no event tells when it runs again
 # Any guest can trigger scans of the devices, by reconnecting a disk or toggling the carrier of a vif. The burst covers
 # the events of a hotplug; a flood gets one scan per interval, and delays the repair of a filter by no more than that.
 SCAN_BURST: Final = 32
@@ -88,7 +88,7 @@ class XenDomain:
         libs: Any,
         run_dir: Path,
         lock: states.DomainLock,
-        allow: Allowances,
+        allow: UnsafeOptions,
         *,
         output_limit: int | None = None,
         late: float = 0.0,
@@ -107,7 +107,7 @@ class XenDomain:
         self._untouched = UntouchedOutput()
         self._disks: XenDisks | None = None  # None: the guest has none in its epochs, or this engine only saves it
         self._ended: EndReason | None = None
-        self._trouble: str | None = None
+        self._problem: str | None = None
         self._blind: HypervisorError | None = None  # the error that ended the onlooker's thread
         self._log_on = False
         self._closed = False
@@ -120,15 +120,15 @@ class XenDomain:
         self._watcher = WatcherHandle(
             info.domid, info.uuid, run_dir, lock, untested=allow.untested, on_start=self._watched_by
         )
-        self._store = Store(libs)
-        self._note = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)  # readable once ended() or `trouble` has news
+        self._store = Xenstore(libs)
+        self._note = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)  # readable once ended() or `problem` has news
         self._stop = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)  # readable: the onlooker's thread has to end
         self._onlooker = threading.Thread(target=self._look_on, name=f"domain-{info.domid}", daemon=True)
         try:
             self._devices = devices_of(self._store, info.domid)
             # Why vifs cannot be held; None: nobody is to hold them.
             self._obstacles = None if output_limit is None else obstacles_for(info.domid, self._devices)
-            self.unsafe = refuse_or_list(self._devices, allow, self._obstacles)
+            self.unsafe = require_supported(self._devices, allow, self._obstacles)
             self._attach()
         except BaseException:
             self.close()
@@ -174,7 +174,7 @@ class XenDomain:
         self._write_state(ioreq_server=int(server[0]))
         check(lib.xen_p2m_watch(self._domain), f"domain {domid} cannot be watched for changes of its memory map")
         if self._output_limit is not None:
-            self._hold(self._output_limit, unheld(self._devices, self._obstacles or {}))
+            self._hold(self._output_limit, unbufferable(self._devices, self._obstacles or {}))
             if self._info.disks:
                 self._disks = XenDisks(self._info, self._run_dir, self._fail)
         self._onlooker.start()
@@ -184,8 +184,8 @@ class XenDomain:
         one that uses an emulated AHCI disk, to whose command list the device model writes past any dirty log.
         """
         domid = self._info.domid
-        answer = ffi.new("char[]", ANSWER_ROOM)
-        rc = lib.xen_emulator_ask(self._domain, b"query-migrate", answer, ANSWER_ROOM)
+        answer = ffi.new("char[]", QMP_REPLY_MAX)
+        rc = lib.xen_emulator_ask(self._domain, b"query-migrate", answer, QMP_REPLY_MAX)
         if not check(rc, f"the device model of domain {domid} does not say whether its state can be saved"):
             return
         reasons = json.loads(ffi.string(answer))["return"].get("blocked-reasons")
@@ -246,24 +246,24 @@ class XenDomain:
         return frozenset(int(lib.xen_domain_param(domain, index)) for index in (lib.XEN_STORE_PFN, lib.XEN_CONSOLE_PFN))
 
     @property
-    def guard(self) -> WatcherHandle:
+    def supervisor(self) -> WatcherHandle:
         return self._watcher
 
-    def configuration(self) -> Configuration:
+    def configuration(self) -> SavedConfig:
         """Return xl's configuration of the guest, changed so that it has room for all of the guest's pages."""
-        text = with_room(str(self._info.config["xl"]), self._info.ram_pages)
-        return Configuration(text, room(text))
+        text = with_memory_for(str(self._info.config["xl"]), self._info.ram_pages)
+        return SavedConfig(text, page_limit(text))
 
     def static_records(self) -> bytes:
         version = str(self._info.config["xen"]).split(".")
-        buffer = ffi.new("uint8_t[]", STATIC_ROOM)
+        buffer = ffi.new("uint8_t[]", STATIC_RECORDS_MAX)
         size = check(
-            lib.xen_static_records(self._attached(), int(version[0]), int(version[1]), buffer, STATIC_ROOM),
+            lib.xen_static_records(self._attached(), int(version[0]), int(version[1]), buffer, STATIC_RECORDS_MAX),
             f"the CPU policy of domain {self._info.domid} cannot be had",
         )
         return bytes(ffi.buffer(buffer, size))
 
-    def enable_log(self) -> None:
+    def enable_dirty_log(self) -> None:
         """Begin the dirty log. Raises HypervisorError if it is on already. Then it is somebody else's, because that of
         a dead engine was ended before.
         """
@@ -277,11 +277,11 @@ class XenDomain:
         self._log_on = True
 
     @property
-    def trouble(self) -> str | None:
+    def problem(self) -> str | None:
         """Why the guest cannot be protected any longer although it lives, such as a device that has changed. Set by
         ended() and by the thread that watches the guest; never cleared.
         """
-        return self._trouble
+        return self._problem
 
     def ended(self) -> EndReason | None:
         """Return why the guest has ended. None: it lives.
@@ -298,7 +298,7 @@ class XenDomain:
                 raise HypervisorError(f"domain {self._info.domid} is watched no more: {self._blind}") from self._blind
         return self._ended
 
-    def goes_on(self) -> bool:
+    def is_alive(self) -> bool:
         return self.ended() is None  # asks Xen each time: if the host dies, so does this process
 
     def fileno(self) -> int:
@@ -364,13 +364,13 @@ class XenDomain:
         return signs
 
     def _find_end(self) -> EndReason | None:
-        """Ask Xen and the native half whether the guest has ended or moved. Sets `trouble` if its p2m has grown."""
+        """Ask Xen and the native half whether the guest has ended or moved. Sets `problem` if its p2m has grown."""
         info = ffi.new("struct xen_dominfo *")
         rc = lib.xen_domain_state(self._libs, self._info.domid, info)
         if rc == -errno.ESRCH:
             return EndReason.DESTROYED
         check(rc, f"Xen does not describe domain {self._info.domid}")
-        reason = end_of(info.flags)
+        reason = end_reason(info.flags)
         signs = self._signs_of(self._attached())
         if reason is None and (signs.foreign or signs.thefts):
             return EndReason.MOVED
@@ -378,12 +378,12 @@ class XenDomain:
             if reason is None and migration_detect.helper_of(self._info.domid) is not None:
                 return EndReason.MOVED
             lib.xen_log_is_ours(self._attached(), signs.doubts)
-        if signs.modelless and self._trouble is None:
+        if signs.modelless and self._problem is None:
             self._fail(
                 f"the device model of domain {self._info.domid} has died, or has closed its connection: see whether "
                 "the guest still uses its devices, and begin protection anew"
             )
-        if signs.grown and self._trouble is None:
+        if signs.grown and self._problem is None:
             self._fail(
                 f"the memory map of domain {self._info.domid} has grown beyond the {self._info.nr_pfns} pages that it "
                 "had when protection began: begin protection anew"
@@ -404,7 +404,7 @@ class XenDomain:
         try:
             again, checked = False, time.monotonic()
             idle_ms = OUTPUT_CHECK * 1000 if self._network is not None else None
-            while self._stop not in (ready := dict(poll.poll(PAUSED_LOOK * 1000 if again else idle_ms))):
+            while self._stop not in (ready := dict(poll.poll(PAUSED_POLL * 1000 if again else idle_ms))):
                 fired = {token for _, token in self._store.fired()}
                 if self.ended() is not None:
                     return
@@ -419,19 +419,19 @@ class XenDomain:
             os.eventfd_write(self._note, 1)
 
     def _look_at_devices(self) -> bool:
-        """Hold the output of new vifs, look for changed devices, and set `trouble` if anything has changed. Returns
+        """Hold the output of new vifs, look for changed devices, and set `problem` if anything has changed. Returns
         True if the caller has to look again later, because the domain is paused: xl may be destroying it, for which it
         pauses the domain and takes its devices away first. Meanwhile no epoch is taken of a paused domain.
         """
         devices = devices_of(self._store, self._info.domid)
-        trouble = self._trouble_with(devices)
-        if not trouble:
+        problem = self._trouble_with(devices)
+        if not problem:
             return False
         info = ffi.new("struct xen_dominfo *")
         rc = lib.xen_domain_state(self._libs, self._info.domid, info)
         if rc < 0 or info.flags & (lib.XEN_STATE_PAUSED | lib.XEN_STATE_DYING):
             return True
-        self._fail(trouble)
+        self._fail(problem)
         return False
 
     def _trouble_with(self, devices: tuple[Device, ...]) -> str:
@@ -441,14 +441,14 @@ class XenDomain:
             if self._network is not None:
                 self._network.follow(devices)
                 bypasses = self._network.output.bypasses()
-            accepted = refuse_or_list(devices, self._allow, self._obstacles)
+            accepted = require_supported(devices, self._allow, self._obstacles)
         except HypervisorError as error:
             return str(error)
         risks = [f"output can leave before it is acknowledged: {each.why}" for each in bypasses]
         if risks and not self._allow.output:
             return f"{risks[0]}. To protect domain {self._info.domid} again, {bypasses[0].remedy}"
         self.unsafe = [*accepted, *risks]
-        news = changed(self._devices, devices)
+        news = device_changes(self._devices, devices)
         if not news:
             return ""
         return (
@@ -457,8 +457,8 @@ class XenDomain:
         )
 
     def _fail(self, why: str) -> None:
-        """Set `trouble`, and make fileno() readable so that the engine sees it."""
-        self._trouble = why
+        """Set `problem`, and make fileno() readable so that the engine sees it."""
+        self._problem = why
         os.eventfd_write(self._note, 1)
 
     def _undo(self, domain: Any, unread: int) -> list[str]:

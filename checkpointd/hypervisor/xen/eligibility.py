@@ -174,7 +174,7 @@ SMALLER_P2M: Final = "restart the guest, and find out which driver or firmware i
 
 
 @dataclass(frozen=True, slots=True)
-class Build:
+class BuildInfo:
     """How a domain is built, as far as that decides whether it can be protected."""
 
     kind: str  # "pvh", "hvm" or "pv"
@@ -195,12 +195,12 @@ class Unfit(NamedTuple):
     remedy: str
 
 
-def reasons(build: Build) -> list[Unfit]:
+def reasons(build: BuildInfo) -> list[Unfit]:
     """Return every reason why this guest cannot be protected. Empty: it can be."""
     return [reason for applies, reason in rows(build) if applies]
 
 
-def rows(build: Build) -> tuple[tuple[bool, Unfit], ...]:
+def rows(build: BuildInfo) -> tuple[tuple[bool, Unfit], ...]:
     """Return every reason that this adapter knows, each after a bool that says whether it applies to this guest."""
     return (
         (
@@ -278,7 +278,7 @@ def rows(build: Build) -> tuple[tuple[bool, Unfit], ...]:
     )
 
 
-def reconnects(drivers: Iterable[str]) -> str:
+def outdated_driver(drivers: Iterable[str]) -> str:
     """Return the name of a Windows driver that takes the end of each pause for a start on another host; "": there is
     none. `drivers`: what the guest says of its PV drivers in xenstore.
     """

@@ -12,12 +12,12 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.xen import eligibility, inspection, versions
 from checkpointd.hypervisor.xen.disks import config as specs
 from checkpointd.hypervisor.xen.domain import XenDomain
-from checkpointd.hypervisor.xen.lib import Store, check, each_domain, end_of, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.recovery import cleanup as releases
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery import unplug
-from checkpointd.hypervisor.xen.restore.domains import Domains
-from checkpointd.hypervisor.xen.restore.orphans import IncomingNotes
+from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
+from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
 from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, migration_detect, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.ha.failover_log import Activations
-    from checkpointd.hypervisor.base import Allowances
+    from checkpointd.hypervisor.base import UnsafeOptions
 
 VOLUMES: Final = "volumes"  # the field of DomainInfo.config by which the other host compares its volumes
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices
@@ -43,7 +43,7 @@ class XenHypervisor:
     process_fence = None  # a guest's host is a whole machine, which only a command of the operator's stops
     creates_volumes = False
 
-    def __init__(self, run_dir: Path, allow: Allowances) -> None:
+    def __init__(self, run_dir: Path, allow: UnsafeOptions) -> None:
         """Open Xen's libraries. Raises HypervisorError if no Xen runs here, or a release that this adapter was never
         tested on and that `allow` does not permit.
         """
@@ -51,7 +51,7 @@ class XenHypervisor:
         self._allow = allow
         self._version = versions.running()
         self._libs = open_libs(untested=allow.untested)
-        self._domains: Domains | None = None  # see _xl_domains()
+        self._domains: LocalXenDomains | None = None  # see _xl_domains()
         self._builders = threading.Semaphore(BUILDERS)  # shared by the restorers of all guests
 
     @property
@@ -69,7 +69,7 @@ class XenHypervisor:
         """Describe every domain except dom0 that has not ended. Their configurations, which only xl knows, are missing:
         find() adds them.
         """
-        store = Store(self._libs)
+        store = Xenstore(self._libs)
         try:
             return [self._describe(info, store) for info in self._list()]
         finally:
@@ -94,13 +94,13 @@ class XenHypervisor:
             f"no guest with {wanted} runs on this Xen host (guests here: {there}): create it with xl"
         )
 
-    def is_guest(self, info: DomainInfo, *, activated: bool) -> bool:
+    def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
         """Tell a guest from a copy: one that xl is bringing here or has sent away, or one that a secondary had prepared
         before it died.
         """
-        if not migration_detect.is_guest(info.name, activated=activated):
+        if not migration_detect.is_guest(info.name, promoted=promoted):
             return False
-        return activated or not IncomingNotes(self._run_dir / "xen").has_left(self._xl_domains(), info)
+        return promoted or not IncomingFiles(self._run_dir / "xen").has_left(self._xl_domains(), info)
 
     def attach(self, domid: int, *, output_limit: int | None = None) -> XenDomain:
         if domid == 0:
@@ -117,31 +117,31 @@ class XenHypervisor:
             lock.close()
             raise
 
-    def open_output(self, info: DomainInfo) -> None:
+    def unblock_output(self, info: DomainInfo) -> None:
         unplug.let_out(self._run_dir, info.domid, info.uuid)
 
     def ended(self, uuid: str) -> tuple[DomainInfo, EndReason] | None:
-        store = Store(self._libs)
+        store = Xenstore(self._libs)
         try:
             for info in self._list(ended=True):
-                found, reason = self._describe(info, store), end_of(info.flags)
+                found, reason = self._describe(info, store), end_reason(info.flags)
                 if found.uuid == uuid and reason is not None and not info.flags & lib.XEN_STATE_DYING:
                     return found, reason
         finally:
             store.close()
         return None
 
-    def settle(self, info: DomainInfo, reason: EndReason | None) -> None:
-        lifecycle.settle(info, reason, lifecycle.XlToolstack(self._libs, self._run_dir))
+    def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
+        lifecycle.handle_shutdown(info, reason, lifecycle.XlToolstack(self._libs, self._run_dir))
 
     def destroy(self, info: DomainInfo) -> None:
         self._xl_domains().destroy(info.domid, DESTROY_TIMEOUT)
 
-    def require_standby(self) -> None:
+    def require_secondary_host(self) -> None:
         requirements.require_fixed_dom0()
 
-    def lacks(self, config: str) -> str:
-        return requirements.trouble(config, self._allow.settings)
+    def check_can_restore(self, config: str) -> str:
+        return requirements.check_can_restore(config, self._allow.settings)
 
     def unverified(self, config: str) -> list[str]:
         return requirements.unverified(config)
@@ -154,7 +154,7 @@ class XenHypervisor:
         theirs = specs.parse(str(info.config.get(VOLUMES, "{}")))
         return specs.find_here(str(info.config["xl"]), theirs) if theirs else {}
 
-    def unannounced(self, config: str) -> str:
+    def check_can_announce(self, config: str) -> str:
         missing = lacking() if requirements.has_network(config) else None
         if missing:
             return f"{missing.why}; {missing.remedy}"
@@ -176,12 +176,12 @@ class XenHypervisor:
             allowed=self._allow.settings,
         )
 
-    def _xl_domains(self) -> Domains:
+    def _xl_domains(self) -> LocalXenDomains:
         """Return the Domains that the restorers of all guests share, with its one connection to xenstored. It is made
         when it is first needed.
         """
         if self._domains is None:
-            self._domains = Domains(self._libs)
+            self._domains = LocalXenDomains(self._libs)
         return self._domains
 
     # ------------------------------------------------------------ what is behind it
@@ -190,9 +190,9 @@ class XenHypervisor:
         """Yield the `struct xen_dominfo *` of each living domain except dom0. With `ended`, yield those of the domains
         that have ended instead.
         """
-        return (info for info in each_domain(self._libs) if (end_of(info.flags) is not None) == ended)
+        return (info for info in each_domain(self._libs) if (end_reason(info.flags) is not None) == ended)
 
-    def _describe(self, info: Any, store: Store) -> DomainInfo:
+    def _describe(self, info: Any, store: Xenstore) -> DomainInfo:
         domid = int(info.domain)
         nr_pfns = ffi.new("uint64_t *")
         rc = lib.xen_nr_pfns(self._libs, domid, nr_pfns)
@@ -209,7 +209,7 @@ class XenHypervisor:
         )
 
     @staticmethod
-    def _with_config(info: DomainInfo, known: xl.Configuration) -> DomainInfo:
+    def _with_config(info: DomainInfo, known: xl.XlConfig) -> DomainInfo:
         config = {**info.config, "xl": known.text, MAX_PAGES: known.max_pages}
         volumes = specs.measure_all(known.text)
         if volumes:
@@ -242,12 +242,12 @@ class XenHypervisor:
         that it cannot protect now. `late`: the guest may have suspended for a dead engine, so a suspended guest is not
         refused.
         """
-        for reason in eligibility.reasons(xl.Configuration.of(str(info.config["xl"]))):
+        for reason in eligibility.reasons(xl.XlConfig.of(str(info.config["xl"]))):
             raise UnfitError(
                 f"domain {info.domid} ({info.name}) cannot be protected: {reason.why}. To protect it, {reason.remedy}"
             )
         why = ""
-        if inspection.survey(info.domid, engine_attached=True).pod_pages:
+        if inspection.inspect_domain(info.domid, engine_attached=True).pod_pages:
             why = (
                 "parts of its memory are populated on demand, and looking at them would do it: "
                 "let memory and maxmem be equal, or wait until its balloon driver has settled"

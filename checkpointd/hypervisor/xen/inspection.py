@@ -116,7 +116,7 @@ _GUEST: Final[dict[str, tuple[Any, ...]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class HostSurvey:
+class XenHostFacts:
     """What this Xen host offers to guests: free memory and processor features."""
 
     guest_memory_free: int  # bytes
@@ -126,7 +126,7 @@ class HostSurvey:
 
 
 @dataclass(frozen=True, slots=True)
-class DomainSurvey:
+class XenDomainFacts:
     """Facts about one domain that DomainInfo does not have."""
 
     pod_pages: int  # pages that the domain was promised and has no memory for (populate on demand)
@@ -173,14 +173,14 @@ def _opened() -> Iterator[_Xen]:
         xen.ctrl.xc_interface_close(xen.handle)
 
 
-def host() -> HostSurvey:
+def inspect_host() -> XenHostFacts:
     """Survey this host. Raises HypervisorError."""
     with _opened() as xen:
         info = _Physinfo()
         if xen.ctrl.xc_physinfo(xen.handle, ctypes.byref(info)) < 0:
             raise HypervisorError(f"Xen does not describe this machine: {_reason()}")
         cpu = _policy(xen, xen.guest.xc_cpu_policy_get_system, _HVM_MAX)
-    return HostSurvey(
+    return XenHostFacts(
         max(0, info.free_pages - info.outstanding_pages) * PAGE_SIZE,
         str(versions.running()),
         cpu,
@@ -195,14 +195,14 @@ def is_pv_dom0() -> bool:
         return False  # the safe guess: it only ever asks for more memory
 
 
-def survey(domid: int, *, engine_attached: bool) -> DomainSurvey:
+def inspect_domain(domid: int, *, engine_attached: bool) -> XenDomainFacts:
     """Survey a domain. Also tries its dirty log, except while an engine is attached. Raises HypervisorError."""
     with _opened() as xen:
         total, cached, entries = (ctypes.c_uint64() for _ in range(3))
         status = xen.ctrl.xc_domain_get_pod_target(
             xen.handle, domid, ctypes.byref(total), ctypes.byref(cached), ctypes.byref(entries)
         )
-        return DomainSurvey(
+        return XenDomainFacts(
             entries.value if status >= 0 else 0,  # a PV guest has none: EINVAL
             "" if engine_attached else _log_trouble(xen, domid),
             _policy(xen, xen.guest.xc_cpu_policy_get_domain, domid),

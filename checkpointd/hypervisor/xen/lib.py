@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     Fired = list[tuple[str, str]]  # (path, token) of watches
 
-__all__ = ["EMULATORS", "Store", "check", "ffi", "lib", "open_libs"]
+__all__ = ["EMULATORS", "Xenstore", "check", "ffi", "lib", "open_libs"]
 
 EMULATORS = b"/var/run/xen"  # where libxl puts the sockets of device models
 
@@ -80,7 +80,7 @@ def open_libs(*, untested: bool = False, directory: str = "") -> Any:
         return _opened[directory]
 
 
-def _open(version: versions.Version, directory: str) -> Any:
+def _open(version: versions.XenVersion, directory: str) -> Any:
     error = ffi.new("char[512]")
     libs = lib.xen_libs_open(version.major, version.minor, directory.encode(), error, len(error))
     if libs == ffi.NULL:
@@ -114,7 +114,7 @@ def _check_layout(libs: Any) -> None:
         )
 
 
-class Store:
+class Xenstore:
     """A connection to xenstored. Any thread may call it, but only one may read which watches have fired."""
 
     def __init__(self, libs: Any) -> None:
@@ -238,7 +238,7 @@ _REASONS: Final = {
 }
 
 
-def end_of(flags: int) -> EndReason | None:
+def end_reason(flags: int) -> EndReason | None:
     """Return why a domain with these flags (`struct xen_dominfo`) has ended. None: it lives, suspended or not."""
     if flags & lib.XEN_STATE_SHUTDOWN:
         code = flags >> 16 & 0xFF

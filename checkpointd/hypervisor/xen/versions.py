@@ -17,7 +17,7 @@ _DOM0 = 1 << 11  # XENFEAT_dom0 (public/features.h)
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Version:
+class XenVersion:
     major: int
     minor: int
 
@@ -39,7 +39,7 @@ def is_dom0(sys_hypervisor: Path = SYSFS) -> bool:
         return False
 
 
-def running(sys_hypervisor: Path = SYSFS) -> Version:
+def running(sys_hypervisor: Path = SYSFS) -> XenVersion:
     """Return the release of Xen that this host runs on. Raises HypervisorError if it runs on none, or hides it."""
     try:
         kind = (sys_hypervisor / "type").read_text(encoding="ascii").strip()
@@ -50,10 +50,10 @@ def running(sys_hypervisor: Path = SYSFS) -> Version:
         ) from error
     if kind != "xen":
         raise HypervisorError(f"the hypervisor here is {kind!r}, not Xen: run checkpointd in dom0 of a Xen host")
-    return Version(*numbers)
+    return XenVersion(*numbers)
 
 
-def require_tested(version: Version, *, untested: bool) -> None:
+def require_tested(version: XenVersion, *, untested: bool) -> None:
     """Raise HypervisorError for a release that no test has run on, unless `untested` allows it."""
     if not version.tested and not untested:
         known = " and ".join(f"{major}.{minor}" for major, minor in TESTED)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from checkpointd.net.checks import Obstacles
 
 RTMGRP_LINK, RTMGRP_TC = 1, 8  # linux/rtnetlink.h: news of interfaces, and of the filters on them
-NEWS_ROOM: Final = 1 << 16  # bytes for one read of such news, whose text does not matter
+NETLINK_READ_SIZE: Final = 1 << 16  # bytes for one read of such news, whose text does not matter
 
 
 def vifs_among(domid: int, devices: Iterable[Device], present: Iterable[str]) -> list[str]:
@@ -118,7 +118,7 @@ class GuestNetwork:
     def _read_news(self) -> None:
         while True:
             try:
-                self._news.recv(NEWS_ROOM)
+                self._news.recv(NETLINK_READ_SIZE)
             except BlockingIOError:
                 return
             except OSError as error:

@@ -133,7 +133,7 @@ def test_destroyed(adapter: Adapter) -> None:
 def test_a_lost_host_hangs_nobody(adapter: Adapter, suspended: bool) -> None:
     info = adapter.guest()
     domain, table = adapter.attach(info)
-    domain.enable_log()
+    domain.enable_dirty_log()
     base = table.map(0, 16)
     if suspended:
         assert table.suspend() == 0
@@ -156,7 +156,7 @@ from pathlib import Path
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.lib import ffi
 domain = EmbeddedHypervisor("primary", Path(sys.argv[1])).attach(int(sys.argv[2]))
-domain.enable_log()
+domain.enable_dirty_log()
 table = ffi.cast("struct ck_hypervisor *", domain.table)
 assert table.map(table.domain, 512, 512, ffi.new("void **")) == 0
 assert table.suspend(table.domain, 10**10) == 0
@@ -183,7 +183,7 @@ def test_the_death_of_an_engine_leaves_the_guest_running_and_its_output_shut(
     assert toolstack.balloon_out(info, [900]) == 1
     assert toolstack.balloon_in(info, [900]) == 1  # its mapping holds nothing back any more
     domain, table = adapter.attach(info)
-    domain.enable_log()  # the dead engine's log is over
+    domain.enable_dirty_log()  # the dead engine's log is over
     assert table.harvest(PEEK) == set()
     assert domain.output.stats().held_packets == 1
     second = table.epoch()
@@ -211,6 +211,6 @@ def test_an_engine_that_dies_in_a_harvest_does_not_stop_the_guest(adapter: Adapt
         pass
     wait_step(info, toolstack.look(info).step + 100)
     domain, table = adapter.attach(info)
-    domain.enable_log()
+    domain.enable_dirty_log()
     while not table.harvest(CLEAN):
         pass

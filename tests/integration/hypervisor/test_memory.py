@@ -30,9 +30,9 @@ def test_harvest_modes(adapter: Adapter, client: socket.socket) -> None:
     send = talk(client, port)
     domain, table = adapter.attach(adapter.guest(address=f"127.0.0.1:{port}"))
     assert table.harvest_status(CLEAN) == -errno.EINVAL  # the log is off
-    domain.enable_log()
+    domain.enable_dirty_log()
     with pytest.raises(HypervisorError):
-        domain.enable_log()
+        domain.enable_dirty_log()
     assert table.harvest(CLEAN) == set()
     send("a 1 set k v")
     client.recv(2048)
@@ -56,9 +56,9 @@ def test_harvest_modes(adapter: Adapter, client: socket.socket) -> None:
 def test_what_a_harvest_refuses(adapter: Adapter) -> None:
     domain, table = adapter.attach(adapter.guest("dirty:100@100"))
     assert table.harvest_status(CLEAN) == -errno.EINVAL  # the log is off
-    domain.enable_log()
+    domain.enable_dirty_log()
     with pytest.raises(HypervisorError):
-        domain.enable_log()
+        domain.enable_dirty_log()
     assert table.harvest_status(FINAL) == -errno.EINVAL  # the guest runs
     assert table.harvest_status(CLEAN, 1000) == -errno.EINVAL  # not its size
     while not table.harvest(CLEAN):
@@ -76,7 +76,7 @@ def test_no_write_is_lost_between_clean_and_store(adapter: Adapter) -> None:
     """A copy kept up to date by the log alone, while the guest writes, ends up equal to its memory."""
     info = adapter.guest("dirty:300@100")
     domain, table = adapter.attach(info)
-    domain.enable_log()
+    domain.enable_dirty_log()
     extents = {first: min(EXTENT_PAGES, info.ram_pages - first) for first in range(0, info.ram_pages, EXTENT_PAGES)}
     bases = {first: table.map(first, count) for first, count in extents.items()}
 
@@ -109,7 +109,7 @@ def test_no_step_stores_while_a_harvest_is_under_way(adapter: Adapter) -> None:
     """The lock that CLEAN takes is the one that a step stores and marks under."""
     info = adapter.guest("dirty:100@200")
     domain, table = adapter.attach(info)
-    domain.enable_log()
+    domain.enable_dirty_log()
     header = table.map(0, 1)
     control = lib.client_control(domain._client)  # type: ignore[attr-defined]  # embedded's own
     harvested = threading.Thread(target=table.harvest, args=(CLEAN,))
@@ -131,7 +131,7 @@ def test_no_step_stores_while_a_harvest_is_under_way(adapter: Adapter) -> None:
 def test_a_stale_mapping_shows_the_old_frame_and_is_paid_for(adapter: Adapter) -> None:
     info = adapter.guest("dirty:1023@5")
     domain, table = adapter.attach(info)
-    domain.enable_log()
+    domain.enable_dirty_log()
     wait_step(info, 1023)  # every one of its pages has been written
     base = table.map(512, 512)
     out = list(range(600, 700))
@@ -160,7 +160,7 @@ def test_a_stale_mapping_shows_the_old_frame_and_is_paid_for(adapter: Adapter) -
 def test_removal_marks_clean(adapter: Adapter) -> None:
     info = adapter.guest()
     domain, table = adapter.attach(info)
-    domain.enable_log()
+    domain.enable_dirty_log()
     assert toolstack.balloon_out(info, [1000]) == 1
     assert toolstack.balloon_in(info, [1000]) == 1
     assert 1000 in table.harvest(PEEK)
@@ -178,7 +178,7 @@ def test_mappings_of_scattered_frames_show_each_its_page(adapter: Adapter) -> No
     assert toolstack.balloon_out(info, pfns) == 500
     assert toolstack.balloon_in(info, sorted(pfns)) == 500
     wait_step(info, toolstack.look(info).step + 1000)
-    domain.enable_log()
+    domain.enable_dirty_log()
     whole = [table.map(first, EXTENT_PAGES) for first in (0, EXTENT_PAGES)]
     assert table.suspend() == 0
     for first in range(0, 1024, 8):  # the same pages through other mappings

@@ -218,7 +218,7 @@ def test_a_domain_that_xl_keeps_for_the_guest_is_not_the_guest(
     monkeypatch.setattr(
         EmbeddedHypervisor,
         "is_guest",
-        lambda _, info, activated: migration_detect.is_guest(info.name, activated=activated),
+        lambda _, info, promoted: migration_detect.is_guest(info.name, promoted=promoted),
     )
     kept = replace(guest.info, domid=7, name=f"{guest.info.name}--incoming")
     monkeypatch.setattr(standby.service._hypervisor, "domains", lambda: [kept])

@@ -85,7 +85,7 @@ def test_a_pause_voids_what_is_known(pair: Pair, tmp_path: Path) -> None:
             suspend_timeout_ns=int(LIMIT * 1e9),
         )
         with closing(taker):
-            domain.enable_log()
+            domain.enable_dirty_log()
             taker.dirty.begin_anew()
             taker.known = bytearray(nr_pfns * native.DIGEST_SIZE)
             assert taker.take(0).status == 0
@@ -129,7 +129,7 @@ def test_a_guest_that_was_taken_over_is_left_to_the_other_side(pair: Pair, tmp_p
         patch.object(main, "_protect", return_value=ending),
     ):
         assert main.run_primary(options) == RefusedError.exit_code
-    hypervisor.settle.assert_not_called()
+    hypervisor.handle_shutdown.assert_not_called()
     assert records.load(uuid).owner is Side.PEER
 
 

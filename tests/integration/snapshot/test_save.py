@@ -18,7 +18,7 @@ import pytest
 
 from checkpointd import native
 from checkpointd.demo.proof import Snapshot, read_guest
-from checkpointd.hypervisor.base import PAGE_SIZE, Configuration, DomainInfo
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, SavedConfig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.kv import UdpTransport
@@ -149,7 +149,7 @@ def test_a_guest_that_has_grown_beyond_its_configuration_is_not_saved(
 ) -> None:
     """No domain could be built from the image, and the guest would be gone."""
     info = primary.guest("dirty:200@50", pages=1024)
-    monkeypatch.setattr(EmbeddedDomain, "configuration", lambda _: Configuration("{}", 100))
+    monkeypatch.setattr(EmbeddedDomain, "configuration", lambda _: SavedConfig("{}", 100))
     with pytest.raises(HypervisorError, match=r"has grown .* save it once more"):
         save(info, after=After.DESTROY)
     assert left(run_dir) == []

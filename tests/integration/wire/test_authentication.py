@@ -40,7 +40,7 @@ class Watch:
         until(rig.secondary.beats, "the good session")
         self.allowed = {rig.primary_keys.own().public}
 
-    def goes_on(self) -> None:
+    def is_alive(self) -> None:
         before = len(self.rig.secondary.beats())
         until(lambda: len(self.rig.secondary.beats()) >= before + 3, "its heartbeats")
         assert self.link.connected
@@ -95,7 +95,7 @@ def test_strangers_get_nothing(rig: Rig, caplog: pytest.LogCaptureFixture) -> No
         # One who says ZMTP and then junk, and one who says junk at once: they hear the greeting.
         for junk in (b"GET / HTTP/1.1\r\n\r\n" * 100, b"\xff" + bytes(8) + b"\x7f" + b"\xee" * 9000):
             assert len(answer_to(port, junk)) <= 64
-    watch.goes_on()
+    watch.is_alive()
     assert rig.secondary.errors == []
     assert not rig.secondary.bulk
     assert authenticator.accepted == accepted
@@ -116,11 +116,11 @@ def test_a_flood_of_half_open_connections_costs_descriptors_for_some_seconds(rig
                 end = socket.create_connection(("127.0.0.1", port))
                 opened.append(end)
                 end.sendall((b"", greeting, greeting + below, greeting + above)[number % 4])
-        watch.goes_on()
+        watch.is_alive()
         assert resident_bytes() - memory < 64 * MIB
         # The secondary closes its ends after HANDSHAKE_MS; ours are left.
         until(lambda: descriptors() <= files + len(opened), "the strangers' end")
-        watch.goes_on()
+        watch.is_alive()
         assert rig.secondary.errors == []
         assert rig.secondary.acceptor.authenticator.denied == 0
     finally:
@@ -202,7 +202,7 @@ def test_a_broken_peer_ends_nobody_elses_session(rig: Rig, tmp_path: Path, caplo
     assert {peer.key for peer, _ in rig.secondary.errors} == {keys.public}
     assert rig.secondary.acceptor.bad_frames[keys.public] == len(BROKEN)
     assert bare.poll(0) == 0  # nothing was answered
-    watch.goes_on()
+    watch.is_alive()
 
     # The same peer may begin anew on the same connection.
     bare.send_multipart(encode(HELLO, session=SESSION, term=TERM))
@@ -228,7 +228,7 @@ def test_an_oversized_message_ends_its_connection_only(rig: Rig, tmp_path: Path,
     monitor = rig.monitor(bare, zmq.EVENT_DISCONNECTED)
     bare.send(bytes(size))
     assert monitor.poll(int(LIMIT_S * 1000))
-    watch.goes_on()
+    watch.is_alive()
     assert rig.secondary.errors == []
     assert not rig.secondary.bulk
 

@@ -6,7 +6,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from checkpointd.hypervisor.base import Allowances, DomainInfo
+from checkpointd.hypervisor.base import DomainInfo, UnsafeOptions
 from checkpointd.hypervisor.xen import lib as xen
 from checkpointd.hypervisor.xen import versions
 from checkpointd.hypervisor.xen.domain import XenDomain
@@ -16,13 +16,13 @@ from tests.support.fakes.libxen import DOMID, compile_fake_xen
 
 UUID = str(uuid.UUID(bytes=bytes(0x11 * i for i in range(16))))
 NR_PFNS, RAM = 1000, 900  # pfns, and how many of them have memory
-VERSION = versions.Version(4, 17)
+VERSION = versions.XenVersion(4, 17)
 SUSPEND = 2  # Xen's shutdown reason
 NAMES = (
     *(f"libxenctrl.so.{VERSION}", f"libxenguest.so.{VERSION}", "libxenforeignmemory.so.1"),
     *("libxenevtchn.so.1", "libxendevicemodel.so.1", "libxenstore.so.4"),
 )
-NOTHING = Allowances(disk=False, output=False, untested=False)
+NOTHING = UnsafeOptions(disk=False, output=False, untested=False)
 
 
 class FakeWatcher:
@@ -37,15 +37,15 @@ class FakeWatcher:
     def start(self) -> int:
         return 1
 
-    def introduce(self, contact: object) -> None: ...
+    def set_peer(self, contact: object) -> None: ...
 
-    def entrust(self, word: object) -> None:
+    def hand_over(self, word: object) -> None:
         self.word = word
 
     def rest(self) -> None:
         self.rested_with = states.load(self._run_dir, self._domid)
 
-    def abandon(self) -> None:
+    def report_failure(self) -> None:
         self.abandoned = True
 
     def bye(self) -> None:

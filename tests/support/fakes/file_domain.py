@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from checkpointd.hypervisor.base import Contact, EndReason
+from checkpointd.hypervisor.base import EndReason, PeerEndpoint
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery import supervisor
 from checkpointd.hypervisor.xen.recovery.cleanup import Seen
@@ -124,7 +124,7 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
                 case ["contact", host, port, key, public, secret, session]:
                     endpoint = Endpoint(host, key.encode(), int(port))
                     pair = KeyPair(public.encode(), secret.encode())
-                    handle.introduce(Contact(int(session), 1, endpoint, pair))
+                    handle.set_peer(PeerEndpoint(int(session), 1, endpoint, pair))
                     say("told")
                 case ["output", name]:
                     path = state.path_of(run_dir, DOMID)
@@ -150,7 +150,7 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
                     handle.rest()
                     say("resting")
                 case ["fail"]:  # and detach, which may take long
-                    handle.abandon()
+                    handle.report_failure()
                 case ["linger"]:  # dead, as one whose mappings the kernel takes its time to take back
                     handle.rest()
                     threading.Thread(target=signal.pause).start()
@@ -160,7 +160,7 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
                     return
                 case ["bye", word]:
                     states.remove(run_dir, DOMID)
-                    handle.entrust(Retire("stopped") if word == "retire" else End(EndReason(word)))
+                    handle.hand_over(Retire("stopped") if word == "retire" else End(EndReason(word)))
                     handle.bye()
                     if output is not None:
                         output.close()

@@ -74,7 +74,7 @@ bool fake_put_grant(struct put put)
     };
     uint64_t physical = put.stack * PAGE + put.offset, in_page = PAGE - put.offset;
     size_t first = in_page < sizeof argument ? in_page : sizeof argument;
-    bool goes_on;
+    bool is_alive;
 
     memcpy(fake_page(put.stack) + put.offset, &argument, first);
     memcpy(fake_page(put.stack + 1), (uint8_t *)&argument + first, sizeof argument - first);
@@ -82,9 +82,9 @@ bool fake_put_grant(struct put put)
         .rdi = put.command, .rsi = map_for_guest(physical, put.levels, put.last),
         .cr3 = TABLES * PAGE, .cr4 = put.levels == 5 ? 1u << 12 : 0, .cs = put.is_64bit ? 1u << 9 : 0,
     };
-    goes_on = fake_ask_and_wait(0);
+    is_alive = fake_ask_and_wait(0);
     fake_registers = (struct registers){ 0 };
-    return goes_on;
+    return is_alive;
 }
 
 /* Arm a change: it happens in the call `after` calls from now. */

@@ -16,7 +16,7 @@ from checkpointd.ha.failover_log import Activations
 from checkpointd.ha.ownership import Activation, Phase
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
-from checkpointd.hypervisor.xen.restore.receiver import Limits
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
@@ -44,8 +44,8 @@ CLAIM: Any = SimpleNamespace(
 )
 # PATIENT is for tests in which nothing hangs: no limit is reached. HASTY is for those in which something does: each
 # limit is waited for, so all are short except a program's start, which may take long on a busy machine.
-PATIENT = Limits(20.0, 20.0, 20.0, 20.0, 20.0)
-HASTY = Limits(banner=20.0, domain=2.0, stall=2.0, exit=2.0, destroy=2.0)
+PATIENT = XlTimeouts(20.0, 20.0, 20.0, 20.0, 20.0)
+HASTY = XlTimeouts(banner=20.0, domain=2.0, stall=2.0, exit=2.0, destroy=2.0)
 PATIENCE = 20.0  # s; for what happens within milliseconds
 
 Pages = dict[int, bytes]
@@ -144,7 +144,7 @@ def live_and_die(folder: Path) -> None:
         restorer.resume(left)
         return
     guest = dying_guest()
-    restorer.begin(INFO, STATIC)
+    restorer.set_guest(INFO, STATIC)
     guest.run(NR_PFNS)
     for _ in range(2):
         restorer.committed(guest.replica)

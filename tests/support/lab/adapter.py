@@ -11,9 +11,9 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from checkpointd.hypervisor.base import Allowances, Domain, DomainInfo
+from checkpointd.hypervisor.base import Domain, DomainInfo, UnsafeOptions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.lib import Store, check, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.lib import Xenstore, check, ffi, lib, open_libs
 from checkpointd.stream.records import RecordType, split_records
 from tests.support.lab.guests import TSC
 from tests.support.rigs.backends import Table
@@ -33,7 +33,7 @@ class XenAdapter:
 
     def __init__(self, run_dir: Path) -> None:
         self.run_dir = run_dir
-        self.hypervisor = XenHypervisor(run_dir, Allowances(disk=False, output=False, untested=False))
+        self.hypervisor = XenHypervisor(run_dir, UnsafeOptions(disk=False, output=False, untested=False))
         self.domains: list[Domain] = []
         self.guests: list[DomainInfo] = []
         self._libs = open_libs()
@@ -58,7 +58,7 @@ class XenAdapter:
 
     def _await_boot(self, info: DomainInfo) -> None:
         """Wait until the guest says that it can be suspended (Linux, setup_shutdown_watcher)."""
-        store = Store(self._libs)
+        store = Xenstore(self._libs)
         deadline = time.monotonic() + BOOT
         while store.read(f"/local/domain/{info.domid}/control/feature-suspend") != "1":
             assert time.monotonic() < deadline, f"{info.name} does not boot"

@@ -102,9 +102,9 @@ class FakeHypervisor:
         self.lack = ""  # why no guest could be started here, as a look finds
         self.disks = disks  # the folder with the volumes
 
-    def is_guest(self, info: DomainInfo, *, activated: bool) -> bool:
+    def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
         """Go by names, as the domains may have those of xl."""
-        return migration_detect.is_guest(info.name, activated=activated)
+        return migration_detect.is_guest(info.name, promoted=promoted)
 
     def records(self, state_dir: Path) -> OwnershipStore:
         return OwnershipStore(state_dir)
@@ -119,7 +119,7 @@ class FakeHypervisor:
         """In a host of their own, which is none that they were replicated from."""
         return [replace(info, host=replace(info.host, pid=info.host.pid + 1)) for info, _, _ in self.started]
 
-    def lacks(self, config: str) -> str:
+    def check_can_restore(self, config: str) -> str:
         return self.lack
 
     def require_allowed(self, info: DomainInfo) -> None:

@@ -16,8 +16,8 @@ from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostView
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
-from checkpointd.hypervisor.xen.restore.orphans import IncomingNotes
-from checkpointd.hypervisor.xen.restore.receiver import Limits
+from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.hypervisor.xen.toolstack import migration_detect, permissions
 from checkpointd.secondary.machine import SecondaryState
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 SILENCE_NS = 500_000_000
 # Where nothing is to hang, no limit is to matter.
-PATIENT = Limits(20.0, 20.0, 20.0, 20.0, 20.0, 20.0)
+PATIENT = XlTimeouts(20.0, 20.0, 20.0, 20.0, 20.0, 20.0)
 
 
 class FakeXen:
@@ -46,10 +46,10 @@ class FakeXen:
     def restorer(self, activations: Activations) -> XlRestorer:
         return XlRestorer(FakeDomains(self._folder), self._folder / "notes", activations, limits=PATIENT)
 
-    def is_guest(self, info: DomainInfo, *, activated: bool) -> bool:
-        notes = IncomingNotes(self._folder / "notes")
-        left = not activated and notes.has_left(FakeDomains(self._folder), info)
-        return migration_detect.is_guest(info.name, activated=activated) and not left
+    def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
+        notes = IncomingFiles(self._folder / "notes")
+        left = not promoted and notes.has_left(FakeDomains(self._folder), info)
+        return migration_detect.is_guest(info.name, promoted=promoted) and not left
 
     def require_allowed(self, info: DomainInfo) -> None:
         permissions.require_allowed(str(info.config["xl"]), (), info.disks)

@@ -76,7 +76,7 @@ def test_find_unknown_or_ambiguous_guest_is_refused(host: OwnedHost) -> None:
 def test_standalone_running_guest_stores_a_later_term_before_output_opens(host: OwnedHost, hypervisor: Mock) -> None:
     host.protect()
     opened: list[Ownership] = []
-    hypervisor.domains, hypervisor.open_output = lambda: [INFO], lambda _: opened.append(host.record)
+    hypervisor.domains, hypervisor.unblock_output = lambda: [INFO], lambda _: opened.append(host.record)
     assert "unprotected" in standalone(host).result
     assert [(record.term, record.standby) for record in opened] == [(1 + LATER, None)]
 
@@ -84,11 +84,11 @@ def test_standalone_running_guest_stores_a_later_term_before_output_opens(host: 
 def test_standalone_output_that_failed_to_open_opens_on_retry(host: OwnedHost, hypervisor: Mock) -> None:
     host.protect()
     hypervisor.domains = lambda: [INFO]
-    hypervisor.open_output.side_effect = [HypervisorError("no memory"), None]
+    hypervisor.unblock_output.side_effect = [HypervisorError("no memory"), None]
     with pytest.raises(HypervisorError):
         standalone(host)
     standalone(host)
-    assert hypervisor.open_output.call_count == 2
+    assert hypervisor.unblock_output.call_count == 2
 
 
 def test_standalone_guest_with_a_primary_is_refused(host: OwnedHost, hypervisor: Mock) -> None:
@@ -96,7 +96,7 @@ def test_standalone_guest_with_a_primary_is_refused(host: OwnedHost, hypervisor:
     hypervisor.domains = lambda: [INFO]
     with DaemonLock(host.state_dir, WEB), pytest.raises(DomainBusyError):
         standalone(host)
-    assert (host.record.term, hypervisor.open_output.called) == (1, False)
+    assert (host.record.term, hypervisor.unblock_output.called) == (1, False)
 
 
 @pytest.mark.parametrize("reason", [Reason.RUNNING, Reason.REPLICA])

@@ -12,12 +12,12 @@ from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.ha.ownership import Content, Source, Volume
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, HostIdentity
-from checkpointd.hypervisor.capacity import Capacity, most_mapped
+from checkpointd.hypervisor.capacity import Capacity, mapping_limit
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.xen.devices import Device
 from checkpointd.hypervisor.xen.disks.nbd_server import RING
-from checkpointd.hypervisor.xen.eligibility import Build
+from checkpointd.hypervisor.xen.eligibility import BuildInfo
 from checkpointd.hypervisor.xen.restore import feed
 from checkpointd.net.checks import Obstacle
 from checkpointd.preflight.client import clock_ahead
@@ -52,7 +52,7 @@ INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "web", 1_044_480, 4
 BITMAPS = 2 * INFO.nr_pfns  # octets
 DIGESTS = 16 * INFO.ram_pages
 CPU = CpuPolicy((0x0183FBFF, 0x80202001), (0xD, 2, 0x80000021))
-GUEST = DomainFacts(INFO, Build("pvh"), "running", cpu=CPU)
+GUEST = DomainFacts(INFO, BuildInfo("pvh"), "running", cpu=CPU)
 HERE = Capacity(800 * MIB, 900 * MIB, "4.17", CPU)
 CHECKED = Checked(
     "0.1.0",
@@ -139,7 +139,7 @@ def test_each_item_is_told_once() -> None:
 
 @pytest.mark.parametrize(("kind", "word"), [("pv", "dirty log"), ("invented", "not known")])
 def test_types_that_cannot_be_protected_say_why(kind: str, word: str) -> None:
-    item = is_refused(with_guest(build=Build(kind)), "type", UnfitError)
+    item = is_refused(with_guest(build=BuildInfo(kind)), "type", UnfitError)
     assert word in item.text
     assert item.hint
 
@@ -192,8 +192,8 @@ def test_windows_drivers_that_take_each_epoch_for_a_failover_are_a_warning() -> 
 
 
 def test_what_the_stream_has_no_place_for_is_refused() -> None:
-    is_refused(with_guest(build=Build("pvh", nested=True)), "nested virtualization", UnfitError)
-    is_refused(with_guest(build=Build("pvh", vnuma_nodes=2)), "vNUMA", UnfitError)
+    is_refused(with_guest(build=BuildInfo("pvh", nested=True)), "nested virtualization", UnfitError)
+    is_refused(with_guest(build=BuildInfo("pvh", vnuma_nodes=2)), "vNUMA", UnfitError)
     is_refused(with_guest(pod_pages=1), "populate on demand")
 
 
@@ -206,7 +206,7 @@ def test_a_guest_that_either_host_starts_at_boot_is_a_warning() -> None:
     ("there", "verdict"), [("7.2.9", "refused"), ("7.2.22", "ok"), ("10.0.8", "ok"), ("", "unknown")]
 )
 def test_the_other_hosts_device_model_is_no_older(there: str, verdict: str) -> None:
-    here, hvm = replace(HERE, emulator="7.2.22"), replace(GUEST, build=Build("hvm"))
+    here, hvm = replace(HERE, emulator="7.2.22"), replace(GUEST, build=BuildInfo("hvm"))
     facts = replace(with_peer(emulator=there), here=here, domain=hvm)
     assert the(facts, "device model there").verdict == verdict
     assert "device model there" not in {item.name for item in judge(GOOD)}
@@ -345,7 +345,7 @@ def test_all_of_a_guest_is_kept_mapped_where_that_takes_page_tables_only(
     monkeypatch: pytest.MonkeyPatch, hypervisor: str, pv: bool, wanted: int | None, most: int
 ) -> None:
     monkeypatch.setattr("checkpointd.hypervisor.xen.inspection.is_pv_dom0", lambda: pv)
-    assert most_mapped(hypervisor, 8 << 30, wanted) == most
+    assert mapping_limit(hypervisor, 8 << 30, wanted) == most
 
 
 def test_a_large_guest_leaves_mappings_for_hypercalls(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -355,7 +355,7 @@ def test_a_large_guest_leaves_mappings_for_hypercalls(monkeypatch: pytest.Monkey
     monkeypatch.setattr("checkpointd.hypervisor.capacity._MAP_COUNT", count)
     monkeypatch.setattr("checkpointd.hypervisor.xen.inspection.is_pv_dom0", lambda: True)
     for wanted in (None, 1 << 40):
-        assert most_mapped("xen", 256 << 30, wanted) == 32765 * (2 << 20)
+        assert mapping_limit("xen", 256 << 30, wanted) == 32765 * (2 << 20)
 
 
 def test_a_guest_that_is_too_large_to_be_kept_mapped_is_a_warning() -> None:

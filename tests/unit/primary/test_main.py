@@ -66,7 +66,7 @@ class Toolstack:
     def ended(self, uuid: str) -> tuple[DomainInfo, EndReason] | None:
         return (guest("xen"), self.reason) if self.reason else None
 
-    def settle(self, info: DomainInfo, reason: EndReason) -> None:
+    def handle_shutdown(self, info: DomainInfo, reason: EndReason) -> None:
         self.settled.append((info.domid, reason))
 
 

@@ -111,13 +111,13 @@ class XenDomainOps:
 
         self._xen = xen
         self._emulator_timeout = emulator_timeout
-        self._end_of = xen.end_of
+        self._end_of = xen.end_reason
         self._watched: int | None = None  # the domain whose control/shutdown is watched
         self._writes = 0  # watch events that look() has read and _written() has not counted yet
         self._others = False  # others_ask() has seen somebody else ask that domain to suspend
         self._monitor = xen.ffi.new("struct xen_qmp *", {"fd": -1})  # of a device model that has to run on
         self._libs: Any = xen.open_libs(untested=untested)
-        self._store = xen.Store(self._libs)
+        self._store = xen.Xenstore(self._libs)
 
     def look(self, domid: int) -> Seen | None:
         # libxenstore queues watch events until they are read, and the guest can write the watched node without end.

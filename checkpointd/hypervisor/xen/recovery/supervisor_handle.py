@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from checkpointd.hypervisor.base import Contact
+    from checkpointd.hypervisor.base import PeerEndpoint
     from checkpointd.hypervisor.xen.recovery.engine_state import DomainLock
 
 log = logging.getLogger(__name__)
@@ -81,7 +81,7 @@ class WatcherHandle:
         self._on_start = on_start
         self._lock = threading.Lock()  # guards the pipe and the process that reads it
         self._process: subprocess.Popen[bytes] | None = None
-        self._contacts: list[Contact] = []
+        self._contacts: list[PeerEndpoint] = []
         self._last_word: Retire | End | None = None  # the engine's, which the secondary has not answered
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._beat, name=f"watcher-{domid}", daemon=True)
@@ -94,7 +94,7 @@ class WatcherHandle:
         self._thread.start()
         return process.pid
 
-    def introduce(self, contact: Contact) -> None:
+    def set_peer(self, contact: PeerEndpoint) -> None:
         """Tell the watcher which secondary a new session has, so that the watcher can speak to it should the engine
         die. The watcher then also speaks in the session before, because the secondary may not have heard of this one
         yet.
@@ -109,7 +109,7 @@ class WatcherHandle:
         if self._thread.ident is not None:
             self._thread.join()
 
-    def entrust(self, word: Retire | End) -> None:
+    def hand_over(self, word: Retire | End) -> None:
         """Keep the engine's last word, which the secondary has not answered, for bye() to pass on."""
         self._last_word = word
 
@@ -135,7 +135,7 @@ class WatcherHandle:
                 process.kill()
                 process.wait()
 
-    def abandon(self) -> None:
+    def report_failure(self) -> None:
         """Let the watcher tell the secondary that the engine is lost: close the pipe without "bye", which the watcher
         takes for the engine's death. Idempotent.
         """
@@ -227,7 +227,7 @@ def _line(word: dict[str, Any]) -> bytes:
     return json.dumps(word, separators=(",", ":")).encode("ascii") + b"\n"
 
 
-def _described(contact: Contact) -> dict[str, Any]:
+def _described(contact: PeerEndpoint) -> dict[str, Any]:
     """Describe a session's secondary for a "contact" line, which the watcher's dial() reads."""
     return {
         "contact": {

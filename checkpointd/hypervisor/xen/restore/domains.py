@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.devices import interfaces_of
-from checkpointd.hypervisor.xen.lib import Store, check, each_domain, ffi, lib
+from checkpointd.hypervisor.xen.lib import Xenstore, check, each_domain, ffi, lib
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 from checkpointd.util.errors import HypervisorError
 
@@ -27,7 +27,7 @@ KILL = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class DomainEntry:
     """A domain that was found on this host."""
 
     domid: int
@@ -35,7 +35,7 @@ class Found:
     paused: bool  # by a toolstack, once or several times
 
 
-class Domains:
+class LocalXenDomains:
     """Looks at this host's domains and acts on them, through Xen, xenstored and xl. Every call raises HypervisorError
     if it fails.
     """
@@ -43,15 +43,15 @@ class Domains:
     def __init__(self, libs: Any) -> None:
         """Connect to xenstored. `libs`: what lib.open_libs() returns."""
         self._libs = libs
-        self._store = Store(libs)
+        self._store = Xenstore(libs)
 
-    def all_of(self, uuid: str) -> list[Found]:
+    def all_of(self, uuid: str) -> list[DomainEntry]:
         """Return the domains with this UUID that are not dying, the oldest first. There may be several, because the
         toolstack lets anybody start another one under another name.
         """
         handle = uuids.UUID(uuid).bytes
         return [
-            Found(info.domain, self._name(info), bool(info.flags & lib.XEN_STATE_PAUSED))
+            DomainEntry(info.domain, self._name(info), bool(info.flags & lib.XEN_STATE_PAUSED))
             for info in each_domain(self._libs)
             if bytes(ffi.buffer(info.handle)) == handle and not info.flags & lib.XEN_STATE_DYING
         ]

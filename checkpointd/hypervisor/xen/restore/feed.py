@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.restore.receiver import InterruptedFeedError, Limits, XlReceiver
-from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name, with_room
+from checkpointd.hypervisor.xen.restore.receiver import InterruptedFeedError, XlReceiver, XlTimeouts
+from checkpointd.hypervisor.xen.toolstack.adjust_config import with_memory_for, with_name
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.stream.records import TYPE_SHIFT, PageType
 from checkpointd.stream.remus import RemusStream, seal
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from checkpointd.hypervisor.base import DomainInfo, Replica
-    from checkpointd.hypervisor.xen.restore.orphans import Claim
+    from checkpointd.hypervisor.xen.restore.orphans import UuidReservation
     from checkpointd.stream.records import Octets
 
 CHUNK_PAGES = 256  # in one record: 1 MiB, which is all the memory that a feed takes in this process
@@ -46,11 +46,11 @@ class Feed:
     def __init__(
         self,
         make_receive: Callable[[int], XlReceiver],
-        claim: Claim,
+        claim: UuidReservation,
         info: DomainInfo,
         static_records: bytes,
         replica: Replica,
-        limits: Limits,
+        limits: XlTimeouts,
         allowed: Sequence[str] = (),
     ) -> None:
         """Start the thread. `make_receive` makes the receiver that runs xl, and gets the descriptor that will interrupt
@@ -151,7 +151,9 @@ class Feed:
         with self._replica.lock:
             behind = native.Bitmap.from_bytes(self._replica.nr_pfns, bytes(self._replica.populated))
             self._replica.changed = native.Bitmap(self._replica.nr_pfns)
-        config = with_name(with_room(str(self._info.config["xl"]), behind.count()), self._claim.name(self._info.name))
+        config = with_name(
+            with_memory_for(str(self._info.config["xl"]), behind.count()), self._claim.name(self._info.name)
+        )
         # Admission has checked this too, but not for a replica that an earlier process has left on disk.
         require_allowed(config, self._allowed, self._info.disks)
         self.receive.start()
@@ -185,7 +187,7 @@ class Feed:
                 size += self._pages(stream, pages)
             with replica.lock:
                 assert replica.changed is not None, "set by this thread"
-                if not replica.changed and replica.is_whole:
+                if not replica.changed and replica.is_complete:
                     context, devices, epoch = replica.context, replica.devices, replica.epoch
                     break
                 behind, replica.changed = replica.changed, native.Bitmap(replica.nr_pfns)

@@ -20,7 +20,7 @@ from checkpointd.util.errors import CheckpointdError
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from checkpointd.hypervisor.xen.restore.receiver import Domains
+    from checkpointd.hypervisor.xen.restore.receiver import DomainControl
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ PATIENCE: Final = 120.0  # s; STP blocks a new port for twice the forward delay,
 CONFIRMATIONS: Final = 3  # announcements through a forwarding port, because a single frame can be lost
 
 
-def announce(domains: Domains, domid: int) -> None:
+def announce(domains: DomainControl, domid: int) -> None:
     """Begin to announce the guest that is let run as domain `domid`. Returns at once and never fails."""
     interfaces = partial(domains.interfaces, domid)
     try:

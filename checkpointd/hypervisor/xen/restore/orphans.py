@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import lost, old_guest
 from checkpointd.ha.ownership import Phase
-from checkpointd.hypervisor.base import NothingWholeError
+from checkpointd.hypervisor.base import NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.receiver import hangs, lives_here
 from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING
@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 
     from checkpointd.ha.failover_log import Activations
     from checkpointd.ha.ownership import Activation
-    from checkpointd.hypervisor.xen.restore.receiver import Domains, Found, Limits
+    from checkpointd.hypervisor.xen.restore.receiver import DomainControl, DomainEntry, XlTimeouts
     from checkpointd.util.domain import DomainInfo
 
 log = logging.getLogger(__name__)
 
 
-class IncomingNotes:
+class IncomingFiles:
     """Files that say which guests this host is taking in, and by which processes. A reboot of the host empties their
     folder.
     """
@@ -69,7 +69,7 @@ class IncomingNotes:
         """
         return self._load(uuid) is not None
 
-    def has_left(self, domains: Domains, info: DomainInfo) -> bool:
+    def has_left(self, domains: DomainControl, info: DomainInfo) -> bool:
         """Return whether this domain is what a secondary was preparing when it died. Xl has given it the guest's own
         name since, but nobody has let it run.
         """
@@ -105,10 +105,10 @@ class IncomingNotes:
         return self._directory / f"incoming-{uuid}.json"
 
 
-class Claim:
+class UuidReservation:
     """Makes sure that one guest's UUID is free on this host before xl makes a domain with it."""
 
-    def __init__(self, domains: Domains, notes: IncomingNotes, uuid: str, limits: Limits) -> None:
+    def __init__(self, domains: DomainControl, notes: IncomingFiles, uuid: str, limits: XlTimeouts) -> None:
         self._domains = domains
         self._notes = notes
         self._uuid = uuid
@@ -135,10 +135,10 @@ class Claim:
         self._notes.write(self._uuid)
         self.made = True
 
-    def _paused(self) -> Sequence[Found]:
+    def _paused(self) -> Sequence[DomainEntry]:
         return [found for found in self._domains.all_of(self._uuid) if found.paused]
 
-    def _checked(self) -> Sequence[Found]:
+    def _checked(self) -> Sequence[DomainEntry]:
         """Return the domains with the guest's UUID. Raises HypervisorError if one of them is not a paused domain of
         ours.
         """
@@ -182,7 +182,7 @@ class Claim:
             self._notes.remove(self._uuid)
 
 
-def end_builder(builder: HostIdentity, patience: float, limits: Limits) -> None:
+def end_builder(builder: HostIdentity, patience: float, limits: XlTimeouts) -> None:
     """Wait until an xl that an earlier process started is gone, and kill it after `patience` seconds. Raises
     HypervisorError if it is still there.
     """
@@ -199,7 +199,7 @@ def end_builder(builder: HostIdentity, patience: float, limits: Limits) -> None:
         watch.close()
 
 
-class CrashRecovery:
+class FailoverResumer:
     """Finishes an activation that an earlier process began. Its term is stored as ours, and the old guest was stopped.
 
     Whole epochs (invariant 2): a domain is let run only if it certainly has the whole last acked epoch. Three things
@@ -212,7 +212,9 @@ class CrashRecovery:
     disk kept the activation note from saying FINISHED, the missing incoming note shows that the guest may have run.
     """
 
-    def __init__(self, domains: Domains, notes: IncomingNotes, activations: Activations, limits: Limits) -> None:
+    def __init__(
+        self, domains: DomainControl, notes: IncomingFiles, activations: Activations, limits: XlTimeouts
+    ) -> None:
         self._domains = domains
         self._notes = notes
         self._activations = activations
@@ -234,14 +236,14 @@ class CrashRecovery:
         if found is None:
             if left.phase is Phase.FINISHED or (left.phase is Phase.SEALED and not self._notes.was_ours(left.uuid)):
                 raise HypervisorError(_was_let_go(left))
-            raise NothingWholeError(lost(left))
+            raise NoCompleteCheckpointError(lost(left))
         if not found.paused:
             self._notes.remove(left.uuid)
             log.info("%s: runs here as domain %d", left.uuid, found.domid)
             garp.announce(self._domains, found.domid)  # an earlier process may have died before it did
             return found.domid
         if not (same_boot and _is_whole(left, found)):
-            raise NothingWholeError(_uncertain(left, found))
+            raise NoCompleteCheckpointError(_uncertain(left, found))
         if not (left.paused and left.phase is Phase.FINISHED):
             self._let_go(left, found)
         return found.domid
@@ -252,7 +254,7 @@ class CrashRecovery:
         except HypervisorError as error:
             log.error("%s", error)  # a killed xl that hangs in the kernel changes nothing any more
 
-    def _let_go(self, left: Activation, found: Found) -> None:
+    def _let_go(self, left: Activation, found: DomainEntry) -> None:
         """Note that the guest may run from now on, and unpause its domain, unless it is to stay paused."""
         log.warning(
             "%s: an earlier process died while it activated epoch %d (%s): domain %d has all of it, and is let go",
@@ -278,8 +280,8 @@ class CrashRecovery:
                 )
 
 
-def _is_whole(left: Activation, found: Found) -> bool:
-    """Tell whether a paused domain certainly has the whole last acked epoch. See CrashRecovery."""
+def _is_whole(left: Activation, found: DomainEntry) -> bool:
+    """Tell whether a paused domain certainly has the whole last acked epoch. See FailoverResumer."""
     if found.domid != left.domid:
         return False
     finished = left.phase is Phase.SEALED and not found.name.endswith(INCOMING)
@@ -295,7 +297,7 @@ def _was_let_go(left: Activation) -> str:
     )
 
 
-def _uncertain(left: Activation, found: Found) -> str:
+def _uncertain(left: Activation, found: DomainEntry) -> str:
     """Say that a paused domain may lack a part of the last acked epoch, and what an operator can do with it."""
     return (
         f"{old_guest(left)}, and nobody runs {left.name}: the process died that activated epoch {left.epoch}, and "

@@ -98,7 +98,7 @@ LAST_WORDS = 1.0  # s; for the stderr of a dead xl to end, which a helper of xl'
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class XlTimeouts:
     """How long to wait for an xl that hangs, in seconds. Each limit is a part of how long an activation may take.
 
     Xl answers within milliseconds, and within ten times that on a busy host.
@@ -114,7 +114,7 @@ class Limits:
     kill: float = 5.0  # from SIGKILL to xl's end, which only a call that hangs in the kernel delays
 
 
-class Found(Protocol):
+class DomainEntry(Protocol):
     """The part of domains.Found that this package needs."""
 
     @property
@@ -125,10 +125,10 @@ class Found(Protocol):
     def paused(self) -> bool: ...
 
 
-class Domains(Protocol):
+class DomainControl(Protocol):
     """The part of domains.Domains that this package needs, so that tests can do without Xen."""
 
-    def all_of(self, uuid: str) -> Sequence[Found]: ...
+    def all_of(self, uuid: str) -> Sequence[DomainEntry]: ...
     def has_name(self, name: str) -> bool: ...
     def pause(self, domid: int) -> None: ...
     def unpause(self, domid: int) -> None: ...
@@ -155,11 +155,11 @@ class XlReceiver:
 
     def __init__(
         self,
-        domains: Domains,
+        domains: DomainControl,
         uuid: str,
         *,
         interrupt: int | None = None,
-        limits: Limits | None = None,
+        limits: XlTimeouts | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`interrupt`: a descriptor that becomes readable once the caller wants this receiver to end."""
@@ -168,7 +168,7 @@ class XlReceiver:
         self.identity: HostIdentity | None = None  # xl's, by which a later process finds it if this one dies
         self._domains = domains
         self._interrupt = interrupt
-        self._limits = limits or Limits()
+        self._limits = limits or XlTimeouts()
         self._clock = clock
         self._process: subprocess.Popen[bytes] | None = None
         self._exited = -1  # pidfd of xl
@@ -244,7 +244,7 @@ class XlReceiver:
         self._domains.pause(made[0].domid)
         self.domid = made[0].domid
 
-    def _incoming(self) -> list[Found]:
+    def _incoming(self) -> list[DomainEntry]:
         """Return the guest's domains that xl has made and not finished, be it this xl or an earlier one. Some have no
         name yet, because xl names a domain a moment after it has made it.
         """
@@ -389,7 +389,7 @@ class XlReceiver:
         self._let_go(self._process)
         return found.domid
 
-    def _held(self) -> Found | None:
+    def _held(self) -> DomainEntry | None:
         """Return the domain that hold() has paused. None: it is not here any more."""
         here = self._domains.all_of(self.uuid)
         return next((found for found in here if found.domid == self.domid), None)
@@ -504,7 +504,7 @@ class XlReceiver:
         return HypervisorError(f"xl, which was to take in {self.uuid}, {what}{said}")
 
 
-def lives_here(found: Found, uuid: str) -> str:
+def lives_here(found: DomainEntry, uuid: str) -> str:
     """Return the message that somebody else's domain with the guest's UUID is on this host."""
     return (
         f"domain {found.domid} ({found.name}) with UUID {uuid} lives here, and two of them cannot: "
@@ -512,7 +512,7 @@ def lives_here(found: Found, uuid: str) -> str:
     )
 
 
-def hangs(pid: int, limits: Limits) -> str:
+def hangs(pid: int, limits: XlTimeouts) -> str:
     """Return the message that an xl was killed and is still there."""
     return (
         f"xl (pid {pid}) is not dead {limits.kill:g} s after SIGKILL: it hangs in the kernel, and this host may have "

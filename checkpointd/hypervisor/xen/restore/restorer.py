@@ -18,8 +18,8 @@ from checkpointd.ha.ownership import Phase
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MOST_ROUNDS, Feed
-from checkpointd.hypervisor.xen.restore.orphans import Claim, CrashRecovery, IncomingNotes
-from checkpointd.hypervisor.xen.restore.receiver import LAST_WORDS, Limits, XlReceiver
+from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation
+from checkpointd.hypervisor.xen.restore.receiver import LAST_WORDS, XlReceiver, XlTimeouts
 from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, StateError
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.failover_log import Activations
     from checkpointd.ha.ownership import Activation
     from checkpointd.hypervisor.base import DomainInfo, Replica
-    from checkpointd.hypervisor.xen.restore.receiver import Domains
+    from checkpointd.hypervisor.xen.restore.receiver import DomainControl
 
 log = logging.getLogger(__name__)
 
@@ -50,19 +50,19 @@ BUILDERS = 4
 AFTER_DESTROY = 1.0
 
 
-def longest_begin(limits: Limits) -> float:
+def longest_begin(limits: XlTimeouts) -> float:
     """Return after how many seconds a new xl takes pages at the latest, even if an earlier process has left an xl and a
     domain that must go first.
     """
     return limits.kill + limits.destroy + AFTER_DESTROY + limits.banner + limits.domain
 
 
-def longest_feed(limits: Limits, memory: int, rounds: int) -> float:
+def longest_feed(limits: XlTimeouts, memory: int, rounds: int) -> float:
     """Return how many seconds xl may need to take in `rounds` times the guest's `memory` (bytes)."""
     return limits.stall + rounds * memory / APPLY_RATE
 
 
-def longest_start(limits: Limits, memory: int) -> float:
+def longest_start(limits: XlTimeouts, memory: int) -> float:
     """Return how many seconds may pass from the order to activate a guest until it runs or an error is raised, whatever
     xl does. `memory`: the guest's, in bytes.
 
@@ -91,11 +91,11 @@ class XlRestorer:
 
     def __init__(
         self,
-        domains: Domains,
+        domains: DomainControl,
         notes: Path,
         activations: Activations,
         *,
-        limits: Limits | None = None,
+        limits: XlTimeouts | None = None,
         clock: Callable[[], float] = time.monotonic,
         builders: threading.Semaphore | None = None,
         allowed: Sequence[str] = (),
@@ -105,9 +105,9 @@ class XlRestorer:
         """
         self._domains = domains
         self._allowed = allowed
-        self._notes = IncomingNotes(notes)
+        self._notes = IncomingFiles(notes)
         self._activations = activations
-        self._limits = limits or Limits()
+        self._limits = limits or XlTimeouts()
         self._clock = clock
         self._builders = builders or threading.Semaphore(BUILDERS)
         self._info: DomainInfo | None = None
@@ -118,7 +118,7 @@ class XlRestorer:
         self._last_error = ""  # of the last feed that has ended
         self.alarm = ""  # why there is no warm domain; "" from the next feed on
 
-    def begin(self, info: DomainInfo, static_records: bytes) -> None:
+    def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         if (info, static_records) != (self._info, self._static):
             self.discard()
             self._barren = 0  # xl may accept this guest though it refused the one described before
@@ -146,7 +146,7 @@ class XlRestorer:
         """Start the guest: finish the warm domain, or build one from the image if that fails. Takes longest_start() at
         most.
         """
-        if not replica.is_whole:
+        if not replica.is_complete:
             raise StateError("the replica is not one whole epoch: it is not started")
         self._activations.advance(info.uuid, Phase.FEEDING, domid=None)
         memory = max(info.ram_pages, replica.populated.count()) * PAGE_SIZE
@@ -170,7 +170,7 @@ class XlRestorer:
                 raise
 
     def resume(self, left: Activation) -> int:
-        return CrashRecovery(self._domains, self._notes, self._activations, self._limits).resume(left)
+        return FailoverResumer(self._domains, self._notes, self._activations, self._limits).resume(left)
 
     def status(self) -> dict[str, object]:
         feed = self._feed
@@ -179,19 +179,19 @@ class XlRestorer:
             "applied_epoch": feed.applied if feed else None,
             "sent_octets": feed.sent if feed else 0,
             "alarm": self.alarm or None,
-            "trouble": self.trouble() or None,
+            "trouble": self.problem() or None,
         }
 
-    def look(self, info: DomainInfo, in_memory: int) -> str:
+    def check_can_restore(self, info: DomainInfo, in_memory: int) -> str:
         """Say why xl could not start the guest here; "": it could. Xl gives the guest memory of Xen's, not of dom0's,
         so `in_memory` does not matter.
         """
-        return requirements.trouble(str(info.config["xl"]), self._allowed)
+        return requirements.check_can_restore(str(info.config["xl"]), self._allowed)
 
     def unverified(self, info: DomainInfo) -> list[str]:
         return requirements.unverified(str(info.config["xl"]))
 
-    def trouble(self) -> str:
+    def problem(self) -> str:
         feed = self._feed
         if feed is not None and feed.applied is not None:
             return ""
@@ -218,10 +218,10 @@ class XlRestorer:
         except (CheckpointdError, OSError) as error:
             self._alarm(f"an incoming domain is left behind: {error}")
 
-    def forget(self, uuid: str) -> None:
+    def purge(self, uuid: str) -> None:
         self.discard()
         try:
-            Claim(self._domains, self._notes, uuid, self._limits).give_up()
+            UuidReservation(self._domains, self._notes, uuid, self._limits).give_up()
         except (CheckpointdError, OSError) as error:
             self._alarm(f"an incoming domain is left behind: {error}")
 
@@ -237,7 +237,7 @@ class XlRestorer:
         self.alarm = ""
         return Feed(
             lambda stop: XlReceiver(self._domains, uuid, interrupt=stop, limits=self._limits),
-            Claim(self._domains, self._notes, uuid, self._limits),
+            UuidReservation(self._domains, self._notes, uuid, self._limits),
             self._info,
             self._static,
             replica,

@@ -9,7 +9,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE
 SLACK = 1024  # KiB that libxl lets a domain have beyond its target (LIBXL_MAXMEM_CONSTANT)
 
 
-def with_room(config: str, pages: int) -> str:
+def with_memory_for(config: str, pages: int) -> str:
     """Change `config`, an older JSON of libxl's, so that the guest can be built with the `pages` that it has now.
 
     Libxl gives a domain only its target (b_info.target_memkb, and SLACK). That is too little for a guest that was
@@ -38,7 +38,7 @@ def with_name(config: str, name: str) -> str:
     return json.dumps(fields, separators=(",", ":"))
 
 
-def room(config: str) -> int | None:
+def page_limit(config: str) -> int | None:
     """Return how many pages a domain may have by this configuration. None: it is not one of libxl's."""
     try:
         return (int(json.loads(config)["b_info"]["target_memkb"]) + SLACK) * 1024 // PAGE_SIZE

@@ -39,14 +39,14 @@ log = logging.getLogger(__name__)
 
 # s; xl's own process, or libvirt, acts as soon as xenstored reports the shutdown. Short, because the guest is down
 # meanwhile, and long enough for a busy dom0.
-KEEPER_LIMIT: Final = 3.0
+MONITOR_TIMEOUT: Final = 3.0
 LOOK: Final = 0.1  # s; between two looks whether somebody else acts
 # s; libxl gives up on a device's backend or script after 40 s, one after the other, and Xen frees a terabyte of guest
 # in a minute. A toolstack that takes longer hangs, or has died.
-TOOLSTACK_LIMIT: Final = 300.0
+TOOLSTACK_TIMEOUT: Final = 300.0
 
 
-class Deed(StrEnum):
+class ShutdownAction(StrEnum):
     """What to do with a domain that has shut down: destroy it, start it again, or leave it to an operator."""
 
     DESTROY = "destroy"
@@ -56,11 +56,11 @@ class Deed(StrEnum):
 
 # libxl's action_on_shutdown (libxl_types.idl), as its JSON spells it.
 _DEEDS: Final = {
-    "destroy": Deed.DESTROY,
-    "restart": Deed.RESTART,
+    "destroy": ShutdownAction.DESTROY,
+    "restart": ShutdownAction.RESTART,
     # Only libxl within xl keeps the memory for what the guest boots into (kexec): a guest that is up again is better
     # than none.
-    "soft_reset": Deed.RESTART,
+    "soft_reset": ShutdownAction.RESTART,
 }
 # What libxl does by default, which it leaves out of the JSON. Xl's own defaults, such as "restart" for on_reboot, are
 # written there.
@@ -75,24 +75,24 @@ _KEYS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class ShutdownDecision:
     """What to do with a domain that has shut down, and why."""
 
-    deed: Deed
+    deed: ShutdownAction
     why: str  # the configuration's words, such as "on_reboot=restart"
 
 
-def decide(config: str, code: int) -> Decision:
+def decide(config: str, code: int) -> ShutdownDecision:
     """Decide what to do with a domain that shut down with Xen's reason `code`. `config`: as `xl list -l` gives it."""
     key = _KEYS.get(code)
     if key is None:
-        return Decision(Deed.DESTROY, f"unknown shutdown reason {code}")  # as xl does
+        return ShutdownDecision(ShutdownAction.DESTROY, f"unknown shutdown reason {code}")  # as xl does
     action = str(json.loads(config).get(key, _DEFAULT))
-    return Decision(_DEEDS.get(action, Deed.LEAVE), f"{key}={action}")
+    return ShutdownDecision(_DEEDS.get(action, ShutdownAction.LEAVE), f"{key}={action}")
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
+class StoppedDomain:
     """A domain that has shut down and is still there."""
 
     code: int  # Xen's shutdown reason
@@ -102,7 +102,7 @@ class Left:
 class Toolstack(Protocol):
     """Looks at a domain that has ended, and acts on it. Each call raises HypervisorError if it fails."""
 
-    def left(self, domid: int, uuid: str) -> Left | None:
+    def left(self, domid: int, uuid: str) -> StoppedDomain | None:
         """Look at a domain that has shut down. None: somebody else has dealt with it."""
         ...
 
@@ -115,12 +115,12 @@ class Toolstack(Protocol):
         ...
 
 
-def settle(
+def handle_shutdown(
     info: DomainInfo,
     reason: EndReason | None,
     toolstack: Toolstack,
     *,
-    limit: float = KEEPER_LIMIT,
+    limit: float = MONITOR_TIMEOUT,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
@@ -139,7 +139,7 @@ def settle(
         return
     began = clock()
     while (left := toolstack.left(info.domid, info.uuid)) is not None:
-        if clock() - began >= (TOOLSTACK_LIMIT if left.paused else limit):
+        if clock() - began >= (TOOLSTACK_TIMEOUT if left.paused else limit):
             break
         sleep(LOOK)
     if left is None:
@@ -149,10 +149,10 @@ def settle(
         return
     decision = decide(config, left.code)
     match decision.deed:
-        case Deed.DESTROY:
+        case ShutdownAction.DESTROY:
             toolstack.destroy(info.domid)
             log.info("%s has ended: destroyed (%s), for no xl did it", who, decision.why)
-        case Deed.RESTART:
+        case ShutdownAction.RESTART:
             domid = toolstack.restart(info.domid, info.uuid, config)
             log.info(
                 "%s is domain %d now (%s), for no xl did it: nor will one look after its next end, unless it is "
@@ -161,7 +161,7 @@ def settle(
                 domid,
                 decision.why,
             )
-        case Deed.LEAVE:
+        case ShutdownAction.LEAVE:
             log.warning(
                 "%s has ended and is left as it is (%s): look at it, then `xl destroy %d`, and `xl create` if it is to "
                 "run again",
@@ -190,7 +190,7 @@ class XlToolstack:
         self._libs = libs
         self._run_dir = run_dir
 
-    def left(self, domid: int, uuid: str) -> Left | None:
+    def left(self, domid: int, uuid: str) -> StoppedDomain | None:
         info = ffi.new("struct xen_dominfo *")
         if lib.xen_domain_state(self._libs, domid, info) < 0:
             return None
@@ -200,7 +200,7 @@ class XlToolstack:
         code = int(info.flags >> 16 & 0xFF)
         if not (ours and shut_down) or code == lib.XEN_SHUTDOWN_SUSPEND:
             return None
-        return Left(code, bool(info.flags & lib.XEN_STATE_PAUSED))
+        return StoppedDomain(code, bool(info.flags & lib.XEN_STATE_PAUSED))
 
     def configuration(self, domid: int) -> str:
         # No patience: the domain was complete long ago, or is being destroyed.
@@ -237,7 +237,7 @@ class XlToolstack:
         return new
 
 
-def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_LIMIT, unit: bool | None = None) -> str:
+def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIMEOUT, unit: bool | None = None) -> str:
     """Run `command` with `text` on its input, and return what it prints. Raises HypervisorError if it fails, or takes
     longer than `limit` s.
 

@@ -21,14 +21,14 @@ AWAY: Final = "--migratedaway"
 NAMELESS: Final = "(null)"
 
 
-def is_guest(name: str, *, activated: bool) -> bool:
+def is_guest(name: str, *, promoted: bool) -> bool:
     """Tell a guest's domain by its name from one that xl is bringing here or has sent away. A guest that this host has
     activated may keep the mark of an incoming one, if another domain has the guest's own name. Raises HypervisorError
     while the domain has no name.
     """
     if name == NAMELESS:
         raise HypervisorError("xl is creating or destroying its domain")
-    return not name.endswith((AWAY,) if activated else (INCOMING, AWAY))
+    return not name.endswith((AWAY,) if promoted else (INCOMING, AWAY))
 
 
 def helper_of(domid: int, proc: Path = PROC) -> int | None:

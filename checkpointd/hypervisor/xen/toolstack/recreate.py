@@ -23,14 +23,14 @@ from checkpointd.util.errors import HypervisorError
 
 # Bytes for a libxl_domain_config. Only libxl's headers tell its size (1288 in Xen 4.17), and too much room is harmless,
 # because libxl touches only what its own release knows of.
-CONFIG_ROOM: Final = 1 << 16
+CONFIG_SIZE: Final = 1 << 16
 LEVEL_WARN: Final = 7  # XTL_WARN (xentoollog.h): below that libxl says too much
 
 
 class Libxl:
     """Calls libxl of the running release. Its complaints go to the standard error of this process."""
 
-    def __init__(self, version: versions.Version) -> None:
+    def __init__(self, version: versions.XenVersion) -> None:
         name = f"libxenlight.so.{version}"
         try:
             self._library: Any = ctypes.CDLL(name)
@@ -53,7 +53,7 @@ class Libxl:
 
     def create(self, config: str) -> int:
         """Create a whole domain, paused. Returns its domid."""
-        room = ctypes.create_string_buffer(CONFIG_ROOM)
+        room = ctypes.create_string_buffer(CONFIG_SIZE)
         domid = ctypes.c_uint32()
         self._library.libxl_domain_config_init(room)
         self._do(

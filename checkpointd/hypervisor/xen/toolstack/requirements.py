@@ -436,7 +436,7 @@ _SIZE: Final = r"-?\d+[bBkKmMgGtT]?"
 _DOM0_MEM: Final = re.compile(rf"(^| )dom0_mem=((min:|max:)?({_SIZE}|({_SIZE}\+)?\d{{1,2}}%),?)+($| )")
 
 
-def trouble(
+def check_can_restore(
     config: str, allowed: Sequence[str] = (), *, xl: str = "xl", timeout: float = commands.TIMEOUT, root: str = "/"
 ) -> str:
     """Say why the guest of this configuration could not be built here; "": it could, as far as can be tried. Xl is
@@ -450,13 +450,13 @@ def trouble(
     if absent := missing(config, root):
         return f"this host lacks what the guest's configuration names: {', '.join(absent)}; provide it here"
     try:
-        commands.ask(xl, "list", "0", timeout=timeout)
+        commands.run(xl, "list", "0", timeout=timeout)
     except HypervisorError as error:
         return str(error)
     return ""
 
 
-def emulator(root: str = "/") -> str:
+def device_model_version(root: str = "/") -> str:
     """Return the version of the device model that HVM guests get here, such as "7.2.22"; "": there is none, or it does
     not say.
     """
@@ -492,7 +492,7 @@ def require_fixed_dom0(*, xl: str = "xl", timeout: float = commands.TIMEOUT, roo
     if word in ("off", "0"):
         return
     if word not in ("on", "1") and _DOM0_MEM.search(
-        commands.ask(xl, "info", "xen_commandline", timeout=timeout).strip()
+        commands.run(xl, "info", "xen_commandline", timeout=timeout).strip()
     ):
         return
     raise UsageError(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.disks.config import is_ours
-from checkpointd.hypervisor.xen.eligibility import Build, unsupported
+from checkpointd.hypervisor.xen.eligibility import BuildInfo, unsupported
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 
 if TYPE_CHECKING:
@@ -26,19 +26,19 @@ TIMEOUT: Final = 20.0
 # s; how long to wait for a domain that is being created, such as one that has just rebooted. Xl lists its configuration
 # only once the domain is complete with disks and networks. That takes a second or so; xl allows each device 40 s.
 CREATION: Final = 60.0
-CREATION_LOOK: Final = 0.5  # s between two looks; each starts a process
+CREATION_POLL: Final = 0.5  # s between two looks; each starts a process
 _CALL_HOOKS: Final = ("vif-bridge", "vif-route", "vif-nat")  # the scripts of Xen that source vif-post.d/*.hook
 
 
 @dataclass(frozen=True, slots=True)
-class Configuration(Build):
+class XlConfig(BuildInfo):
     """A domain's configuration, as `xl list -l` gives it under "config"."""
 
     text: str = ""  # JSON
     max_pages: int = 0  # `maxmem`, in pages; 0: not given
 
     @classmethod
-    def of(cls, text: str) -> Configuration:
+    def of(cls, text: str) -> XlConfig:
         """Parse the JSON of one configuration. Raises ValueError, TypeError, KeyError or AttributeError if `text` is
         something else.
         """
@@ -59,7 +59,7 @@ class Configuration(Build):
         )
 
     @classmethod
-    def parse(cls, listing: str, domid: int) -> Configuration | None:
+    def parse(cls, listing: str, domid: int) -> XlConfig | None:
         """Find the configuration of domain `domid` in the output of `xl list -l`. None: the domain is not listed.
         Raises HypervisorError.
         """
@@ -94,7 +94,7 @@ def configuration(
     patience: float = CREATION,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
-) -> Configuration:
+) -> XlConfig:
     """Ask xl for a domain's configuration. Waits up to `patience` s for a domain that is being created, and for an xl
     that answers late because its host is busy. Each question gets at least `timeout` s.
 
@@ -102,7 +102,7 @@ def configuration(
     """
     deadline, left = clock() + patience, patience
     waits = False
-    while (found := Configuration.parse(_listing(domid, xl, max(timeout, left)), domid)) is None:
+    while (found := XlConfig.parse(_listing(domid, xl, max(timeout, left)), domid)) is None:
         left = deadline - clock()
         if left <= 0:
             raise HypervisorError(
@@ -112,21 +112,21 @@ def configuration(
         if not waits:
             log.info("domain %d is being created: waiting for its configuration", domid)
             waits = True
-        sleep(CREATION_LOOK)
+        sleep(CREATION_POLL)
     return found
 
 
 def _listing(domid: int, xl: str, timeout: float) -> str:
     """Return what `xl list -l` prints about this domain. Raises NoSuchDomainError, HypervisorError."""
     try:
-        return ask(xl, "list", "-l", str(domid), timeout=timeout)
+        return run(xl, "list", "-l", str(domid), timeout=timeout)
     except HypervisorError as error:
         if "does not exist" in str(error) or "invalid domain identifier" in str(error):
             raise NoSuchDomainError(f"there is no domain {domid}: {error}") from None
         raise
 
 
-def ask(*command: str, timeout: float) -> str:
+def run(*command: str, timeout: float) -> str:
     """Run a command of xl's, for `timeout` s at most, and return what it prints. Raises HypervisorError with what xl
     complained of.
     """

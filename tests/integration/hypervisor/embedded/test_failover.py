@@ -363,9 +363,9 @@ def test_guests_that_ask_together_share_a_rehearsal(tmp_path: Path, monkeypatch:
     ticks = SimpleNamespace(monotonic=lambda: next(clock))
     monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.time", ticks)
     with ThreadPoolExecutor(8) as pool:
-        first = pool.submit(hypervisor.lacks, "")
+        first = pool.submit(hypervisor.check_can_restore, "")
         assert began.wait(PATIENCE)
-        others = [pool.submit(hypervisor.lacks, "") for _ in range(7)]
+        others = [pool.submit(hypervisor.check_can_restore, "") for _ in range(7)]
         until(lambda: repr(clock) == "count(10)", "all of them to have asked")  # the first has looked twice
         going_on.set()
         assert first.result() == "not yet"

@@ -143,7 +143,7 @@ def test_faults_of_the_table(primary: Side) -> None:
     failpoints.arm("hv.harvest@2=fail,hv.suspend@2=fail+again,hv.map@3=kill-host")
     domain = primary.hypervisor.attach(info.domid)
     with closing(domain):
-        domain.enable_log()
+        domain.enable_dirty_log()
         table = ffi.cast("struct ck_hypervisor *", domain.table)
         bitmap = PlainBitmap(ffi, 1024)
         results = [table.harvest(table.domain, bitmap.pointer, 1) for _ in range(3)]

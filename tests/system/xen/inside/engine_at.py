@@ -10,12 +10,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from checkpointd.hypervisor.base import Allowances
+from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.lib import Store, check, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.lib import Xenstore, check, ffi, lib, open_libs
 from checkpointd.native import Bitmap
 
-ALL = Allowances(disk=True, output=True, untested=False)
+ALL = UnsafeOptions(disk=True, output=True, untested=False)
 SUSPEND_TIMEOUT = 300 * 10**9  # ns; software emulation beside other hosts is slow
 ASKED = 30 * 10**9  # ns; for so long its watcher looks whether the guest stops
 
@@ -24,12 +24,12 @@ def engine(domid: int, run_dir: Path, step: str) -> None:
     domain = XenHypervisor(run_dir, ALL).attach(domid)
     table: Any = ffi.cast("struct ck_hypervisor *", domain.table)
     if step != "attached":
-        domain.enable_log()
+        domain.enable_dirty_log()
     if step == "asked":
         # What a pause does first, without the wait that follows.
         assert domain._asked is not None
         domain._asked.memory[:] = ASKED.to_bytes(8, sys.byteorder)
-        Store(open_libs()).write(f"/local/domain/{domid}/control/shutdown", "suspend")
+        Xenstore(open_libs()).write(f"/local/domain/{domid}/control/shutdown", "suspend")
     elif step != "attached":
         check(table.suspend(table.domain, SUSPEND_TIMEOUT), "suspend")
     if step in ("harvested", "resumed"):

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from checkpointd.cli import main as cli
-from checkpointd.hypervisor.xen.lib import Store, open_libs
+from checkpointd.hypervisor.xen.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack import autostart
 from checkpointd.hypervisor.xen.toolstack import xl as commands
@@ -172,7 +172,7 @@ def test_a_read_only_disk_is_fine_without_persistent_grants(tmp_path: Path, pers
 
 def connected(domid: int) -> None:
     """Wait until the guest's disk is: only then both ends have said what they can do."""
-    store = Store(open_libs())
+    store = Xenstore(open_libs())
     try:
         top = f"/local/domain/{domid}/device/vbd"
         deadline = time.monotonic() + LIMIT

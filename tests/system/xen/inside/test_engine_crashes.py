@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.xen.lib import Store, open_libs
+from checkpointd.hypervisor.xen.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, release
 from checkpointd.util.errors import DomainBusyError
@@ -41,7 +41,7 @@ class Guest:
         found = subprocess.run(["xl", "domid", NAME], check=True, capture_output=True, text=True)
         self.domid = int(found.stdout)
         self.libs = open_libs()
-        self.store = Store(self.libs)
+        self.store = Xenstore(self.libs)
         self.ops = XenDomainOps()
         self.eventually(self.listens, "the guest's control of suspends")
         self.device_model = Path(f"{SOCKETS}/qmp-libxl-{self.domid}")

@@ -17,7 +17,7 @@ from typing import Final
 
 import pytest
 
-from checkpointd.hypervisor.xen.lib import check, end_of, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.lib import check, end_reason, ffi, lib, open_libs
 from tests.support.lab.guests import TSC
 from tests.support.rigs.backends import XTAB
 from tests.support.rigs.bare_engine import LIMIT, MIB, PAGE, Engine, Truth
@@ -61,7 +61,7 @@ def until(condition: Callable[[], bool], what: str) -> None:
 def tot_pages(domid: int) -> int:
     info = ffi.new("struct xen_dominfo *")
     check(lib.xen_domain_state(open_libs(), domid, info), "no such domain")
-    assert not end_of(info.flags), "the guest has ended: QEMU may have broken it"  # nothing is worth waiting for
+    assert not end_reason(info.flags), "the guest has ended: QEMU may have broken it"  # nothing is worth waiting for
     return int(info.tot_pages)
 
 

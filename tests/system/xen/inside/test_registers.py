@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.base import Allowances
+from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.xen import versions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.lib import Store, check, ffi, open_libs
+from checkpointd.hypervisor.xen.lib import Xenstore, check, ffi, open_libs
 
 NAME = "registers"
 LIMIT = 300.0  # s, for anything; software emulation beside other hosts is slow
@@ -95,7 +95,7 @@ def domid() -> Iterator[int]:
         ["xl", "create", "-q", "/root/pvh.cfg", f'name="{NAME}"', f'extra="{words}"'], check=True, timeout=LIMIT
     )
     found = int(subprocess.run(["xl", "domid", NAME], check=True, capture_output=True, text=True).stdout)
-    store, deadline = Store(open_libs()), time.monotonic() + LIMIT
+    store, deadline = Xenstore(open_libs()), time.monotonic() + LIMIT
     while store.read(f"/local/domain/{found}/control/feature-suspend") != "1":
         assert time.monotonic() < deadline, "it never listens"
         time.sleep(0.1)
@@ -109,7 +109,7 @@ def domid() -> Iterator[int]:
     reason="this host has no registers beyond SSE's (docs/lab.md, Registers)",
 )
 def test_a_guest_has_its_registers_beyond_sse_after_an_epoch(tmp_path: Path, domid: int) -> None:
-    domain = XenHypervisor(tmp_path, Allowances(disk=True, output=True, untested=False)).attach(domid)
+    domain = XenHypervisor(tmp_path, UnsafeOptions(disk=True, output=True, untested=False)).attach(domid)
     registers = Registers(domid)
     table: Any = ffi.cast("struct ck_hypervisor *", domain.table)
     check(table.suspend(table.domain, int(LIMIT * 1e9)), "suspend")

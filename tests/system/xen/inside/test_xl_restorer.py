@@ -19,8 +19,8 @@ from checkpointd.ha.ownership import Activation, Phase
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.lib import open_libs
-from checkpointd.hypervisor.xen.restore.domains import Domains, Found
-from checkpointd.hypervisor.xen.restore.receiver import Limits
+from checkpointd.hypervisor.xen.restore.domains import DomainEntry, LocalXenDomains
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
@@ -90,7 +90,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 class Recorded:
     """A standby's replica that takes in one recorded epoch after the other."""
 
-    def __init__(self, file: Path, notes: Path, limits: Limits | None = None) -> None:
+    def __init__(self, file: Path, notes: Path, limits: XlTimeouts | None = None) -> None:
         self._parts = self._read(file)
         self.config = ""
         self.static = b""
@@ -98,11 +98,11 @@ class Recorded:
         uuid = json.loads(self.config)["c_info"]["uuid"]
         host = HostIdentity("lab", 0, 0)
         self.info = DomainInfo(uuid, 1, NAME, NR_PFNS, 24576, "xen", host, {"xl": self.config})
-        self.domains = Domains(open_libs())
+        self.domains = LocalXenDomains(open_libs())
         self.replica = Replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY))
         self.activations = Activations(OwnershipStore(notes.parent))
         self.restorer = XlRestorer(self.domains, notes, self.activations, limits=limits)
-        self.restorer.begin(self.info, self.static)
+        self.restorer.set_guest(self.info, self.static)
         self._commit(first)
 
     def _read(self, file: Path) -> Iterator[Part]:
@@ -170,7 +170,7 @@ class Recorded:
         self.domains.close()
 
 
-def find(domains: Domains, uuid: str) -> Found | None:
+def find(domains: LocalXenDomains, uuid: str) -> DomainEntry | None:
     return next(iter(domains.all_of(uuid)), None)
 
 
@@ -197,7 +197,7 @@ def test_a_warm_activation_runs_the_guest(
 def test_an_xl_that_is_lost_is_replaced_at_the_activation(
     make: Callable[..., Recorded], record_property: Callable[[str, object], None], blow: signal.Signals
 ) -> None:
-    recorded = make(Limits(exit=10.0))
+    recorded = make(XlTimeouts(exit=10.0))
     recorded.applied()
     os.kill(recorded.xl, blow)
     record_property("activation_from_image_s", recorded.start())
@@ -209,7 +209,7 @@ def test_our_death_leaves_the_guest_paused_and_the_next_life_goes_on(
 ) -> None:
     die(recording, tmp_path, point)
     before = said()
-    domains = Domains(open_libs())
+    domains = LocalXenDomains(open_libs())
     uuid = _uuid(recording)
     if point == "xl.pages@9":
         until(lambda: find(domains, uuid) is None, "xl has not given up")
@@ -230,7 +230,7 @@ def test_our_death_leaves_the_guest_paused_and_the_next_life_goes_on(
 def test_an_activation_that_we_die_in_is_finished_by_the_next_life(recording: Path, tmp_path: Path, point: str) -> None:
     die(recording, tmp_path, point)
     before = said()
-    domains, activations = Domains(open_libs()), Activations(OwnershipStore(tmp_path))
+    domains, activations = LocalXenDomains(open_libs()), Activations(OwnershipStore(tmp_path))
     uuid = _uuid(recording)
     try:
         left = activations.load(uuid)

@@ -13,7 +13,7 @@ import pytest
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.lib import end_of, ffi, lib
+from checkpointd.hypervisor.xen.lib import end_reason, ffi, lib
 from checkpointd.hypervisor.xen.toolstack import xl
 from checkpointd.net.null import UntouchedOutput
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
@@ -54,12 +54,12 @@ def test_what_is_no_xen_is_said(tmp_path: Path, files: dict[str, str]) -> None:
 
 
 def test_an_untested_release_is_a_demand() -> None:
-    unknown = versions.Version(4, 99)
+    unknown = versions.XenVersion(4, 99)
     with pytest.raises(HypervisorError, match=r"4\.17 and 4\.20.*--unsafe-untested-xen"):
         versions.require_tested(unknown, untested=False)
     versions.require_tested(unknown, untested=True)
     for major, minor in versions.TESTED:
-        versions.require_tested(versions.Version(major, minor), untested=False)
+        versions.require_tested(versions.XenVersion(major, minor), untested=False)
 
 
 @pytest.mark.parametrize("missing", ["libxenctrl.so.4.17", "xc_interface_open"])
@@ -103,7 +103,7 @@ def test_the_configuration_is_xls_own(tmp_path: Path) -> None:
 def test_what_cannot_be_protected_is_found_in_it() -> None:
     config = json.loads(json.dumps(LISTING))
     config[0]["config"]["b_info"] |= {"vnuma_nodes": [{}, {}], "nested_hvm": "True"}
-    found = xl.Configuration.parse(json.dumps(config), 3)
+    found = xl.XlConfig.parse(json.dumps(config), 3)
     assert found is not None
     assert (found.vnuma_nodes, found.nested) == (2, True)
 
@@ -111,7 +111,7 @@ def test_what_cannot_be_protected_is_found_in_it() -> None:
 @pytest.mark.parametrize("listing", ["", '{"domid": 3}', '[{"domid": 3}]', '[{"domid": 3, "config": {}}]'])
 def test_a_description_that_is_none_is_refused(listing: str) -> None:
     with pytest.raises(HypervisorError, match="xl list -l 3"):
-        xl.Configuration.parse(listing, 3)
+        xl.XlConfig.parse(listing, 3)
 
 
 def test_a_domain_that_is_being_created_is_waited_for(tmp_path: Path) -> None:
@@ -127,7 +127,7 @@ def test_a_domain_that_is_being_created_is_waited_for(tmp_path: Path) -> None:
             (tmp_path / "complete").touch()
 
     assert xl.configuration(3, xl=program, sleep=sleep).kind == "pvh"
-    assert waits == [xl.CREATION_LOOK] * 2
+    assert waits == [xl.CREATION_POLL] * 2
 
 
 def test_a_domain_that_xl_never_knows_is_given_up(tmp_path: Path) -> None:
@@ -184,7 +184,7 @@ DYING, SHUTDOWN = lib.XEN_STATE_DYING, lib.XEN_STATE_SHUTDOWN
     ],
 )
 def test_why_a_domain_is_no_more(flags: int, end: EndReason | None) -> None:
-    assert end_of(flags) is end
+    assert end_reason(flags) is end
     info = ffi.new("struct xen_dominfo *", {"flags": flags})
     assert lib.xen_is_ended(info) == (end is not None)  # C has the same opinion
     suspended = bool(flags & SHUTDOWN) and flags >> 16 & 0xFF == lib.XEN_SHUTDOWN_SUSPEND

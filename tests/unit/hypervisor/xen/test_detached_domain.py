@@ -9,7 +9,7 @@ import pytest
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen import lib as xen
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
-from checkpointd.hypervisor.xen.restore.domains import Domains
+from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.toolstack import lifecycle, migration_detect
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.dom0 import NR_PFNS, RAM, SUSPEND, UUID, Dom0
@@ -22,10 +22,10 @@ def test_what_is_left_of_a_domain_is_what_xen_says(dom0: Dom0, tmp_path: Path) -
     ops = lifecycle.XlToolstack(dom0.libs, tmp_path)
     assert ops.left(DOMID, UUID) is None, "it lives"
     dom0.stop(1)
-    assert ops.left(DOMID, UUID) == lifecycle.Left(1, paused=False)
+    assert ops.left(DOMID, UUID) == lifecycle.StoppedDomain(1, paused=False)
     assert ops.left(DOMID, OTHER) is None, "another one has its number"
     dom0.guest.flags |= xen.lib.XEN_STATE_PAUSED
-    assert ops.left(DOMID, UUID) == lifecycle.Left(1, paused=True)
+    assert ops.left(DOMID, UUID) == lifecycle.StoppedDomain(1, paused=True)
     dom0.guest.flags |= xen.lib.XEN_STATE_DYING
     assert ops.left(DOMID, UUID) is None
 
@@ -44,7 +44,7 @@ def test_a_dead_engines_guest_ends_as_it_would_under_a_living_one(
 
 
 def test_pages_are_taken_from_an_incoming_domain(dom0: Dom0) -> None:
-    incoming = Domains(dom0.libs)
+    incoming = LocalXenDomains(dom0.libs)
     incoming.drop_pages(DOMID, [3, 5, 8])
     assert dom0.guest.tot_pages == RAM - 3
     with pytest.raises(HypervisorError, match=r"1 pages of domain 4 cannot be taken back: .* busy"):
@@ -66,7 +66,7 @@ def test_the_balloon_of_an_incoming_domain_aims_at_what_the_guest_has(
 ) -> None:
     if target is not None:
         dom0.put(f"/local/domain/{DOMID}/memory/target", target)
-    incoming = Domains(dom0.libs)
+    incoming = LocalXenDomains(dom0.libs)
     incoming.lower_target(DOMID, 900)  # 3600 KiB
     assert incoming._store.read(f"/local/domain/{DOMID}/memory/target") == left
     incoming.close()

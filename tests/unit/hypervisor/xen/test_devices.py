@@ -6,13 +6,20 @@ import re
 
 import pytest
 
-from checkpointd.hypervisor.base import Allowances
-from checkpointd.hypervisor.xen.devices import Device, changed, devices_of, interfaces_of, judge, refuse_or_list
+from checkpointd.hypervisor.base import UnsafeOptions
+from checkpointd.hypervisor.xen.devices import (
+    Device,
+    check_devices,
+    device_changes,
+    devices_of,
+    interfaces_of,
+    require_supported,
+)
 from checkpointd.net.checks import Obstacle
 from checkpointd.util.errors import HypervisorError
 
-NOTHING = Allowances(disk=False, output=False, untested=False)
-EVERYTHING = Allowances(disk=True, output=True, untested=True)
+NOTHING = UnsafeOptions(disk=False, output=False, untested=False)
+EVERYTHING = UnsafeOptions(disk=True, output=True, untested=True)
 BACKEND = "/local/domain/0/backend"
 
 
@@ -116,12 +123,12 @@ def test_a_device_that_goes_while_it_is_read_is_there_or_not() -> None:
 
 
 def test_console_is_harmless() -> None:
-    assert refuse_or_list(found(CONSOLE), NOTHING, {}) == []
+    assert require_supported(found(CONSOLE), NOTHING, {}) == []
 
 
 def test_a_writable_disk_is_refused_and_says_what_to_do() -> None:
     with pytest.raises(HypervisorError, match=r"xvda .*writable.*read-only.*--unsafe-disk"):
-        refuse_or_list(found(disk()), NOTHING, {})
+        require_supported(found(disk()), NOTHING, {})
 
 
 def served_by_us(mode: str = "w") -> dict[str, str]:
@@ -129,9 +136,9 @@ def served_by_us(mode: str = "w") -> dict[str, str]:
 
 
 def test_a_disk_of_our_script_is_no_problem_unless_the_guest_is_only_saved() -> None:
-    assert refuse_or_list(found(served_by_us()), NOTHING, {}) == []
+    assert require_supported(found(served_by_us()), NOTHING, {}) == []
     with pytest.raises(HypervisorError, match=r"not replicated.*; make it read-only, or accept"):
-        refuse_or_list(found(served_by_us()), NOTHING, None)
+        require_supported(found(served_by_us()), NOTHING, None)
 
 
 COPY = "shut the guest down, copy the disk's contents to a local volume or raw file VOLUME, "
@@ -167,7 +174,7 @@ def test_hint_for_unreplicated_disk_is_usable(
     backend = {"dev": "xvda", "type": driver, "params": params, "mode": "w"}
     if script:
         backend["script"] = f"/etc/xen/scripts/{script}"
-    (text,) = judge(found(device("vbd", "51712", backend)), NOTHING, {}).refused
+    (text,) = check_devices(found(device("vbd", "51712", backend)), NOTHING, {}).refused
     assert re.match(f"{preparation}write it .* script=block-checkpointd, target={target}'", text.partition("; ")[2])
 
 
@@ -186,18 +193,18 @@ def test_device_scan_with_guest_toggling_a_node_terminates() -> None:
 
 
 def test_a_writable_disk_that_is_allowed_is_shown_with_what_will_happen() -> None:
-    (shown,) = refuse_or_list(found(disk()), EVERYTHING, {})
+    (shown,) = require_supported(found(disk()), EVERYTHING, {})
     assert "xvda" in shown
     assert "databases may be lost at the next boot" in shown
     assert "--unsafe-disk" in shown
 
 
 def test_a_disk_is_read_only_only_if_its_backend_says_so() -> None:
-    assert refuse_or_list(found(disk("r")), NOTHING, {}) == []
+    assert require_supported(found(disk("r")), NOTHING, {}) == []
     for mode in ("w", "", "R"):
-        assert judge(found(disk(mode)), NOTHING, {}).refused, mode
+        assert check_devices(found(disk(mode)), NOTHING, {}).refused, mode
     entry = {"/libxl/4/device/vbd/51712": ""}  # and no backend at all
-    assert judge(found(entry), NOTHING, {}).refused
+    assert check_devices(found(entry), NOTHING, {}).refused
 
 
 def test_a_vif_is_known_by_its_name_in_dom0() -> None:
@@ -211,7 +218,7 @@ def test_a_vif_is_known_by_its_name_in_dom0() -> None:
 
 def test_a_vif_that_can_be_held_is_no_problem() -> None:
     for allow in (NOTHING, EVERYTHING):
-        assert refuse_or_list(found(VIF), allow, {"vif5.0": MODULE}) == []
+        assert require_supported(found(VIF), allow, {"vif5.0": MODULE}) == []
 
 
 @pytest.mark.parametrize(
@@ -221,57 +228,59 @@ def test_a_vif_that_can_be_held_is_no_problem() -> None:
 def test_a_vif_that_cannot_be_held_is_refused_or_shown(nodes: dict[str, str], why: str) -> None:
     obstacles = {"vif4.0": MODULE} if nodes is VIF else {}
     with pytest.raises(HypervisorError, match=rf"vif0 .*{why}.*--unsafe-output"):
-        refuse_or_list(found(nodes), NOTHING, obstacles)
-    (shown,) = refuse_or_list(found(nodes), Allowances(disk=False, output=True, untested=False), obstacles)
+        require_supported(found(nodes), NOTHING, obstacles)
+    (shown,) = require_supported(found(nodes), UnsafeOptions(disk=False, output=True, untested=False), obstacles)
     assert "vif0" in shown
     assert "--unsafe-output" in shown
 
 
 def test_no_vif_is_a_problem_for_one_who_holds_nothing() -> None:
-    assert refuse_or_list(found(ELSEWHERE), NOTHING, None) == []
+    assert require_supported(found(ELSEWHERE), NOTHING, None) == []
 
 
 def test_a_buffer_of_xl_remus_is_no_other_device() -> None:
-    assert changed(found(VIF), found(BUFFERED)) == []
+    assert device_changes(found(VIF), found(BUFFERED)) == []
 
 
 def test_no_allowance_stands_for_another() -> None:
     with pytest.raises(HypervisorError, match="vif0"):
-        refuse_or_list(found(ELSEWHERE), Allowances(disk=True, output=False, untested=True), {})
+        require_supported(found(ELSEWHERE), UnsafeOptions(disk=True, output=False, untested=True), {})
     with pytest.raises(HypervisorError, match="xvda"):
-        refuse_or_list(found(disk()), Allowances(disk=False, output=True, untested=True), {})
+        require_supported(found(disk()), UnsafeOptions(disk=False, output=True, untested=True), {})
 
 
 @pytest.mark.parametrize("mode", ["r", "w"])
 def test_persistent_grants_are_refused_in_any_case(mode: str) -> None:
     with pytest.raises(HypervisorError, match=r"persistent grants.*feature_persistent=0"):
-        refuse_or_list(found(disk(mode, theirs="1", ours="1")), EVERYTHING, {})
+        require_supported(found(disk(mode, theirs="1", ours="1")), EVERYTHING, {})
 
 
 @pytest.mark.parametrize(("theirs", "ours"), [("1", "0"), ("0", "1"), (None, "1"), ("1", None)])
 def test_persistent_grants_need_both_ends(theirs: str | None, ours: str | None) -> None:
-    assert refuse_or_list(found(disk("r", theirs, ours)), NOTHING, {}) == []
+    assert require_supported(found(disk("r", theirs, ours)), NOTHING, {}) == []
 
 
 @pytest.mark.parametrize("kind", ["pci", "dtdev", "vusb", "9pfs", "vtpm", "virtio", "invented"])
 def test_passthrough_and_the_unknown_are_refused_in_any_case(kind: str) -> None:
     with pytest.raises(HypervisorError, match=f"{kind} 0"):
-        refuse_or_list(found(device(kind, "0", {})), EVERYTHING, {})
+        require_supported(found(device(kind, "0", {})), EVERYTHING, {})
 
 
 def test_what_an_hvm_guest_has_for_a_person_is_in_nobodys_way() -> None:
-    assert refuse_or_list(found(device("vkbd", "0", {}), device("vfb", "0", {})), NOTHING, {}) == []
+    assert require_supported(found(device("vkbd", "0", {}), device("vfb", "0", {})), NOTHING, {}) == []
 
 
 def test_an_emulated_card_that_cannot_be_held_is_refused_with_its_vif() -> None:
     """An HVM guest sends by it until its own drivers run."""
     with pytest.raises(HypervisorError, match="somebody's filter"):
-        refuse_or_list(found(VIF), NOTHING, {"vif4.0-emu": Obstacle("somebody's filter comes first", "take it away")})
+        require_supported(
+            found(VIF), NOTHING, {"vif4.0-emu": Obstacle("somebody's filter comes first", "take it away")}
+        )
 
 
 def test_every_reason_is_told_at_once() -> None:
     with pytest.raises(HypervisorError) as refusal:
-        refuse_or_list(found(disk(), ELSEWHERE, device("pci", "0", {})), NOTHING, {})
+        require_supported(found(disk(), ELSEWHERE, device("pci", "0", {})), NOTHING, {})
     assert all(name in str(refusal.value) for name in ("xvda", "vif0", "pci 0"))
 
 
@@ -279,9 +288,9 @@ def test_a_disk_whose_backend_qemu_has_removed_is_refused_in_any_case() -> None:
     """QEMU 7.2 does that to a read-only image of an HVM guest. The guest runs, and its failover fails."""
     copy = {"dev": "sdc", "type": "qdisk", "params": "aio:/srv/boot.img", "mode": "r"}
     entry = {f"/libxl/4/device/vbd/2080/{key}": value for key, value in copy.items()}
-    (refused,) = judge(found(device("vbd", "2080", {}), entry), EVERYTHING, {}).refused
+    (refused,) = check_devices(found(device("vbd", "2080", {}), entry), EVERYTHING, {}).refused
     assert refused.startswith("sdc (qdisk:aio:/srv/boot.img): QEMU could not make a backend")
-    assert not judge(found(device("vbd", "2080", copy), entry), NOTHING, {}).refused
+    assert not check_devices(found(device("vbd", "2080", copy), entry), NOTHING, {}).refused
 
 
 def test_the_interfaces_of_a_guest_are_named_as_in_dom0() -> None:

@@ -38,7 +38,7 @@ from tests.support.fakes.xl_configs import xl_config
 from tests.support.processes import TIMEOUT, until
 
 OTHER = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
-CONFIG = xl.Configuration.of('{"c_info": {"type": "pvh"}}')
+CONFIG = xl.XlConfig.of('{"c_info": {"type": "pvh"}}')
 
 
 @pytest.fixture
@@ -76,7 +76,7 @@ def hypervisor(dom0: Dom0, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> h
     monkeypatch.setattr(versions, "running", lambda: VERSION)
     monkeypatch.setattr(hypervisors, "open_libs", lambda **_: dom0.libs)
     monkeypatch.setattr(xl, "configuration", lambda domid: CONFIG)
-    monkeypatch.setattr(inspection, "survey", lambda *_, **__: inspection.DomainSurvey(0, "", CpuPolicy()))
+    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: inspection.XenDomainFacts(0, "", CpuPolicy()))
     return hypervisors.XenHypervisor(tmp_path, NOTHING)
 
 
@@ -87,7 +87,7 @@ def test_a_domain_is_described_once_xl_has_created_it(
     dom0.guest.nr_pfns = dom0.guest.tot_pages = 1
     dom0.put(f"/local/domain/{DOMID}/name", "")
 
-    def complete(domid: int) -> xl.Configuration:
+    def complete(domid: int) -> xl.XlConfig:
         dom0.reset()
         return CONFIG
 
@@ -99,7 +99,7 @@ def test_a_domain_is_described_once_xl_has_created_it(
 def test_a_domain_that_goes_while_xl_is_asked_is_not_there(
     dom0: Dom0, hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def vanish(domid: int) -> xl.Configuration:
+    def vanish(domid: int) -> xl.XlConfig:
         dom0.guest.gone = True
         return CONFIG
 
@@ -135,7 +135,7 @@ def test_what_cannot_be_protected_is_not_attached_to(
     hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch, config: str, why: str
 ) -> None:
     """The engine refuses what `check` would have refused."""
-    known = xl.Configuration.of(config)
+    known = xl.XlConfig.of(config)
     monkeypatch.setattr(xl, "configuration", lambda domid: known)
     with pytest.raises(UnfitError, match=why):
         hypervisor.attach(DOMID)
@@ -150,11 +150,11 @@ def test_what_cannot_be_protected_is_not_attached_to(
     ],
 )
 def test_guest_with_one_gated_device_is_eligible(devices: str) -> None:
-    assert eligibility.reasons(xl.Configuration.of(f'{{"c_info": {{"type": "pvh"}}, {devices}}}')) == []
+    assert eligibility.reasons(xl.XlConfig.of(f'{{"c_info": {{"type": "pvh"}}, {devices}}}')) == []
 
 
 def test_each_reason_to_refuse_a_guest_has_an_example_and_is_documented() -> None:
-    tables = [eligibility.rows(xl.Configuration.of(config)) for config, _ in UNFIT]
+    tables = [eligibility.rows(xl.XlConfig.of(config)) for config, _ in UNFIT]
     by_reason = list(zip(*tables, strict=True))
     assert [row[0][1].why for row in by_reason if not any(applies for applies, _ in row)] == [], "not in UNFIT"
     text = (ROOT / "docs" / "xen.md").read_text(encoding="utf-8")
@@ -166,8 +166,8 @@ def test_each_reason_to_refuse_a_guest_has_an_example_and_is_documented() -> Non
 def test_a_guest_populated_on_demand_is_not_attached_to(
     hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    found = inspection.DomainSurvey(1, "", CpuPolicy())
-    monkeypatch.setattr(inspection, "survey", lambda *_, **__: found)
+    found = inspection.XenDomainFacts(1, "", CpuPolicy())
+    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: found)
     with pytest.raises(HypervisorError, match="on demand"):
         hypervisor.attach(DOMID)
 
@@ -195,7 +195,7 @@ def test_attach_with_frame_mapped_after_description_allocates_nothing(
 def test_p2m_limit_of_ballooned_guest_follows_maxmem(
     dom0: Dom0, hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    known = xl.Configuration.of('{"c_info": {"type": "pvh"}, "b_info": {"max_memkb": 67108864}}')
+    known = xl.XlConfig.of('{"c_info": {"type": "pvh"}, "b_info": {"max_memkb": 67108864}}')
     monkeypatch.setattr(xl, "configuration", lambda domid: known)
     dom0.guest.nr_pfns = (64 + 4) << 18  # 64 GiB and the largest MMIO hole
     info = hypervisor.find(domid=DOMID)
@@ -233,7 +233,7 @@ def plug(dom0: Dom0, kind: str = "vbd", ident: str = "51712") -> None:
 def trouble(attached: Attached) -> str | None:
     """The trouble with the guest, once its domain has news."""
     assert select.select([attached.domain.fileno()], [], [], TIMEOUT)[0], "nothing is told"
-    return attached.domain.trouble
+    return attached.domain.problem
 
 
 def test_persistent_grants_of_a_disk_that_connects_later_are_refused(
@@ -251,14 +251,14 @@ def test_xenstore_writes_of_guest_reach_no_watch(
     dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paths: list[str] = []
-    fired = xen.Store.fired
+    fired = xen.Xenstore.fired
 
-    def record(store: xen.Store) -> xen.Fired:
+    def record(store: xen.Xenstore) -> xen.Fired:
         events = fired(store)
         paths.extend(path for path, _ in events)
         return events
 
-    monkeypatch.setattr(xen.Store, "fired", record)
+    monkeypatch.setattr(xen.Xenstore, "fired", record)
     plug(dom0)
     attached = attach()
     for node in (f"{FRONTEND}/state", f"{FRONTEND}/feature-persistent", f"/local/domain/{DOMID}/device/junk"):
@@ -335,7 +335,7 @@ def test_a_domain_that_xl_destroys_loses_its_devices_first(dom0: Dom0, attach: C
 def test_a_paused_domain_is_looked_at_again(
     dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(domains, "PAUSED_LOOK", 0.01)
+    monkeypatch.setattr(domains, "PAUSED_POLL", 0.01)
     plug(dom0)
     attached = attach()
     dom0.guest.flags |= xen.lib.XEN_STATE_PAUSED
@@ -357,7 +357,7 @@ def left_in_order(attached: Attached) -> bool:
 
 
 def test_an_engine_that_ends_in_order_leaves_nothing(dom0: Dom0, attached: Attached) -> None:
-    attached.domain.enable_log()
+    attached.domain.enable_dirty_log()
     assert attached.suspend() == 0
     assert left_in_order(attached)
     assert attached.watcher.rested_with, "no other one was started, and noted, after the state was gone"
@@ -367,13 +367,13 @@ def test_an_engine_that_ends_in_order_leaves_nothing(dom0: Dom0, attached: Attac
 
 
 def test_a_last_word_is_left_to_the_watcher(attached: Attached) -> None:
-    attached.domain.guard.entrust(End(EndReason.MOVED))
+    attached.domain.supervisor.hand_over(End(EndReason.MOVED))
     assert left_in_order(attached)
     assert attached.watcher.word == End(EndReason.MOVED)
 
 
 def test_a_fault_is_left_to_the_watcher_to_tell_of(attached: Attached) -> None:
-    attached.domain.guard.abandon()
+    attached.domain.supervisor.report_failure()
     assert attached.watcher.abandoned, "at once: to detach may take long"
 
 
@@ -424,7 +424,7 @@ def test_an_ioreq_server_that_stays_is_left_to_the_watcher_though_the_guest_has_
 
 def test_a_log_that_somebody_else_has_begun_is_his(dom0: Dom0, attached: Attached) -> None:
     """xl migrate, while no epoch is taken and so nobody has noticed."""
-    attached.domain.enable_log()
+    attached.domain.enable_dirty_log()
     xen.lib.xen_log_off(dom0.libs, DOMID)
     xen.lib.xen_log_enable(dom0.libs, DOMID)
     ended = dom0.guest.logs_ended
@@ -487,7 +487,7 @@ def test_or_at_once_if_it_stops_while_the_next_looks_at_it(
 ) -> None:
     monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
 
-    def stops(domid: int) -> xl.Configuration:
+    def stops(domid: int) -> xl.XlConfig:
         dom0.stop(SUSPEND)
         return CONFIG
 
@@ -594,7 +594,7 @@ def test_admission_privileged_setting_needs_the_secondary_option(
     info = DomainInfo(UUID, 4, "db", 1, 1, "xen", HostIdentity("another boot", 0, 0), config, disks={"xvda": 1 << 20})
     with pytest.raises(HypervisorError, match=r"restart it: script=/opt/vif$"):
         Admission(hypervisor, in_memory=True).require(info, 0)
-    assert "script=/opt/vif" in hypervisor.lacks(config["xl"]), "`check` reports it"
+    assert "script=/opt/vif" in hypervisor.check_can_restore(config["xl"]), "`check` reports it"
     admission = Admission(
         hypervisors.XenHypervisor(tmp_path, replace(NOTHING, settings=("script=/opt/*",))), in_memory=True
     )

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.xen.eligibility import reasons, reconnects, unsupported
-from checkpointd.hypervisor.xen.toolstack.xl import Configuration
+from checkpointd.hypervisor.xen.eligibility import outdated_driver, reasons, unsupported
+from checkpointd.hypervisor.xen.toolstack.xl import XlConfig
 from tests.support import DATA
 
 SAMPLES = [json.loads(line) for line in (DATA / "xl_configurations.jsonl").read_bytes().splitlines()]
@@ -20,7 +20,7 @@ SAMPLES = [json.loads(line) for line in (DATA / "xl_configurations.jsonl").read_
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample["refused"] or "accepted")
 def test_configuration_from_real_xl_is_refused_only_if_unsupported(sample: dict[str, Any]) -> None:
-    found = [reason.why for reason in reasons(Configuration.of(json.dumps(sample["json"])))]
+    found = [reason.why for reason in reasons(XlConfig.of(json.dumps(sample["json"])))]
     if sample["refused"]:
         assert any(sample["refused"] in why for why in found), (sample["cfg"], found)
     else:
@@ -39,4 +39,4 @@ def test_setting_of_later_release_is_refused_unless_off() -> None:
 
 
 def test_driver_name_from_guest_has_no_control_characters() -> None:
-    assert reconnects(["XENBUS 8.1.0\x1b[2J\n\udcff"]) == "XENBUS 8.1.0[2J"
+    assert outdated_driver(["XENBUS 8.1.0\x1b[2J\n\udcff"]) == "XENBUS 8.1.0[2J"

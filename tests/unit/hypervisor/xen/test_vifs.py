@@ -15,7 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.hypervisor.base import Allowances, EndReason
+from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.xen.devices import Device
 from checkpointd.hypervisor.xen.vifs import vifs_among
 from checkpointd.net import state, tc
@@ -141,8 +141,8 @@ def test_a_vif_that_is_attached_is_held_from_its_first_packet(
     net.plug(net.guest, f"vif{DOMID}.1", "eth1", "00:16:3e:00:00:09")
     index = links_in(net, lambda: socket.if_nametoindex(f"vif{DOMID}.1"))
     until(lambda: links_in(net, lambda: leads_to_a_tap(index)), "a filter on the new vif")
-    until(lambda: domain.trouble, "a word to the engine")
-    assert "vif1 (bridge br0) is new" in str(domain.trouble)
+    until(lambda: domain.problem, "a word to the engine")
+    assert "vif1 (bridge br0) is new" in str(domain.problem)
     with net.guest.wire("eth1") as new, net.client.wire() as client:
         client.settimeout(TIMEOUT)
         held = domain.output.stats().held_packets
@@ -176,7 +176,7 @@ def test_what_an_hvm_guest_sends_by_its_emulated_card_is_held(
     net.plug(net.guest, card, "eth1", mac)
     index = links_in(net, lambda: socket.if_nametoindex(card))
     until(lambda: links_in(net, lambda: leads_to_a_tap(index)), "a filter on the card that came back")
-    assert domain.trouble is None
+    assert domain.problem is None
 
 
 def test_a_filter_that_others_remove_is_put_back(dom0: Dom0, attach: Callable[..., Attached], net: Network) -> None:
@@ -185,7 +185,7 @@ def test_a_filter_that_others_remove_is_put_back(dom0: Dom0, attach: Callable[..
     net.dom0.tc(f"qdisc delete dev {VIF} clsact")
     index = links_in(net, lambda: socket.if_nametoindex(VIF))
     until(lambda: links_in(net, lambda: leads_to_a_tap(index)), "the filter")
-    assert domain.trouble is None
+    assert domain.problem is None
 
 
 def put_in_front(net: Network, kind: str, interface: str = VIF) -> None:
@@ -205,21 +205,21 @@ def test_bypass_added_under_protection_ends_protection(
     domain = attach().domain
     domain.output.hold()
     put_in_front(net, kind)
-    until(lambda: domain.trouble, "the error")
-    assert "output can leave before it is acknowledged" in str(domain.trouble)
-    assert kind in str(domain.trouble).lower()
+    until(lambda: domain.problem, "the error")
+    assert "output can leave before it is acknowledged" in str(domain.problem)
+    assert kind in str(domain.problem).lower()
 
 
 def test_bypass_with_unsafe_output_is_listed_while_it_exists(
     dom0: Dom0, attach: Callable[..., Attached], net: Network
 ) -> None:
     plug(dom0, 0, vifname=VIF)
-    domain = attach(allow=Allowances(disk=False, output=True, untested=False)).domain
+    domain = attach(allow=UnsafeOptions(disk=False, output=True, untested=False)).domain
     put_in_front(net, "filter")
     until(lambda: domain.unsafe, "the risk")
     net.dom0.tc(f"filter delete dev {VIF} ingress protocol all pref 1 handle 2 bpf")
     until(lambda: not domain.unsafe, "the end of the risk")
-    assert domain.trouble is None
+    assert domain.problem is None
 
 
 @pytest.mark.parametrize("kind", ["filter", "tcx", "xdp"])
@@ -230,7 +230,7 @@ def test_program_in_front_on_the_tap_is_repaired(
     domain = attach().domain
     put_in_front(net, kind, "ck0")
     until(lambda: domain.output.stats().repairs == 1, "the repair")
-    assert domain.trouble is None
+    assert domain.problem is None
 
 
 def test_a_new_vif_that_cannot_be_held_ends_protection_and_is_shut(
@@ -241,8 +241,8 @@ def test_a_new_vif_that_cannot_be_held_ends_protection_and_is_shut(
     monkeypatch.setattr(tc, "make_tap", Mock(side_effect=OSError(errno.ENFILE, os.strerror(errno.ENFILE))))
     new = f"vif{DOMID}.1"
     net.plug(net.guest, new, "eth1", "00:16:3e:00:00:09")
-    until(lambda: domain.trouble, "a word to the engine")
-    assert os.strerror(errno.ENFILE) in str(domain.trouble)
+    until(lambda: domain.problem, "a word to the engine")
+    assert os.strerror(errno.ENFILE) in str(domain.problem)
     assert links_in(net, lambda: tc.is_held(socket.if_nametoindex(new)))
 
 
@@ -298,7 +298,7 @@ def test_a_vif_that_cannot_be_held_is_left_alone_if_the_user_wants_that(
     dom0: Dom0, attach: Callable[..., Attached], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    accepted = Allowances(disk=False, output=True, untested=False)
+    accepted = UnsafeOptions(disk=False, output=True, untested=False)
     plug(dom0, 0, vifname=VIF)
     attach(allow=accepted).domain.close()
     assert "--unsafe-output is not needed" in caplog.text

@@ -12,7 +12,7 @@ import pytest
 from checkpointd.ha.failover_log import Activations
 from checkpointd.ha.ownership import Activation, Phase
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, NothingWholeError
+from checkpointd.hypervisor.base import DomainInfo, NoCompleteCheckpointError
 from checkpointd.native import Bitmap, DigestKey
 from checkpointd.secondary.machine.events import GuestStarted, StartFailed
 from checkpointd.secondary.receive.budget import Budget
@@ -69,7 +69,7 @@ class Restorer:
         self.static = static_records
 
     def resume(self, left: Activation) -> int:
-        raise NothingWholeError("nothing is here")
+        raise NoCompleteCheckpointError("nothing is here")
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
         assert replica.state is ReplicaState.WHOLE

@@ -216,7 +216,7 @@ def test_a_disk_without_room_for_what_a_failover_adds_says_so(tmp_path: Path, mo
 
 def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     """An embedded guest lives in the memory of its replica, which has no place for pages that are zeros."""
-    able: Any = SimpleNamespace(lacks=lambda _: "")
+    able: Any = SimpleNamespace(check_can_restore=lambda _: None)
     restorer = EmbeddedRestorer(able)
     nothing: Any = None
     memory = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), image_dir=None, keeper=None)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from checkpointd.hypervisor.xen.restore.receiver import Limits
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica import Replica
@@ -37,10 +37,10 @@ def old_xl() -> Iterator[subprocess.Popen[bytes]]:
 def make(xen: FakeDomains) -> Iterator[Callable[..., XlRestorer]]:
     made: list[XlRestorer] = []
 
-    def make(limits: Limits = PATIENT, clock: Callable[[], float] = time.monotonic) -> XlRestorer:
+    def make(limits: XlTimeouts = PATIENT, clock: Callable[[], float] = time.monotonic) -> XlRestorer:
         activations = activations_in(xen.folder)
         made.append(XlRestorer(xen, xen.folder / "notes", activations, limits=limits, clock=clock))
-        made[-1].begin(INFO, STATIC)
+        made[-1].set_guest(INFO, STATIC)
         return made[-1]
 
     yield make

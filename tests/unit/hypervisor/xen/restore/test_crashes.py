@@ -15,8 +15,8 @@ import pytest
 
 from checkpointd.ha.ownership import Activation, Phase
 from checkpointd.hypervisor.xen.restore import orphans
-from checkpointd.hypervisor.xen.restore.orphans import Claim, IncomingNotes
-from checkpointd.hypervisor.xen.restore.receiver import Limits
+from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify
@@ -112,7 +112,7 @@ def test_what_a_dead_life_left_goes_when_protection_ends(
     restorer = make()
     restorer.discard()
     assert xen.get(UUID) is not None, "it may be all that is left of the guest"
-    restorer.forget(UUID)
+    restorer.purge(UUID)
     assert xen.get(UUID) is None
     assert not list((xen.folder / "notes").iterdir())
 
@@ -123,7 +123,7 @@ def test_and_no_guest_that_was_migrated_here_or_is_used(
 ) -> None:
     restorer._notes.write(UUID, None, 3)
     xen.put(UUID, domid=domid, name="guest--incoming", pauses=pauses)
-    restorer.forget(UUID)
+    restorer.purge(UUID)
     assert xen.get(UUID) is not None
     assert not list((xen.folder / "notes").iterdir())
 
@@ -132,7 +132,7 @@ def test_one_that_may_be_ours_is_left_with_its_note(xen: FakeDomains, restorer: 
     """A process died before it had noted the domain. The guest's next replica uses the note to make way for itself."""
     restorer._notes.write(UUID)
     xen.put(UUID, domid=3, name="guest", pauses=1)
-    restorer.forget(UUID)
+    restorer.purge(UUID)
     assert xen.get(UUID) is not None
     assert restorer._notes.was_ours(UUID)
 
@@ -157,16 +157,16 @@ class LetRun:
 
 def test_what_somebody_lets_run_meanwhile_is_not_destroyed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The log told him to, if it is good enough."""
-    notes = IncomingNotes(tmp_path)
+    notes = IncomingFiles(tmp_path)
     notes.write(UUID)
     domains: Any = LetRun()
     with pytest.raises(HypervisorError, match=r"domain 4 .* lives here"):
-        Claim(domains, notes, UUID, Limits()).make_way()
+        UuidReservation(domains, notes, UUID, XlTimeouts()).make_way()
 
     notes.write(UUID, identify(), 3)
     domains = LetRun()
     monkeypatch.setattr(orphans, "end_builder", lambda *_: domains.let_run())  # which takes its time
-    Claim(domains, notes, UUID, Limits()).give_up()
+    UuidReservation(domains, notes, UUID, XlTimeouts()).give_up()
     assert len(domains.here) == 2
 
 

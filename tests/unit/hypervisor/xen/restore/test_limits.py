@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.hypervisor.xen.restore import domains as xen_domains
-from checkpointd.hypervisor.xen.restore.receiver import Limits, XlReceiver
+from checkpointd.hypervisor.xen.restore.receiver import XlReceiver, XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import AFTER_DESTROY, RESTART, XlRestorer, longest_start
 from checkpointd.util.errors import HypervisorError
 from tests.support import ROOT
@@ -31,7 +31,7 @@ def test_the_documented_limit_of_an_activation_is_the_computed_one() -> None:
         r"\*\*(\d+) s and (\d+) s for each GiB\s+of the guest's memory\*\*", DOCUMENT.read_text(encoding="utf-8")
     )
     assert found
-    limits = Limits()
+    limits = XlTimeouts()
     fixed, each = longest_start(limits, 0), longest_start(limits, GIB) - longest_start(limits, 0)
     assert (int(found[1]), int(found[2])) == (-int(-fixed // 1), -int(-each // 1))
     assert AFTER_DESTROY == xen_domains.KILL
@@ -109,7 +109,7 @@ def test_an_xl_that_hangs_in_the_kernel_is_told_and_its_domain_destroyed_all_the
 def test_a_destruction_has_its_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str, says: str) -> None:
     script(tmp_path / "xl", body)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    domains = xen_domains.Domains.__new__(xen_domains.Domains)  # of the toolstack's half only
+    domains = xen_domains.LocalXenDomains.__new__(xen_domains.LocalXenDomains)  # of the toolstack's half only
     limit = 0.3 if "600" in body else 20.0
     if not says:
         domains.destroy(7, limit)
@@ -136,21 +136,21 @@ def test_a_feed_that_fails_again_and_again_is_a_trouble_until_one_works(
     restorer = make(PATIENT, clock)
     xen.order("fail", "Xen refuses the CPU policy")
     fails(xen, guest, restorer, clock)
-    assert restorer.trouble() == "", "once may be a passing want"
+    assert restorer.problem() == "", "once may be a passing want"
     guest.run()
     restorer.committed(guest.replica)
-    assert restorer.trouble() == ""
+    assert restorer.problem() == ""
     fails(xen, guest, restorer, clock)
     for _ in range(2):  # also once its end was taken note of
-        assert "no epoch in 2 tries" in restorer.trouble()
-        assert "Xen refuses the CPU policy" in restorer.trouble()
-        assert restorer.status()["trouble"] == restorer.trouble()
+        assert "no epoch in 2 tries" in restorer.problem()
+        assert "Xen refuses the CPU policy" in restorer.problem()
+        assert restorer.status()["trouble"] == restorer.problem()
         guest.run()
         restorer.committed(guest.replica)
     (xen.folder / "orders" / "fail").unlink()
     clock.now += RESTART
     warm_up(restorer, guest)
-    assert restorer.trouble() == ""
+    assert restorer.problem() == ""
     assert restorer.status()["trouble"] is None
 
 
@@ -170,7 +170,7 @@ def test_feeds_that_die_later_are_no_trouble(xen: FakeDomains, guest: Guest, mak
         (xen.folder / "orders" / "die-at-epoch").unlink()
         guest.run()
         restorer.committed(guest.replica)
-        assert restorer.trouble() == ""
+        assert restorer.problem() == ""
 
 
 def test_another_description_is_another_matter(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
@@ -180,9 +180,9 @@ def test_another_description_is_another_matter(xen: FakeDomains, guest: Guest, m
     for _ in range(2):
         fails(xen, guest, restorer, clock)
         restorer.committed(guest.replica)  # its end is taken note of
-    assert restorer.trouble()
-    restorer.begin(INFO, b"another")
-    assert restorer.trouble() == ""
+    assert restorer.problem()
+    restorer.set_guest(INFO, b"another")
+    assert restorer.problem() == ""
 
 
 def test_a_host_that_lacks_the_guests_disk_says_so(make: Callable[..., XlRestorer], tmp_path: Path) -> None:
@@ -190,9 +190,9 @@ def test_a_host_that_lacks_the_guests_disk_says_so(make: Callable[..., XlRestore
     config = f'{{"c_info":{{"type":"pvh"}},"disks":[{{"pdev_path":"{disk}"}}]}}'
     info = replace(INFO, config={"xl": config})
     restorer = make()
-    assert f"lacks what the guest's configuration names: {disk}" in restorer.look(info, 0)
+    assert f"lacks what the guest's configuration names: {disk}" in restorer.check_can_restore(info, 0)
     disk.touch()
-    assert str(disk) not in restorer.look(info, 0)
+    assert str(disk) not in restorer.check_can_restore(info, 0)
 
 
 def test_restorer_setting_not_allowed_never_reaches_xl(
@@ -200,7 +200,7 @@ def test_restorer_setting_not_allowed_never_reaches_xl(
 ) -> None:
     info = replace(INFO, config={"xl": f'{{"c_info":{{"uuid":"{UUID}"}},"nics":[{{"script":"/tmp/x"}}]}}'})
     restorer = make()
-    restorer.begin(info, STATIC)
+    restorer.set_guest(info, STATIC)
     guest.run()
     assert restorer.unverified(info) == ["hotplug script /tmp/x connects vif 0"]
     with pytest.raises(HypervisorError, match="script=/tmp/x"):

@@ -73,7 +73,7 @@ def test_a_guest_that_was_made_smaller_stays_as_small(
     """xl gives it the target of when the session began, and its balloon would take all that again."""
     begun = replace(INFO, config={**INFO.config, "xl": ROOMY})
     restorer = make()
-    restorer.begin(begun, STATIC)
+    restorer.set_guest(begun, STATIC)
     guest.run(300)
     if warm:
         restorer.committed(guest.replica)
@@ -95,9 +95,9 @@ def test_discard_leaves_no_domain(xen: FakeDomains, guest: Guest, restorer: XlRe
 
 def test_another_description_begins_anew(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
     warm_up(restorer, guest)
-    restorer.begin(INFO, STATIC)
+    restorer.set_guest(INFO, STATIC)
     assert xen.get(UUID) is not None, "the same description keeps it"
-    restorer.begin(INFO, STATIC + record(RecordType.STATIC_DATA_END))
+    restorer.set_guest(INFO, STATIC + record(RecordType.STATIC_DATA_END))
     assert xen.get(UUID) is None
 
 

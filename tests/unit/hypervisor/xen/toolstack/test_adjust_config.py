@@ -11,8 +11,8 @@ import pytest
 
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.restore.feed import Feed
-from checkpointd.hypervisor.xen.restore.receiver import InterruptedFeedError, Limits
-from checkpointd.hypervisor.xen.toolstack.adjust_config import room, with_room
+from checkpointd.hypervisor.xen.restore.receiver import InterruptedFeedError, XlTimeouts
+from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
 from checkpointd.native import Bitmap
 from checkpointd.stream.records import DomainType, RecordType
 from checkpointd.stream.writer import headers, record
@@ -39,22 +39,22 @@ def config(**build: object) -> str:
 )
 def test_a_guest_that_was_ballooned_up_can_be_built(target: int, maximum: int, mib: int, becomes: int) -> None:
     before = config(max_memkb=maximum << 10, target_memkb=target << 10, type="pvh")
-    after = with_room(before, mib * MIB)
+    after = with_memory_for(before, mib * MIB)
     assert json.loads(after)["b_info"]["target_memkb"] == becomes << 10
     assert json.loads(after)["b_info"]["max_memkb"] == maximum << 10
-    assert room(after) == (becomes + 1) * MIB
+    assert page_limit(after) == (becomes + 1) * MIB
 
 
 def test_a_domid_of_its_own_is_not_demanded_here() -> None:
     """A guest that came by `xl migrate -D` has one."""
     before = json.loads(config(max_memkb=400, target_memkb=400))
     before["c_info"]["domid"] = 7
-    assert json.loads(with_room(json.dumps(before), 1))["c_info"] == {"uuid": UUID}
+    assert json.loads(with_memory_for(json.dumps(before), 1))["c_info"] == {"uuid": UUID}
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"b_info":{}}', '{"b_info":7}', config(target_memkb="much")])
 def test_what_is_no_configuration_is_left_to_xl(text: str) -> None:
-    assert with_room(text, 1000) == text
+    assert with_memory_for(text, 1000) == text
 
 
 def test_a_feed_begins_with_it() -> None:
@@ -78,7 +78,7 @@ def test_a_feed_begins_with_it() -> None:
     text = config(max_memkb=4000, target_memkb=400)
     info = DomainInfo(UUID, 4, "shop", 1000, 100, "xen", HostIdentity("b", 0, 0), {"xl": text})
     receive: Any = Receive()
-    feed = Feed(lambda _: receive, CLAIM, info, STATIC, replica, Limits())
+    feed = Feed(lambda _: receive, CLAIM, info, STATIC, replica, XlTimeouts())
     feed._thread.join()
     feed.close()
     assert feed.error is None

@@ -20,18 +20,18 @@ def lacking(config: object, root: Path) -> list[str]:
 
 
 def test_emulator_installed_returns_its_version(tmp_path: Path) -> None:
-    assert requirements.emulator(str(tmp_path)) == ""
+    assert requirements.device_model_version(str(tmp_path)) == ""
     (tmp_path / "usr/libexec").mkdir(parents=True)
     script(tmp_path / "usr/libexec/xen-qemu-system-i386", "echo 'QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)'")
-    assert requirements.emulator(str(tmp_path)) == "7.2.22"
+    assert requirements.device_model_version(str(tmp_path)) == "7.2.22"
 
 
 def test_readiness_device_model_not_allowed_is_not_executed(tmp_path: Path) -> None:
     script(tmp_path / "qemu", f"touch {tmp_path}/executed")
     config = json.dumps({"c_info": {"type": "hvm"}, "b_info": {"device_model": "/qemu"}})
-    assert "device_model_override=/qemu" in requirements.trouble(config, root=str(tmp_path))
+    assert "device_model_override=/qemu" in requirements.check_can_restore(config, root=str(tmp_path))
     assert not (tmp_path / "executed").exists()
-    assert "allow-guest-settings" not in requirements.trouble(
+    assert "allow-guest-settings" not in requirements.check_can_restore(
         config, ["device_model_override=/qemu"], root=str(tmp_path)
     )
     assert (tmp_path / "executed").exists()
@@ -95,12 +95,12 @@ def test_an_xl_that_does_not_answer_is_no_verdict(tmp_path: Path) -> None:
 
 def test_a_toolstack_that_is_gone_is_told_before_a_failover(tmp_path: Path) -> None:
     xl, root = tmp_path / "xl", str(tmp_path)
-    assert "cannot run xl" in requirements.trouble("{}", xl=str(xl), root=root)
+    assert "cannot run xl" in requirements.check_can_restore("{}", xl=str(xl), root=root)
     script(xl, "echo 'libxenlight.so.4.17: cannot open shared object file' >&2; exit 127")
-    assert "libxenlight.so.4.17" in requirements.trouble("{}", xl=str(xl), root=root)
+    assert "libxenlight.so.4.17" in requirements.check_can_restore("{}", xl=str(xl), root=root)
     script(xl, "[ \"$*\" = 'list 0' ]")
-    assert requirements.trouble("{}", xl=str(xl), root=root) == ""
-    assert "/boot/guest" in requirements.trouble(json.dumps(CONFIG), xl=str(xl), root=root)
+    assert requirements.check_can_restore("{}", xl=str(xl), root=root) == ""
+    assert "/boot/guest" in requirements.check_can_restore(json.dumps(CONFIG), xl=str(xl), root=root)
 
 
 @pytest.mark.parametrize(("config", "has"), [('{"nics": [{"devid": 0}]}', True), ('{"nics": []}', False), ("{", False)])

@@ -14,8 +14,8 @@ import pytest
 from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.xen.lib import ffi, lib
 from checkpointd.hypervisor.xen.toolstack import lifecycle, recreate
-from checkpointd.hypervisor.xen.toolstack.lifecycle import Deed, decide, settle
-from checkpointd.hypervisor.xen.versions import Version
+from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, decide, handle_shutdown
+from checkpointd.hypervisor.xen.versions import XenVersion
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity
 from tests.support.fakes.scripts import script
@@ -30,21 +30,21 @@ POWEROFF, REBOOT, CRASH = (lib.XEN_SHUTDOWN_POWEROFF, lib.XEN_SHUTDOWN_REBOOT, l
 @pytest.mark.parametrize(
     ("code", "config", "deed"),
     [
-        (POWEROFF, {}, Deed.DESTROY),  # libxl leaves its default out
-        (POWEROFF, {"on_poweroff": "preserve"}, Deed.LEAVE),
-        (POWEROFF, {"on_reboot": "restart"}, Deed.DESTROY),
-        (REBOOT, {"on_reboot": "restart"}, Deed.RESTART),
-        (REBOOT, {}, Deed.DESTROY),
-        (REBOOT, {"on_reboot": "restart_rename"}, Deed.LEAVE),
-        (CRASH, {"on_crash": "restart", "on_watchdog": "destroy"}, Deed.RESTART),
-        (CRASH, {"on_crash": "coredump_restart"}, Deed.LEAVE),
-        (lib.XEN_SHUTDOWN_WATCHDOG, {"on_crash": "preserve", "on_watchdog": "restart"}, Deed.RESTART),
-        (lib.XEN_SHUTDOWN_SOFT_RESET, {"on_soft_reset": "soft_reset"}, Deed.RESTART),
-        (CRASH, {"on_crash": "of a later libxl"}, Deed.LEAVE),
-        (200, {"on_crash": "restart"}, Deed.DESTROY),  # a reason of the guest's own making
+        (POWEROFF, {}, ShutdownAction.DESTROY),  # libxl leaves its default out
+        (POWEROFF, {"on_poweroff": "preserve"}, ShutdownAction.LEAVE),
+        (POWEROFF, {"on_reboot": "restart"}, ShutdownAction.DESTROY),
+        (REBOOT, {"on_reboot": "restart"}, ShutdownAction.RESTART),
+        (REBOOT, {}, ShutdownAction.DESTROY),
+        (REBOOT, {"on_reboot": "restart_rename"}, ShutdownAction.LEAVE),
+        (CRASH, {"on_crash": "restart", "on_watchdog": "destroy"}, ShutdownAction.RESTART),
+        (CRASH, {"on_crash": "coredump_restart"}, ShutdownAction.LEAVE),
+        (lib.XEN_SHUTDOWN_WATCHDOG, {"on_crash": "preserve", "on_watchdog": "restart"}, ShutdownAction.RESTART),
+        (lib.XEN_SHUTDOWN_SOFT_RESET, {"on_soft_reset": "soft_reset"}, ShutdownAction.RESTART),
+        (CRASH, {"on_crash": "of a later libxl"}, ShutdownAction.LEAVE),
+        (200, {"on_crash": "restart"}, ShutdownAction.DESTROY),  # a reason of the guest's own making
     ],
 )
-def test_the_configuration_decides(code: int, config: dict[str, str], deed: Deed) -> None:
+def test_the_configuration_decides(code: int, config: dict[str, str], deed: ShutdownAction) -> None:
     assert decide(json.dumps(config), code).deed is deed
 
 
@@ -62,11 +62,11 @@ class FakeToolstack:
     now: float = 0.0
     done: list[tuple[object, ...]] = field(default_factory=list)
 
-    def left(self, domid: int, uuid: str) -> lifecycle.Left | None:
+    def left(self, domid: int, uuid: str) -> lifecycle.StoppedDomain | None:
         assert (domid, uuid) == (INFO.domid, INFO.uuid)
         if self.looks is not None:
             self.looks -= 1
-        return None if self.looks is not None and self.looks < 0 else lifecycle.Left(self.code, self.paused)
+        return None if self.looks is not None and self.looks < 0 else lifecycle.StoppedDomain(self.code, self.paused)
 
     def configuration(self, domid: int) -> str:
         if self.config is None:
@@ -80,8 +80,8 @@ class FakeToolstack:
         self.done.append(("restart", domid, uuid, config))
         return domid + 1
 
-    def settle(self, reason: EndReason | None, info: DomainInfo = INFO) -> list[tuple[object, ...]]:
-        settle(info, reason, self, limit=3, clock=lambda: self.now, sleep=self.sleep)
+    def handle_shutdown(self, reason: EndReason | None, info: DomainInfo = INFO) -> list[tuple[object, ...]]:
+        handle_shutdown(info, reason, self, limit=3, clock=lambda: self.now, sleep=self.sleep)
         return self.done
 
     def sleep(self, seconds: float) -> None:
@@ -90,31 +90,31 @@ class FakeToolstack:
 
 def test_a_guest_that_powered_off_is_destroyed() -> None:
     toolstack = FakeToolstack(POWEROFF)
-    assert toolstack.settle(EndReason.POWEROFF) == [("destroy", 4)]
+    assert toolstack.handle_shutdown(EndReason.POWEROFF) == [("destroy", 4)]
     assert toolstack.now >= 3, "xl had no time to do it"
 
 
 def test_a_guest_that_reboots_is_created_anew_as_it_is_configured_now() -> None:
     changed = json.dumps({"on_reboot": "restart", "disks": [{}]})
-    assert FakeToolstack(REBOOT, config=changed).settle(EndReason.REBOOT) == [("restart", 4, UUID, changed)]
+    assert FakeToolstack(REBOOT, config=changed).handle_shutdown(EndReason.REBOOT) == [("restart", 4, UUID, changed)]
 
 
 def test_or_as_it_was_configured_when_protection_began() -> None:
-    assert FakeToolstack(REBOOT, config=None).settle(EndReason.REBOOT) == [("restart", 4, UUID, ATTACHED)]
+    assert FakeToolstack(REBOOT, config=None).handle_shutdown(EndReason.REBOOT) == [("restart", 4, UUID, ATTACHED)]
 
 
 def test_without_any_configuration_nothing_is_done() -> None:
     bare = DomainInfo(UUID, 4, "shop", 1, 1, "xen", INFO.host)
     toolstack = FakeToolstack(REBOOT, config=None)
     with pytest.raises(HypervisorError, match="xl says nothing"):
-        toolstack.settle(EndReason.REBOOT, bare)
+        toolstack.handle_shutdown(EndReason.REBOOT, bare)
     assert toolstack.done == []
 
 
 @pytest.mark.parametrize("looks", [0, 1, 29])
 def test_what_xl_does_itself_is_left_to_it(looks: int) -> None:
     toolstack = FakeToolstack(REBOOT, looks)
-    assert toolstack.settle(EndReason.REBOOT) == []
+    assert toolstack.handle_shutdown(EndReason.REBOOT) == []
     assert toolstack.now == pytest.approx(looks * lifecycle.LOOK)
 
 
@@ -127,34 +127,34 @@ def test_what_xl_does_while_its_configuration_is_asked_for_is_left_to_it_too() -
         return ATTACHED
 
     toolstack.configuration = late  # type: ignore[method-assign]  # the tap
-    assert toolstack.settle(EndReason.REBOOT) == []
+    assert toolstack.handle_shutdown(EndReason.REBOOT) == []
 
 
 @pytest.mark.parametrize(("looks", "done"), [(600, []), (None, [("destroy", 4)])])
 def test_who_destroys_a_domain_gets_the_time_for_it(looks: int | None, done: list[tuple[object, ...]]) -> None:
     """libxl pauses it first, and a large guest takes minutes. Or nobody does, and it was only paused."""
     toolstack = FakeToolstack(POWEROFF, looks, paused=True)
-    assert toolstack.settle(EndReason.POWEROFF) == done
+    assert toolstack.handle_shutdown(EndReason.POWEROFF) == done
     assert toolstack.now == pytest.approx(
-        lifecycle.TOOLSTACK_LIMIT if looks is None else looks * lifecycle.LOOK, abs=2 * lifecycle.LOOK
+        lifecycle.TOOLSTACK_TIMEOUT if looks is None else looks * lifecycle.LOOK, abs=2 * lifecycle.LOOK
     )
 
 
 def test_a_domain_that_is_to_be_kept_is_left_and_that_is_said(caplog: pytest.LogCaptureFixture) -> None:
     toolstack = FakeToolstack(CRASH, config='{"on_crash": "preserve"}')
-    assert toolstack.settle(EndReason.CRASH) == []
+    assert toolstack.handle_shutdown(EndReason.CRASH) == []
     assert "on_crash=preserve" in caplog.text
     assert "`xl destroy 4`" in caplog.text
 
 
 @pytest.mark.parametrize("reason", [EndReason.DESTROYED, EndReason.MOVED, EndReason.HOST_LOST])
 def test_what_others_did_is_theirs(reason: EndReason, caplog: pytest.LogCaptureFixture) -> None:
-    assert FakeToolstack(REBOOT).settle(reason) == []
+    assert FakeToolstack(REBOOT).handle_shutdown(reason) == []
     assert caplog.text == ""
 
 
 def test_of_a_guest_that_lives_on_a_person_has_to_know(caplog: pytest.LogCaptureFixture) -> None:
-    assert FakeToolstack(REBOOT).settle(None) == []
+    assert FakeToolstack(REBOOT).handle_shutdown(None) == []
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
     assert "nobody looks after its end" in record.message
@@ -305,4 +305,4 @@ def test_what_is_no_configuration_destroys_nothing(libraries: Path) -> None:
 
 def test_a_missing_libxl_is_said() -> None:
     with pytest.raises(HypervisorError, match=r"libxl cannot be used.*libxenlight\.so\.9\.99"):
-        recreate.Libxl(Version(9, 99))
+        recreate.Libxl(XenVersion(9, 99))
