@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.native import TOO_MANY
-from checkpointd.native.write_log import RecordsLostError
+from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.machine import events as e
 from checkpointd.util import failpoints
 from checkpointd.util.errors import BlindError, CheckpointdError, HypervisorError, NativeError, StateError
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.hypervisor.base import Domain
-    from checkpointd.native import Outcome
+    from checkpointd.native import CaptureResult
     from checkpointd.primary.disk.capture import DiskTaker
     from checkpointd.primary.memory.capture import EpochTaker, Frame
     from checkpointd.primary.send import Known
@@ -173,7 +173,7 @@ class Stager:
         except NativeError as error:
             self._taker.dirty.take_back(arena)
             self._metrics.failed()
-            return e.WritesLost() if isinstance(error, RecordsLostError) else e.StageFailed(str(error))
+            return e.WritesLost() if isinstance(error, WriteLogOverflowError) else e.StageFailed(str(error))
         self._figures.wrote(writes)
         return writes
 
@@ -257,7 +257,7 @@ class Stager:
             return e.Unprotectable(str(error))
         return None
 
-    def _failed(self, outcome: Outcome, *, shut: bool = False) -> e.Event:
+    def _failed(self, outcome: CaptureResult, *, shut: bool = False) -> e.Event:
         """Return the event that tells why nothing was staged. `shut`: the output was closed nevertheless."""
         if outcome.status == TOO_MANY:
             return e.Overflow(outcome.dirty)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.hypervisor.base import Domain
-    from checkpointd.native import MappingStats, Outcome
+    from checkpointd.native import CaptureResult, MappingStats
     from checkpointd.net.base import OutputStats
 
 log = logging.getLogger(__name__)
@@ -186,7 +186,7 @@ class Figures:
 
     # ------------------------------------------------------------ the way of an epoch
 
-    def paused(self, outcome: Outcome) -> None:
+    def paused(self, outcome: CaptureResult) -> None:
         """Note a pause that is over, also one that failed."""
         self._metrics.paused(outcome)
         self._dirty = outcome.dirty
@@ -196,7 +196,7 @@ class Figures:
     def staged(self, epoch: int) -> None:
         self._staged_at[epoch] = time.monotonic_ns()
 
-    def live_round(self, outcome: Outcome) -> None:
+    def live_round(self, outcome: CaptureResult) -> None:
         self._metrics.live_round(outcome)
         done = outcome.pages + outcome.zeros + outcome.known
         self.copied = min(self.copied + done, self._ram_pages)
@@ -243,9 +243,9 @@ class Figures:
         self._disks.seen(to_copy, time.monotonic_ns())
         self._metrics.disks_to_copy(to_copy)
 
-    def wrote(self, octets: int) -> None:
+    def wrote(self, nbytes: int) -> None:
         """Note that a part has so many bytes of what is written to disks."""
-        self._disks.sent += octets
+        self._disks.sent += nbytes
 
     def scrubbed(self, found: dict[str, int]) -> None:
         """Note what the comparison of the guest's disks with the standby's has found (Scrub.status)."""

@@ -58,10 +58,10 @@ class Copies:
 
 
 class Evictor:
-    """Empties the processor's caches by writing `octets` bytes, so that each page has to come from memory."""
+    """Empties the processor's caches by writing `nbytes` bytes, so that each page has to come from memory."""
 
-    def __init__(self, octets: int) -> None:
-        self._buffer = ffi.new("uint8_t[]", octets)
+    def __init__(self, nbytes: int) -> None:
+        self._buffer = ffi.new("uint8_t[]", nbytes)
 
     def evict(self) -> None:
         lib.bench_evict(self._buffer, len(self._buffer))

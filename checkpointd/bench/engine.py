@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from checkpointd import native
-from checkpointd.native import Arena, Bitmap, DigestKey, Mappings, Outcome
+from checkpointd.native import Arena, Bitmap, CaptureResult, DigestKey, Mappings
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
 
@@ -30,7 +30,7 @@ class Engine(Closing):
         self.pending, self.carried = Bitmap(nr_pfns), Bitmap(nr_pfns)
         self.arena = Arena(arena_pages, nr_pfns, audit_pages=AUDIT_PAGES)
         self.key = DigestKey(bytes(32))
-        self._helpers = native.Helpers(native.spare_processors())
+        self._helpers = native.CopyThreads(native.default_copy_threads())
         self._audit_cursor = 0
 
     def map_all(self) -> None:
@@ -38,13 +38,11 @@ class Engine(Closing):
         self.pending.fill()
         cursor = 0
         while self.pending:
-            outcome = native.live_round(
-                self.table, self.mappings, self.pending, self.carried, self.arena, cursor=cursor
-            )
+            outcome = native.precopy(self.table, self.mappings, self.pending, self.carried, self.arena, cursor=cursor)
             cursor = outcome.cursor
             self._settle(outcome)
 
-    def pause(self, *outputs: int) -> Outcome:
+    def pause(self, *outputs: int) -> CaptureResult:
         """Take one epoch, and close these `struct ck_output`. Raises BenchError if that fails."""
         outcome = native.pause(
             self.table,
@@ -62,7 +60,7 @@ class Engine(Closing):
         self._settle(outcome)
         return outcome
 
-    def _settle(self, outcome: Outcome) -> None:
+    def _settle(self, outcome: CaptureResult) -> None:
         if outcome.fault:
             raise BenchError(f"an epoch failed: {outcome.fault}")
         self.carried.clear()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from checkpointd.native import refuse_stale
+from checkpointd.native import check_up_to_date
 from checkpointd.util.errors import INSTALL_AGAIN, NativeError
 
 try:
@@ -15,7 +15,7 @@ except ImportError as error:
 __all__ = ["ffi", "lib"]
 
 _SOURCES = Path(__file__).parent / "csrc"
-refuse_stale(
+check_up_to_date(
     "checkpointd._bench",
     ffi.string(lib.CK_SOURCE_HASH).decode(),
     _SOURCES,

@@ -52,7 +52,7 @@ def this_machine() -> Machine:
         last_level_cache=_last_level_cache(),
         linux=platform.release(),
         python=platform.python_version(),
-        kernel=native.kernel(),
+        kernel=native.simd_name(),
         version=checkpointd.__version__,
         commit=commit(),
     )

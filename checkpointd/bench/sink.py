@@ -52,14 +52,14 @@ class Flow:
     cost: float  # ns of processor time for each byte, of both ends
 
 
-def main(kind: str, octets: int, *keys: str) -> None:
+def main(kind: str, nbytes: int, *keys: str) -> None:
     malloc.keep()  # as both daemons do
     if kind == "ours":
-        _ours(octets, KeyStore(Path(*keys)))
+        _ours(nbytes, KeyStore(Path(*keys)))
     elif kind == "tcp":
-        _tcp(octets)
+        _tcp(nbytes)
     else:
-        _zmq(octets, encrypted=kind == "curve")
+        _zmq(nbytes, encrypted=kind == "curve")
 
 
 def _say(*words: object) -> None:
@@ -67,8 +67,8 @@ def _say(*words: object) -> None:
     sys.stdout.flush()
 
 
-def _ours(octets: int, keys: KeyStore) -> None:
-    left, began = octets, 0
+def _ours(nbytes: int, keys: KeyStore) -> None:
+    left, began = nbytes, 0
 
     def count(peer: Peer, header: Header, payload: memoryview) -> None:
         nonlocal left, began
@@ -104,20 +104,20 @@ def _ours(octets: int, keys: KeyStore) -> None:
     context.term()
 
 
-def _tcp(octets: int) -> None:
+def _tcp(nbytes: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         _say(server.getsockname()[1], "-")
         connection, _ = server.accept()
     with connection:
         began = time.process_time_ns()
         buffer = bytearray(FRAME)
-        while octets > 0:
-            octets -= connection.recv_into(buffer)
+        while nbytes > 0:
+            nbytes -= connection.recv_into(buffer)
         connection.sendall(ASKS)
     _say(time.process_time_ns() - began)
 
 
-def _zmq(octets: int, *, encrypted: bool) -> None:
+def _zmq(nbytes: int, *, encrypted: bool) -> None:
     context: zmq.Context[Any] = zmq.Context()
     router = context.socket(zmq.ROUTER)
     router.setsockopt(zmq.RCVHWM, BULK.waiting)
@@ -128,9 +128,9 @@ def _zmq(octets: int, *, encrypted: bool) -> None:
         router.setsockopt(zmq.CURVE_SERVER, 1)
     _say(router.bind_to_random_port("tcp://127.0.0.1"), public.decode())
     began = 0
-    while octets > 0:
+    while nbytes > 0:
         peer, header, *payload = router.recv_multipart(copy=False)
-        octets -= sum(map(len, payload))
+        nbytes -= sum(map(len, payload))
         if header.bytes == ASKS:
             router.send_multipart([peer.bytes, ASKS])
         began = began or time.process_time_ns()
@@ -140,12 +140,12 @@ def _zmq(octets: int, *, encrypted: bool) -> None:
 
 
 @contextmanager
-def process(kind: str, octets: int, *keys: str) -> Iterator[tuple[int, str, IO[str]]]:
+def process(kind: str, nbytes: int, *keys: str) -> Iterator[tuple[int, str, IO[str]]]:
     """Run this module as a process for a `with` block. Gives its port, its public key, and the file from which to read
     what it prints next.
     """
     with subprocess.Popen(
-        run_module("checkpointd.bench.sink", kind, str(octets), *keys),
+        run_module("checkpointd.bench.sink", kind, str(nbytes), *keys),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -155,9 +155,9 @@ def process(kind: str, octets: int, *keys: str) -> Iterator[tuple[int, str, IO[s
         yield int(port), public, sink.stdout
 
 
-def flow(kind: str, octets: int) -> Flow:
+def flow(kind: str, nbytes: int) -> Flow:
     """Measure how fast plain frames, which do not change, are sent to such a process. `kind`: any but `ours`."""
-    frames = octets // FRAME
+    frames = nbytes // FRAME
     with process(kind, frames * FRAME) as (port, key, printed):
         began = time.process_time_ns()
         taken = _tcp_seconds(port, frames) if kind == "tcp" else _zmq_seconds(port, key, frames)
@@ -165,9 +165,9 @@ def flow(kind: str, octets: int) -> Flow:
     return Flow(frames * FRAME / taken, spent / (frames * FRAME))
 
 
-def rate(kind: str, octets: int) -> float:
+def rate(kind: str, nbytes: int) -> float:
     """Measure as flow() does, and return only the bytes a second."""
-    return flow(kind, octets).rate
+    return flow(kind, nbytes).rate
 
 
 def _tcp_seconds(port: int, frames: int) -> float:

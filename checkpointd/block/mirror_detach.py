@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.block import dm
 from checkpointd.block.mirror_machine import ALIVE
-from checkpointd.native.write_log import Recorder
+from checkpointd.native.write_log import WriteLog
 from checkpointd.util.errors import HypervisorError, NativeError
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ def _give_up(directory: Path) -> None:
     with suppress(FileNotFoundError, NativeError):  # no engine can have memory that is not whole
         memory = os.open(directory / MEMORY, os.O_RDWR | os.O_CLOEXEC)
         try:
-            recorder = Recorder(memory)
+            recorder = WriteLog(memory)
             recorder.give_up()
             recorder.close()
         finally:

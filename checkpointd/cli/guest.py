@@ -206,7 +206,7 @@ def _run(args: argparse.Namespace) -> int:
     from checkpointd.hypervisor.embedded import boot, domain_dir
 
     reason = boot.run(
-        boot.FreshGuest(
+        boot.BootConfig(
             namespace=str(domain_dir.namespace_directory(args.namespace or "primary", args.run_dir)),
             program=args.program,
             memory=args.memory,
@@ -228,7 +228,7 @@ def _replay(args: argparse.Namespace) -> int:
     from checkpointd.hypervisor.embedded.replay import replay
 
     with replay(args.replay, args.until) as memory:
-        populated = sum(octet.bit_count() for octet in memory.populated)
+        populated = sum(byte.bit_count() for byte in memory.populated)
         print(f"step {memory.step}: {populated} of {memory.nr_pfns} pages populated")
         if args.out:
             memory.write(args.out)

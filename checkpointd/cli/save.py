@@ -95,5 +95,5 @@ def run(args: argparse.Namespace) -> int:
         After.PAUSE: "is paused",
         After.DESTROY: "is destroyed",
     }
-    print(f"{args.file}: {saved.octets} bytes; the guest {ends[after]}", file=sys.stderr)
+    print(f"{args.file}: {saved.nbytes} bytes; the guest {ends[after]}", file=sys.stderr)
     return 0

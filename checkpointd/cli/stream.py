@@ -122,7 +122,7 @@ def summary(report: Report) -> dict[str, object]:
         "closed": report.closed,
         "whole_epochs": report.whole_epochs,
         "records": report.records,
-        "octets": report.octets,
+        "nbytes": report.nbytes,
         "errors": report.errors,
         "notes": report.notes,
     }
@@ -130,7 +130,7 @@ def summary(report: Report) -> dict[str, object]:
 
 def sentence(report: Report) -> str:
     if not report.formats:
-        return f"no stream, {report.octets} bytes"
+        return f"no stream, {report.nbytes} bytes"
     formats = " in ".join(reversed(report.formats))
     end = "closed by END" if report.closed else "not closed by END"
     if report.shape is Shape.CHECKPOINTED:
@@ -140,7 +140,7 @@ def sentence(report: Report) -> str:
     return (
         f"{report.shape} stream, {formats}, version {report.version},"
         f" {domain_name(report.domain_type)} guest, {end},"
-        f" {report.records} records, {report.octets} bytes"
+        f" {report.records} records, {report.nbytes} bytes"
     )
 
 
@@ -205,7 +205,7 @@ def describe(content: Content) -> dict[str, object]:
             return {
                 "mandatory_flags": content.mandatory_flags,
                 "optional_flags": content.optional_flags,
-                "config_octets": len(content.optional_data),
+                "config_bytes": len(content.optional_data),
             }
         case LibxlHeader():
             return {"version": content.version, "options": content.options}
@@ -310,8 +310,8 @@ def run_copy(source: str, target: str, version: int | None) -> int:
                 for event in reader.feed(chunk):
                     verifier.event(event)
                     for content in converter.convert(event.content):
-                        for octets in encode(content):
-                            sink.write(octets)
+                        for raw in encode(content):
+                            sink.write(raw)
             reader.finish()
         except BrokenStreamError as error:
             verifier.broken(error)

@@ -127,15 +127,15 @@ def _time(field: str) -> Callable[[Guest, float], str]:
     return lambda guest, now: short(guest.get(field))
 
 
-def _size(octets: int | None) -> str:
+def _size(nbytes: int | None) -> str:
     """Format a size in five columns at most."""
-    if octets is None:
+    if nbytes is None:
         return "-"
     for unit in ("B", "K", "M", "G"):
-        if octets < 1000:
-            return f"{octets}{unit}"
-        octets = -(-octets >> 10)
-    return f"{octets}T"
+        if nbytes < 1000:
+            return f"{nbytes}{unit}"
+        nbytes = -(-nbytes >> 10)
+    return f"{nbytes}T"
 
 
 def _copied(guest: Guest, now: float) -> str:

@@ -7,9 +7,9 @@
 
 #define WORDS_SIZE (CK_SLOT_PAGES * sizeof(uint64_t))
 
-static uint64_t whole_pages(uint64_t octets)
+static uint64_t whole_pages(uint64_t nbytes)
 {
-    return (octets + CK_PAGE_SIZE - 1) / CK_PAGE_SIZE * CK_PAGE_SIZE;
+    return (nbytes + CK_PAGE_SIZE - 1) / CK_PAGE_SIZE * CK_PAGE_SIZE;
 }
 
 static uint64_t nr_slots(uint64_t pages) { return (pages + CK_SLOT_PAGES - 1) / CK_SLOT_PAGES; }
@@ -49,7 +49,7 @@ void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_
     arena->audit = (struct ck_audit *)at;
 }
 
-void ck_arena_empty(struct ck_arena *arena)
+void ck_arena_clear(struct ck_arena *arena)
 {
     arena->pages = arena->zeros = arena->nr_gone = 0;
     arena->context_length = arena->devices_length = 0;
@@ -66,7 +66,7 @@ static uint8_t *word_at(const struct ck_arena *arena, uint64_t i)
 void ck_arena_put(struct ck_arena *arena, uint64_t i, uint64_t word, const uint8_t *page)
 {
     memcpy(word_at(arena, i), &word, sizeof word);
-    ck_kernel->copy_page(slot_data(arena, i / CK_SLOT_PAGES) + i % CK_SLOT_PAGES * CK_PAGE_SIZE,
+    ck_simd->copy_page(slot_data(arena, i / CK_SLOT_PAGES) + i % CK_SLOT_PAGES * CK_PAGE_SIZE,
                          page);
 }
 
@@ -89,7 +89,7 @@ void ck_arena_seal(struct ck_arena *arena)
             memmove(data - words, data - WORDS_SIZE, words);
         memcpy(data - words - CK_RECORD_HEAD, head, sizeof head);
     }
-    ck_kernel->copied();
+    ck_simd->copied();
 }
 
 const uint8_t *ck_arena_record(const struct ck_arena *arena, uint64_t i, uint64_t *length)

@@ -61,7 +61,7 @@ uint64_t ck_arena_size(uint64_t pages, uint64_t context_bytes, uint32_t audit_pa
 void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_t context_bytes,
                    uint32_t audit_pages);
 
-void ck_arena_empty(struct ck_arena *arena);
+void ck_arena_clear(struct ck_arena *arena);
 
 /* Copy a page in as page i, for which there must be room, under its PAGE_DATA word. Several threads may do so
  * at a time, for pages of their own. */

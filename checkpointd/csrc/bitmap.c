@@ -61,7 +61,7 @@ uint64_t ck_bitmap_count(struct ck_bitmap *b)
     uint64_t count = 0;
 
     for each_block(b, block) {
-        uint64_t here = ck_kernel->count(block_words(b, block), CK_BLOCK_WORDS);
+        uint64_t here = ck_simd->count(block_words(b, block), CK_BLOCK_WORDS);
 
         if (!here)
             clear_block(b, block);

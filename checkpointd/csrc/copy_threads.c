@@ -29,7 +29,7 @@
  * The number is halved after each pause that went well. */
 #define LONGEST_ALONE 1024u
 
-struct ck_helpers {
+struct ck_copy_threads {
     pthread_mutex_t lock;
     pthread_cond_t changed;
     atomic_bool awake, stop; /* become true under the lock */
@@ -53,7 +53,7 @@ struct ck_helpers {
     pthread_t threads[];
 };
 
-static void take_parts(struct ck_helpers *h)
+static void take_parts(struct ck_copy_threads *h)
 {
     uint32_t first;
 
@@ -62,7 +62,7 @@ static void take_parts(struct ck_helpers *h)
 }
 
 /* Look for a job, and help with it. *last: the last job that this thread has helped with. */
-static void help(struct ck_helpers *h, unsigned *last)
+static void help(struct ck_copy_threads *h, unsigned *last)
 {
     unsigned job = atomic_load(&h->open);
 
@@ -81,7 +81,7 @@ static void help(struct ck_helpers *h, unsigned *last)
 
 static void *run(void *argument)
 {
-    struct ck_helpers *h = argument;
+    struct ck_copy_threads *h = argument;
     unsigned last = 0;
 
     while (!atomic_load(&h->stop)) {
@@ -95,7 +95,7 @@ static void *run(void *argument)
     return NULL;
 }
 
-static void tell(struct ck_helpers *h, atomic_bool *what, bool value)
+static void tell(struct ck_copy_threads *h, atomic_bool *what, bool value)
 {
     pthread_mutex_lock(&h->lock);
     atomic_store(what, value);
@@ -103,9 +103,9 @@ static void tell(struct ck_helpers *h, atomic_bool *what, bool value)
     pthread_mutex_unlock(&h->lock);
 }
 
-int ck_helpers_new(uint32_t count, struct ck_helpers **out)
+int ck_copy_threads_new(uint32_t count, struct ck_copy_threads **out)
 {
-    struct ck_helpers *h = calloc(1, sizeof *h + count * sizeof h->threads[0]);
+    struct ck_copy_threads *h = calloc(1, sizeof *h + count * sizeof h->threads[0]);
     sigset_t all, before;
 
     if (!h)
@@ -122,11 +122,11 @@ int ck_helpers_new(uint32_t count, struct ck_helpers **out)
     return 0;
 }
 
-void ck_helpers_free(struct ck_helpers *h)
+void ck_copy_threads_free(struct ck_copy_threads *h)
 {
     if (!h)
         return;
-    ck_helpers_rest(h);
+    ck_copy_threads_sleep(h);
     tell(h, &h->stop, true);
     for (uint32_t i = 0; i < h->count; i++)
         pthread_join(h->threads[i], NULL);
@@ -135,7 +135,7 @@ void ck_helpers_free(struct ck_helpers *h)
     free(h);
 }
 
-void ck_helpers_wake(struct ck_helpers *h)
+void ck_copy_threads_wake(struct ck_copy_threads *h)
 {
     if (!h)
         return;
@@ -148,7 +148,7 @@ void ck_helpers_wake(struct ck_helpers *h)
     tell(h, &h->awake, true);
 }
 
-void ck_helpers_rest(struct ck_helpers *h)
+void ck_copy_threads_sleep(struct ck_copy_threads *h)
 {
     if (!h || !atomic_load(&h->awake))
         return;
@@ -159,7 +159,7 @@ void ck_helpers_rest(struct ck_helpers *h)
 
 /* Wait for the helpers that are inside. One that has lost its processor comes back after milliseconds, while the
  * guest stands still. On such a busy machine the next pauses are done alone. */
-static void see_out(struct ck_helpers *h)
+static void see_out(struct ck_copy_threads *h)
 {
     int64_t since, now;
     uint32_t looks = 0;
@@ -181,7 +181,7 @@ static void see_out(struct ck_helpers *h)
     h->next_alone = 2 * h->alone < LONGEST_ALONE ? 2 * h->alone : LONGEST_ALONE;
 }
 
-void ck_helpers_do(struct ck_helpers *h, ck_work *work, void *context, uint32_t n, uint32_t grain)
+void ck_copy_threads_run(struct ck_copy_threads *h, ck_work *work, void *context, uint32_t n, uint32_t grain)
 {
     if (!h || n <= grain) {
         if (n)
@@ -193,7 +193,7 @@ void ck_helpers_do(struct ck_helpers *h, ck_work *work, void *context, uint32_t 
     h->n = n;
     h->grain = grain;
     atomic_store(&h->next, 0);
-    h->number += 1 + (h->number == UINT32_MAX); /* 0 means none */
+    h->number += 1u + (h->number == UINT32_MAX); /* 0 means none */
     atomic_store(&h->open, h->number);
     take_parts(h);
     atomic_store(&h->open, 0);

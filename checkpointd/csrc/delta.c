@@ -12,36 +12,36 @@
 
 /* Whole sets of the history are looked at, or not: those that are have as many pages to keep as they would have if
  * all were. Fibonacci hashing: neighbours fall on different sides of any `every`, and set 0 is always in. */
-static bool looked_at(const struct ck_history *history, uint64_t pfn, uint32_t every)
+static bool looked_at(const struct ck_page_cache *history, uint64_t pfn, uint32_t every)
 {
     return (pfn % history->nr_sets * UINT64_C(0x9e3779b97f4a7c15) >> 32) % every == 0;
 }
 
 /* One page; returns how many bytes it takes at `out`, and whether they are its changes. */
-static uint64_t reduce_page(struct ck_history *history, uint64_t pfn, const uint8_t *page,
+static uint64_t reduce_page(struct ck_page_cache *history, uint64_t pfn, const uint8_t *page,
                             uint8_t *out, bool *changes)
 {
-    uint8_t *held = ck_history_find(history, pfn), scratch[CK_CHANGES_ROOM];
+    uint8_t *held = ck_page_cache_find(history, pfn), scratch[CK_CHANGES_BUFFER];
     uint64_t length;
 
     *changes = false;
     if (held) {
-        length = ck_kernel->changes(held, page, out ? out : scratch);
+        length = ck_simd->changes(held, page, out ? out : scratch);
         if (length) {
             *changes = true;
             return length;
         }
     } else {
-        held = ck_history_add(history, pfn);
+        held = ck_page_cache_add(history, pfn);
     }
-    ck_kernel->copy_page(held, page);
+    ck_simd->copy_page(held, page);
     if (out)
         memcpy(out, page, CK_PAGE_SIZE);
     return CK_PAGE_SIZE;
 }
 
-uint64_t ck_reduce(struct ck_history *history, const uint8_t *record, uint32_t every, uint8_t *out,
-                   struct ck_reduction *result)
+uint64_t ck_delta_encode(struct ck_page_cache *history, const uint8_t *record, uint32_t every, uint8_t *out,
+                   struct ck_delta_result *result)
 {
     const uint8_t *words = record + CK_RECORD_HEAD, *page;
     uint8_t *bits = NULL, *to = NULL;
@@ -51,7 +51,7 @@ uint64_t ck_reduce(struct ck_history *history, const uint8_t *record, uint32_t e
     memcpy(&count, record + 8, sizeof count);
     head = CK_RECORD_HEAD + count * WORD;
     page = record + head;
-    *result = (struct ck_reduction){0};
+    *result = (struct ck_delta_result){0};
     if (out) {
         memcpy(out, record, head);
         bits = out + head;
@@ -59,42 +59,42 @@ uint64_t ck_reduce(struct ck_history *history, const uint8_t *record, uint32_t e
         memset(bits, 0, (count + 7) / 8);
     }
     for (uint32_t i = 0; i < count; i++) {
-        uint64_t word = ck_word_at(words, i), pfn = word & CK_PFN_MASK, octets;
+        uint64_t word = ck_word_at(words, i), pfn = word & CK_PFN_MASK, nbytes;
         bool changes;
 
         if (!ck_word_has_data(word) || !looked_at(history, pfn, every)) {
-            ck_history_forget(history, pfn);
+            ck_page_cache_invalidate(history, pfn);
             page += ck_word_has_data(word) ? CK_PAGE_SIZE : 0;
             continue;
         }
-        octets = reduce_page(history, pfn, page, to, &changes);
+        nbytes = reduce_page(history, pfn, page, to, &changes);
         page += CK_PAGE_SIZE;
         result->seen++;
         result->changes += changes;
-        result->octets += octets;
+        result->nbytes += nbytes;
         if (out) {
             bits[i / 8] |= (uint8_t)(changes << (i % 8));
-            to += octets;
+            to += nbytes;
         }
     }
-    ck_kernel->copied();
+    ck_simd->copied();
     return out ? (uint64_t)(to - out) : 0;
 }
 
 /* The rest of the body. take() gives NULL if it is shorter than what is asked for. */
 struct rest {
     const uint8_t *at;
-    uint64_t octets;
+    uint64_t nbytes;
 };
 
-static const uint8_t *take(struct rest *rest, uint64_t octets)
+static const uint8_t *take(struct rest *rest, uint64_t nbytes)
 {
     const uint8_t *at = rest->at;
 
-    if (octets > rest->octets)
+    if (nbytes > rest->nbytes)
         return NULL;
-    rest->at += octets;
-    rest->octets -= octets;
+    rest->at += nbytes;
+    rest->nbytes -= nbytes;
     return at;
 }
 
@@ -118,14 +118,14 @@ static bool apply(struct rest *rest, uint8_t *page)
     return true;
 }
 
-static const uint8_t *held_page(const struct ck_held *held, uint64_t pfn)
+static const uint8_t *held_page(const struct ck_delta_base *held, uint64_t pfn)
 {
     if (held->overlay && ck_bit_test(held->overlaid, pfn))
         return held->overlay + pfn * CK_PAGE_SIZE;
     return ck_bit_test(held->populated, pfn) ? held->image + pfn * CK_PAGE_SIZE : NULL;
 }
 
-enum ck_fault ck_expand(const struct ck_held *held, uint64_t nr_pfns, const uint8_t *body,
+enum ck_fault ck_delta_decode(const struct ck_delta_base *held, uint64_t nr_pfns, const uint8_t *body,
                         uint64_t length, uint8_t *out, uint64_t out_length, uint64_t *at)
 {
     struct rest rest = {body, length};
@@ -164,5 +164,5 @@ enum ck_fault ck_expand(const struct ck_held *held, uint64_t nr_pfns, const uint
             return CK_FAULT_DATA;
         out += CK_PAGE_SIZE;
     }
-    return rest.octets ? CK_FAULT_LENGTH : CK_FAULT_NONE;
+    return rest.nbytes ? CK_FAULT_LENGTH : CK_FAULT_NONE;
 }

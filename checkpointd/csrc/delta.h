@@ -20,10 +20,10 @@
 /* The longest body that a record of `length` bytes can get: each page whole, and a bit for each word. */
 static inline uint64_t ck_body_size(uint64_t length) { return length + length / 64 + 1; }
 
-struct ck_reduction {
+struct ck_delta_result {
     uint64_t seen;    /* pages with data that were looked at */
     uint64_t changes; /* pages of these that travel as changes */
-    uint64_t octets;  /* bytes of the pages looked at */
+    uint64_t nbytes;  /* bytes of the pages looked at */
 };
 
 /*
@@ -34,12 +34,12 @@ struct ck_reduction {
  * `every`, a power of two: only one set in so many is looked at, and the pfns of the others are forgotten. That shows
  * at a small part of the cost how much would be saved. `out` must be NULL unless `every` is 1.
  */
-uint64_t ck_reduce(struct ck_history *history, const uint8_t *record, uint32_t every, uint8_t *out,
-                   struct ck_reduction *result);
+uint64_t ck_delta_encode(struct ck_page_cache *history, const uint8_t *record, uint32_t every, uint8_t *out,
+                   struct ck_delta_result *result);
 
 /* Where the standby has the pages: pfn p at byte p * 4096 of the overlay if it is in `overlaid`, else of
  * the image if it is in `populated`. */
-struct ck_held {
+struct ck_delta_base {
     const uint8_t *image;
     const struct ck_bitmap *populated;
     const uint8_t *overlay; /* NULL: there is none */
@@ -51,7 +51,7 @@ struct ck_held {
  * `out` at most, whatever the body holds; `at` is the index of the pfn word at fault. After CK_FAULT_NONE
  * the record passes ck_record_check().
  */
-enum ck_fault ck_expand(const struct ck_held *held, uint64_t nr_pfns, const uint8_t *body,
+enum ck_fault ck_delta_decode(const struct ck_delta_base *held, uint64_t nr_pfns, const uint8_t *body,
                         uint64_t length, uint8_t *out, uint64_t out_length, uint64_t *at);
 
 #endif

@@ -20,7 +20,7 @@ static uint64_t step(uint64_t h, uint64_t r, uint64_t x)
     return folded >= PRIME ? folded - PRIME : folded;
 }
 
-static void add_block(const struct ck_kernel *kernel, const struct ck_digest_key *key,
+static void add_block(const struct ck_simd *kernel, const struct ck_digest_key *key,
                       const uint8_t *block, uint64_t h[2])
 {
     uint64_t sums[2];
@@ -32,7 +32,7 @@ static void add_block(const struct ck_kernel *kernel, const struct ck_digest_key
     }
 }
 
-void ck_digest_with(const struct ck_kernel *kernel, const struct ck_digest_key *key,
+void ck_digest_with(const struct ck_simd *kernel, const struct ck_digest_key *key,
                     const uint8_t *data, uint64_t length, uint8_t digest[CK_DIGEST_SIZE])
 {
     uint64_t h[2] = {1, 1}, at = 0;
@@ -53,7 +53,7 @@ void ck_digest_with(const struct ck_kernel *kernel, const struct ck_digest_key *
 void ck_digest(const struct ck_digest_key *key, const uint8_t *data, uint64_t length,
                uint8_t digest[CK_DIGEST_SIZE])
 {
-    ck_digest_with(ck_kernel, key, data, length, digest);
+    ck_digest_with(ck_simd, key, data, length, digest);
 }
 
 void ck_digest_pages(const struct ck_digest_key *key, const uint8_t *pages, uint64_t nr,

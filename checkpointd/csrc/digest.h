@@ -41,7 +41,7 @@ void ck_digest_pages(const struct ck_digest_key *key, const uint8_t *pages, uint
                      uint8_t *digests);
 
 /* ck_digest() by a kernel of one's choice: for comparing them. */
-void ck_digest_with(const struct ck_kernel *kernel, const struct ck_digest_key *key,
+void ck_digest_with(const struct ck_simd *kernel, const struct ck_digest_key *key,
                     const uint8_t *data, uint64_t length, uint8_t digest[CK_DIGEST_SIZE]);
 
 #endif

@@ -181,7 +181,7 @@ int ck_mappings_drop_stale(struct ck_mappings *cache)
     return first_error;
 }
 
-int64_t ck_mappings_learn(struct ck_mappings *cache)
+int64_t ck_mappings_detect_changes(struct ck_mappings *cache)
 {
     const struct ck_hypervisor *hypervisor = cache->hypervisor;
     int64_t changes = hypervisor->p2m_changes(hypervisor->domain, &cache->fresh);
@@ -199,7 +199,7 @@ int64_t ck_mappings_learn(struct ck_mappings *cache)
 
 int64_t ck_mappings_refresh(struct ck_mappings *cache)
 {
-    int64_t changes = ck_mappings_learn(cache);
+    int64_t changes = ck_mappings_detect_changes(cache);
     int rc = ck_mappings_drop_stale(cache);
 
     return changes > 0 && rc ? rc : changes;
@@ -217,9 +217,9 @@ int ck_mappings_invalidate_all(struct ck_mappings *cache)
     return ck_mappings_drop_stale(cache);
 }
 
-void ck_mappings_theirs_unknown(struct ck_mappings *cache) { ck_bitmap_fill(&cache->theirs); }
+void ck_mappings_reset_replica(struct ck_mappings *cache) { ck_bitmap_fill(&cache->theirs); }
 
-void ck_mappings_theirs(struct ck_mappings *cache, const uint8_t *digests)
+void ck_mappings_set_replica(struct ck_mappings *cache, const uint8_t *digests)
 {
     static const uint8_t none[CK_DIGEST_SIZE];
 

@@ -79,10 +79,10 @@ static inline bool ck_mappings_ready(const struct ck_mappings *cache, uint64_t p
 /* Ask which pfns have other frames now, make their extents stale, and remember the pfns in `changed`.
  * Returns how many, or a negative errno. After any error except -EAGAIN every extent is stale and every pfn
  * in `changed`. */
-int64_t ck_mappings_learn(struct ck_mappings *cache);
+int64_t ck_mappings_detect_changes(struct ck_mappings *cache);
 
 /* Unmap what is stale. Not while the guest stands still, because that takes seconds for a large guest; but
- * before ck_mappings_learn() is called again, because frames that the guest gave up count as its own while
+ * before ck_mappings_detect_changes() is called again, because frames that the guest gave up count as its own while
  * we map them. 0, or the first error; an extent that cannot be unmapped stays stale. */
 int ck_mappings_drop_stale(struct ck_mappings *cache);
 
@@ -94,10 +94,10 @@ void ck_mappings_take_changed(struct ck_mappings *cache, struct ck_bitmap *pendi
 
 /* The other side has only the pages whose digest is not zero (CK_DIGEST_SIZE bytes a pfn), or with NULL none.
  * A hole is not sent for a page that it never had: most of a PVH guest's p2m is holes. */
-void ck_mappings_theirs(struct ck_mappings *cache, const uint8_t *digests);
+void ck_mappings_set_replica(struct ck_mappings *cache, const uint8_t *digests);
 
 /* Another secondary has taken the place of the last one, and may have any page. */
-void ck_mappings_theirs_unknown(struct ck_mappings *cache);
+void ck_mappings_reset_replica(struct ck_mappings *cache);
 
 /* Unmap everything. 0, or the first error; what could not be unmapped stays stale. */
 int ck_mappings_invalidate_all(struct ck_mappings *cache);

@@ -81,19 +81,19 @@ static int reply_with_zeros(struct disk *disk, const char *handle, uint64_t byte
     return rc;
 }
 
-static void record(struct ck_recorder *recorder, struct disk *disk, uint64_t offset, uint64_t bytes, const void *data,
+static void record(struct ck_write_log *recorder, struct disk *disk, uint64_t offset, uint64_t bytes, const void *data,
                    int64_t patience_ns)
 {
     int64_t left = patience_ns - (ck_now_ns() - disk->since);
 
-    ck_recorder_put(recorder, disk->number, offset, bytes, data, left > 0 ? left : 0);
+    ck_write_log_put(recorder, disk->number, offset, bytes, data, left > 0 ? left : 0);
 }
 
 /* Serve one request, whose data may still be on their way. */
-static int begin(struct ck_recorder *recorder, struct disk *disk, const struct nbd_request *request, uint64_t margin,
+static int begin(struct ck_write_log *recorder, struct disk *disk, const struct nbd_request *request, uint64_t margin,
                  int64_t patience_ns)
 {
-    const struct ck_recorder_state *state = ck_recorder_state(recorder);
+    const struct ck_write_log_state *state = ck_write_log_state(recorder);
     uint64_t offset = be64toh(request->from), bytes = be32toh(request->len), size = state->disk_bytes[disk->number];
 
     if (request->magic != htobe32(NBD_REQUEST_MAGIC))
@@ -127,7 +127,7 @@ static int begin(struct ck_recorder *recorder, struct disk *disk, const struct n
 }
 
 /* Serve all that has come whole. Returns 0; 1 if the kernel disconnects the disk; or a negative errno. */
-static int serve(struct ck_recorder *recorder, struct disk *disk, uint64_t margin, int64_t patience_ns)
+static int serve(struct ck_write_log *recorder, struct disk *disk, uint64_t margin, int64_t patience_ns)
 {
     int rc = 0;
 
@@ -170,7 +170,7 @@ struct waited {
 };
 
 /* Read what has come for a disk, and serve it. `wait`: until something comes. Returns what serve() does. */
-static int hear(struct ck_recorder *recorder, struct disk *disk, struct waited *waited, bool wait,
+static int hear(struct ck_write_log *recorder, struct disk *disk, struct waited *waited, bool wait,
                 uint64_t margin, int64_t patience_ns)
 {
     bool fresh = disk->begin == disk->end && !disk->left;
@@ -203,13 +203,13 @@ static int take_sockets(int parent, int *sockets, uint32_t nr)
         struct cmsghdr head;
         uint8_t room[CMSG_SPACE(CK_DISKS_MAX * sizeof *sockets)];
     } control;
-    char octet = 0;
-    struct iovec word = { .iov_base = &octet, .iov_len = 1 };
+    char byte = 0;
+    struct iovec word = { .iov_base = &byte, .iov_len = 1 };
     struct msghdr message = {
         .msg_iov = &word, .msg_iovlen = 1, .msg_control = &control, .msg_controllen = sizeof control,
     };
 
-    if (send(parent, &octet, 1, MSG_NOSIGNAL) < 0 || recvmsg(parent, &message, 0) < 0)
+    if (send(parent, &byte, 1, MSG_NOSIGNAL) < 0 || recvmsg(parent, &message, 0) < 0)
         return -errno;
     if (message.msg_controllen < CMSG_LEN(nr * sizeof *sockets) || control.head.cmsg_type != SCM_RIGHTS)
         return -EPROTO;
@@ -218,9 +218,9 @@ static int take_sockets(int parent, int *sockets, uint32_t nr)
 }
 
 /* Returns 0 once the kernel has disconnected all disks, and a negative errno if a connection is broken. */
-static int serve_all(struct ck_recorder *recorder, int parent, uint64_t margin, int64_t patience_ns)
+static int serve_all(struct ck_write_log *recorder, int parent, uint64_t margin, int64_t patience_ns)
 {
-    uint32_t nr = (uint32_t)ck_recorder_state(recorder)->nr_disks, open = nr;
+    uint32_t nr = (uint32_t)ck_write_log_state(recorder)->nr_disks, open = nr;
     struct disk *disks = calloc(nr, sizeof *disks);
     uint8_t *data = malloc(nr * (size_t)ROOM);
     struct pollfd ready[CK_DISKS_MAX];
@@ -230,7 +230,7 @@ static int serve_all(struct ck_recorder *recorder, int parent, uint64_t margin, 
         return -ENOMEM;
     memset(data, 0, nr * (size_t)ROOM);
     mlockall(MCL_CURRENT | MCL_ONFAULT);    /* the parent has locked the recorder's memory */
-    ck_recorder_succeed(recorder);
+    ck_write_log_replace_writer(recorder);
 
     struct waited waited = { .until = ck_now_ns() };    /* no request is older */
     int rc = take_sockets(parent, sockets, nr);
@@ -259,7 +259,7 @@ static int serve_all(struct ck_recorder *recorder, int parent, uint64_t margin, 
     return rc;                              /* the process ends now, and its memory with it */
 }
 
-int ck_leg_start(struct ck_recorder *recorder, int parent, uint64_t margin, int64_t patience_ns)
+int ck_nbd_server_start(struct ck_write_log *recorder, int parent, uint64_t margin, int64_t patience_ns)
 {
     pid_t starter = getpid(), pid = fork();
 

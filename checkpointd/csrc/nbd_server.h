@@ -9,8 +9,8 @@
  * all disks of a guest. It allocates nothing once it runs, and touches no file: the host may be short of memory because
  * it waits for this very disk.
  */
-#ifndef CHECKPOINTD_LEG_H
-#define CHECKPOINTD_LEG_H
+#ifndef CHECKPOINTD_NBD_SERVER_H
+#define CHECKPOINTD_NBD_SERVER_H
 
 #include <stdint.h>
 
@@ -32,6 +32,6 @@
  * Returns the process's number, or a negative errno. The process exits with 0 once the kernel has disconnected all
  * disks, and with an errno if a connection is broken: EPIPE if it just ended, EPROTO if something else than NBD has
  * come. */
-int ck_leg_start(struct ck_recorder *recorder, int parent, uint64_t margin, int64_t patience_ns);
+int ck_nbd_server_start(struct ck_write_log *recorder, int parent, uint64_t margin, int64_t patience_ns);
 
 #endif

@@ -29,7 +29,7 @@
 
 /* Both threads look at the taps without a lock. Whoever removes a tap waits until each thread has begun a new round. */
 struct tap {
-    uint32_t number;    /* never given twice; the tap is at taps[number % CK_GATE_TAPS] */
+    uint32_t number;    /* never given twice; the tap is at taps[number % CK_NETBUF_TAPS] */
     int fd;             /* -1: no tap here */
     uint64_t dropped;
 };
@@ -41,11 +41,11 @@ struct worker {
     uint64_t rested;    /* the last round in which it had nothing left to do; both change under the gate's lock */
 };
 
-struct ck_gate {
-    struct ck_hold_state state;
-    struct ck_hold *hold;
+struct ck_netbuf {
+    struct ck_packet_ring_state state;
+    struct ck_packet_ring *hold;
     struct ck_output output;
-    struct tap taps[CK_GATE_TAPS];
+    struct tap taps[CK_NETBUF_TAPS];
     uint32_t last;      /* number of the tap that came last */
 
     uint64_t round;     /* counted up by whoever waits for the threads */
@@ -59,7 +59,7 @@ struct ck_gate {
 
 /* ---- both threads ---- */
 
-static void tell(struct ck_gate *gate, uint64_t *what, uint64_t round)
+static void tell(struct ck_netbuf *gate, uint64_t *what, uint64_t round)
 {
     if (*what == round)     /* nobody else writes it */
         return;
@@ -69,31 +69,31 @@ static void tell(struct ck_gate *gate, uint64_t *what, uint64_t round)
     pthread_mutex_unlock(&gate->lock);
 }
 
-static struct tap *tap_of(struct ck_gate *gate, uint32_t number)
+static struct tap *tap_of(struct ck_netbuf *gate, uint32_t number)
 {
-    struct tap *tap = &gate->taps[number % CK_GATE_TAPS];
+    struct tap *tap = &gate->taps[number % CK_NETBUF_TAPS];
 
     return LOAD(tap->number) == number ? tap : NULL;
 }
 
-static void read_tap(struct ck_gate *gate, struct tap *tap, int fd)
+static void read_tap(struct ck_netbuf *gate, struct tap *tap, int fd)
 {
     for (int i = 0; i < BURST; i++) {
-        ssize_t n = read(fd, ck_hold_room(gate->hold), FRAME_MAX);
+        ssize_t n = read(fd, ck_packet_ring_reserve(gate->hold), FRAME_MAX);
 
         if (n < 0 && errno == EAGAIN)
             return;
-        if (n < 0 ? errno != EINTR : !ck_hold_put(gate->hold, (uint32_t)n, tap->number))
+        if (n < 0 ? errno != EINTR : !ck_packet_ring_put(gate->hold, (uint32_t)n, tap->number))
             ADD(tap->dropped, 1);
     }
 }
 
 /* List the taps, and `look` behind them. Returns how many there are. */
-static nfds_t list_taps(struct ck_gate *gate, struct pollfd *fds, struct tap **taps)
+static nfds_t list_taps(struct ck_netbuf *gate, struct pollfd *fds, struct tap **taps)
 {
     nfds_t nr = 0;
 
-    for (struct tap *tap = gate->taps; tap < gate->taps + CK_GATE_TAPS; tap++) {
+    for (struct tap *tap = gate->taps; tap < gate->taps + CK_NETBUF_TAPS; tap++) {
         fds[nr] = (struct pollfd){ .fd = LOAD(tap->fd), .events = POLLIN };
         taps[nr] = tap;
         nr += fds[nr].fd >= 0;
@@ -104,9 +104,9 @@ static nfds_t list_taps(struct ck_gate *gate, struct pollfd *fds, struct tap **t
 
 static void *read_frames(void *argument)
 {
-    struct ck_gate *gate = argument;
-    struct pollfd fds[CK_GATE_TAPS + 1];
-    struct tap *taps[CK_GATE_TAPS];
+    struct ck_netbuf *gate = argument;
+    struct pollfd fds[CK_NETBUF_TAPS + 1];
+    struct tap *taps[CK_NETBUF_TAPS];
     uint64_t listed = UINT64_MAX;   /* the round in which `fds` was made */
     nfds_t nr = 0;
 
@@ -133,7 +133,7 @@ static void *read_frames(void *argument)
 }
 
 /* Write a frame back to the tap that it came from. False: it is lost, because the tap is gone or down. */
-static bool write_frame(struct ck_gate *gate, const struct ck_frame *frame)
+static bool write_frame(struct ck_netbuf *gate, const struct ck_frame *frame)
 {
     struct tap *tap = tap_of(gate, frame->source);
     int fd = tap ? LOAD(tap->fd) : -1;
@@ -151,7 +151,7 @@ static bool write_frame(struct ck_gate *gate, const struct ck_frame *frame)
 
 static void *write_frames(void *argument)
 {
-    struct ck_gate *gate = argument;
+    struct ck_netbuf *gate = argument;
     const struct ck_frame *frame;
     uint32_t written = 0;
 
@@ -159,14 +159,14 @@ static void *write_frames(void *argument)
         uint64_t round = LOAD(gate->round);
 
         tell(gate, &gate->transmitter.began, round);
-        if ((frame = ck_hold_next(gate->hold))) {
-            ck_hold_taken(gate->hold, write_frame(gate, frame));
+        if ((frame = ck_packet_ring_peek(gate->hold))) {
+            ck_packet_ring_pop(gate->hold, write_frame(gate, frame));
             if (++written % CK_BACKLOG_FRAMES == 0)
                 ck_backlog_wait(gate->backlog);
             continue;
         }
         tell(gate, &gate->transmitter.rested, round);
-        ck_hold_rest(gate->hold);
+        ck_packet_ring_wait(gate->hold);
     }
     return NULL;
 }
@@ -175,14 +175,14 @@ static void *write_frames(void *argument)
 
 /* Begin a new round, and wait until `what` of a thread has come to it. -ETIMEDOUT: not before `deadline_ns`; 0: no
  * deadline. */
-static int await(struct ck_gate *gate, const uint64_t *what, int64_t deadline_ns)
+static int await(struct ck_netbuf *gate, const uint64_t *what, int64_t deadline_ns)
 {
     uint64_t round = ADD(gate->round, 1) + 1;
     struct timespec deadline = { deadline_ns / 1000000000, deadline_ns % 1000000000 };
     int rc = 0;
 
     event_signal(gate->look);
-    ck_hold_wake(gate->hold);
+    ck_packet_ring_wake(gate->hold);
     pthread_mutex_lock(&gate->lock);
     while (*what < round && rc == 0)
         rc = deadline_ns ? pthread_cond_timedwait(&gate->changed, &gate->lock, &deadline)
@@ -192,7 +192,7 @@ static int await(struct ck_gate *gate, const uint64_t *what, int64_t deadline_ns
     return rc;
 }
 
-int ck_gate_flush(struct ck_gate *gate, int64_t timeout_ns)
+int ck_netbuf_flush(struct ck_netbuf *gate, int64_t timeout_ns)
 {
     int64_t deadline = ck_now_ns() + timeout_ns;
     int rc = await(gate, &gate->reader.rested, deadline);   /* first, because it gives the transmitter more to do */
@@ -200,14 +200,14 @@ int ck_gate_flush(struct ck_gate *gate, int64_t timeout_ns)
     return rc ? rc : await(gate, &gate->transmitter.rested, deadline);
 }
 
-int64_t ck_gate_add(struct ck_gate *gate, int fd)
+int64_t ck_netbuf_add(struct ck_netbuf *gate, int fd)
 {
     int flags = fcntl(fd, F_GETFL);
 
     if (flags < 0 || fcntl(fd, F_SETFL, flags | O_NONBLOCK) < 0)
         return -errno;
-    for (uint32_t i = 0; i < CK_GATE_TAPS; i++) {
-        struct tap *tap = &gate->taps[++gate->last % CK_GATE_TAPS];
+    for (uint32_t i = 0; i < CK_NETBUF_TAPS; i++) {
+        struct tap *tap = &gate->taps[++gate->last % CK_NETBUF_TAPS];
 
         if (tap->fd >= 0)
             continue;
@@ -221,7 +221,7 @@ int64_t ck_gate_add(struct ck_gate *gate, int fd)
     return -ENOSPC;
 }
 
-void ck_gate_remove(struct ck_gate *gate, uint32_t number)
+void ck_netbuf_remove(struct ck_netbuf *gate, uint32_t number)
 {
     struct tap *tap = tap_of(gate, number);
     int fd = tap ? tap->fd : -1;
@@ -234,7 +234,7 @@ void ck_gate_remove(struct ck_gate *gate, uint32_t number)
     close(fd);
 }
 
-uint64_t ck_gate_dropped(struct ck_gate *gate, uint32_t number)
+uint64_t ck_netbuf_dropped(struct ck_netbuf *gate, uint32_t number)
 {
     struct tap *tap = tap_of(gate, number);
 
@@ -243,40 +243,40 @@ uint64_t ck_gate_dropped(struct ck_gate *gate, uint32_t number)
 
 static int output_close(void *self, uint64_t *closed)
 {
-    *closed = ck_hold_close(&((struct ck_gate *)self)->state);
+    *closed = ck_packet_ring_close_epoch(&((struct ck_netbuf *)self)->state);
     return 0;
 }
 
-struct ck_output *ck_gate_output(struct ck_gate *gate)
+struct ck_output *ck_netbuf_output(struct ck_netbuf *gate)
 {
     return &gate->output;
 }
 
-struct ck_hold_state *ck_gate_state(struct ck_gate *gate)
+struct ck_packet_ring_state *ck_netbuf_state(struct ck_netbuf *gate)
 {
     return &gate->state;
 }
 
-int ck_gate_waits(const struct ck_gate *gate)
+int ck_netbuf_pending_fd(const struct ck_netbuf *gate)
 {
-    return ck_hold_waits(gate->hold);
+    return ck_packet_ring_pending_fd(gate->hold);
 }
 
-void ck_gate_release(struct ck_gate *gate, uint64_t closed)
+void ck_netbuf_release(struct ck_netbuf *gate, uint64_t closed)
 {
-    ck_hold_release(&gate->state, closed);
-    ck_hold_wake(gate->hold);
+    ck_packet_ring_release(&gate->state, closed);
+    ck_packet_ring_wake(gate->hold);
 }
 
-void ck_gate_open(struct ck_gate *gate)
+void ck_netbuf_unplug(struct ck_netbuf *gate)
 {
-    ck_hold_open(&gate->state);
-    ck_hold_wake(gate->hold);
+    ck_packet_ring_unplug(&gate->state);
+    ck_packet_ring_wake(gate->hold);
 }
 
 /* ---- building ---- */
 
-static int start(struct ck_gate *gate, struct worker *worker, void *run(void *), const char *name)
+static int start(struct ck_netbuf *gate, struct worker *worker, void *run(void *), const char *name)
 {
     pthread_attr_t small;
 
@@ -290,15 +290,15 @@ static int start(struct ck_gate *gate, struct worker *worker, void *run(void *),
     return -rc;
 }
 
-int ck_gate_new(uint64_t limit_bytes, struct ck_gate **out)
+int ck_netbuf_new(uint64_t limit_bytes, struct ck_netbuf **out)
 {
-    struct ck_gate *gate = calloc(1, sizeof *gate);
+    struct ck_netbuf *gate = calloc(1, sizeof *gate);
     pthread_condattr_t monotonic;
     sigset_t all, before;
 
     if (!gate)
         return -ENOMEM;
-    for (uint32_t i = 0; i < CK_GATE_TAPS; i++)
+    for (uint32_t i = 0; i < CK_NETBUF_TAPS; i++)
         gate->taps[i].fd = -1;
     pthread_mutex_init(&gate->lock, NULL);
     pthread_condattr_init(&monotonic);
@@ -306,10 +306,10 @@ int ck_gate_new(uint64_t limit_bytes, struct ck_gate **out)
     pthread_cond_init(&gate->changed, &monotonic);
     pthread_condattr_destroy(&monotonic);
     gate->output = (struct ck_output){ .self = gate, .close = output_close };
-    ck_hold_begin(&gate->state, limit_bytes);
+    ck_packet_ring_init_state(&gate->state, limit_bytes);
     gate->backlog = ck_backlog_open();
     gate->look = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    int rc = gate->look < 0 ? -errno : ck_hold_new(&gate->state, FRAME_MAX, &gate->hold);
+    int rc = gate->look < 0 ? -errno : ck_packet_ring_new(&gate->state, FRAME_MAX, &gate->hold);
     /* Signals are for Python's threads. */
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
@@ -319,14 +319,14 @@ int ck_gate_new(uint64_t limit_bytes, struct ck_gate **out)
         rc = start(gate, &gate->transmitter, write_frames, "gate-writer");
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (rc != 0) {
-        ck_gate_free(gate);
+        ck_netbuf_free(gate);
         return rc;
     }
     *out = gate;
     return 0;
 }
 
-void ck_gate_free(struct ck_gate *gate)
+void ck_netbuf_free(struct ck_netbuf *gate)
 {
     if (!gate)
         return;
@@ -336,17 +336,17 @@ void ck_gate_free(struct ck_gate *gate)
         pthread_join(gate->reader.thread, NULL);
     }
     if (gate->transmitter.runs) {
-        ck_hold_wake(gate->hold);
+        ck_packet_ring_wake(gate->hold);
         pthread_join(gate->transmitter.thread, NULL);
     }
-    for (uint32_t i = 0; i < CK_GATE_TAPS; i++)
+    for (uint32_t i = 0; i < CK_NETBUF_TAPS; i++)
         if (gate->taps[i].fd >= 0)
             close(gate->taps[i].fd);
     if (gate->look >= 0)
         close(gate->look);
     if (gate->backlog >= 0)
         close(gate->backlog);
-    ck_hold_free(gate->hold);
+    ck_packet_ring_free(gate->hold);
     pthread_cond_destroy(&gate->changed);
     pthread_mutex_destroy(&gate->lock);
     free(gate);

@@ -25,8 +25,8 @@
  * There always is room for one more frame of the greatest size, because the ring has twice that size more than its
  * limit: one for the end of a lap that is left over, and one for the room itself.
  */
-struct ck_hold {
-    struct ck_hold_state *state;
+struct ck_packet_ring {
+    struct ck_packet_ring_state *state;
     uint8_t *memory;
     uint64_t capacity, limit;   /* bytes */
     uint64_t lap;               /* positions from one lap to the next: a power of two, and no less than `capacity` */
@@ -49,35 +49,35 @@ static uint64_t size_of(uint64_t bytes)
     return (sizeof(struct ck_frame) + bytes + 15) / 16 * 16;
 }
 
-static struct ck_frame *frame_at(const struct ck_hold *hold, uint64_t position)
+static struct ck_frame *frame_at(const struct ck_packet_ring *hold, uint64_t position)
 {
     return (struct ck_frame *)(hold->memory + position % hold->lap);
 }
 
-static uint64_t next_lap(const struct ck_hold *hold, uint64_t position)
+static uint64_t next_lap(const struct ck_packet_ring *hold, uint64_t position)
 {
     return (position / hold->lap + 1) * hold->lap;
 }
 
 /* ---- the state ---- */
 
-void ck_hold_begin(struct ck_hold_state *state, uint64_t limit_bytes)
+void ck_packet_ring_init_state(struct ck_packet_ring_state *state, uint64_t limit_bytes)
 {
-    *state = (struct ck_hold_state){ .open_epoch = 1, .limit_bytes = limit_bytes };
+    *state = (struct ck_packet_ring_state){ .open_epoch = 1, .limit_bytes = limit_bytes };
 }
 
-uint64_t ck_hold_close(struct ck_hold_state *state)
+uint64_t ck_packet_ring_close_epoch(struct ck_packet_ring_state *state)
 {
     STORE(state->shut, 1);
     return ADD(state->open_epoch, 1);
 }
 
-void ck_hold_shut(struct ck_hold_state *state)
+void ck_packet_ring_plug(struct ck_packet_ring_state *state)
 {
     STORE(state->shut, 1);
 }
 
-void ck_hold_release(struct ck_hold_state *state, uint64_t closed)
+void ck_packet_ring_release(struct ck_packet_ring_state *state, uint64_t closed)
 {
     uint64_t last = LOAD(state->open_epoch) - 1;
     uint64_t released = LOAD(state->released);
@@ -91,17 +91,17 @@ void ck_hold_release(struct ck_hold_state *state, uint64_t closed)
 
 /* The writer reads the epoch first, and then whether the output is shut. So a frame that gets the new epoch finds the
  * output open, and one that finds it shut has an epoch that is released here. */
-void ck_hold_open(struct ck_hold_state *state)
+void ck_packet_ring_unplug(struct ck_packet_ring_state *state)
 {
     STORE(state->shut, 0);
-    ck_hold_release(state, ADD(state->open_epoch, 1));
+    ck_packet_ring_release(state, ADD(state->open_epoch, 1));
 }
 
 /* ---- the ring ---- */
 
-int ck_hold_new(struct ck_hold_state *state, uint32_t most, struct ck_hold **out)
+int ck_packet_ring_new(struct ck_packet_ring_state *state, uint32_t most, struct ck_packet_ring **out)
 {
-    struct ck_hold *hold = aligned_alloc(64, (sizeof *hold + 63) / 64 * 64);
+    struct ck_packet_ring *hold = aligned_alloc(64, (sizeof *hold + 63) / 64 * 64);
 
     if (!hold)
         return -ENOMEM;
@@ -119,14 +119,14 @@ int ck_hold_new(struct ck_hold_state *state, uint32_t most, struct ck_hold **out
                         -1, 0);
     if (hold->leaves < 0 || hold->waits < 0 || hold->memory == MAP_FAILED) {
         int error = errno;
-        ck_hold_free(hold);
+        ck_packet_ring_free(hold);
         return -error;
     }
     *out = hold;
     return 0;
 }
 
-void ck_hold_free(struct ck_hold *hold)
+void ck_packet_ring_free(struct ck_packet_ring *hold)
 {
     if (!hold)
         return;
@@ -139,24 +139,24 @@ void ck_hold_free(struct ck_hold *hold)
     free(hold);
 }
 
-int ck_hold_leaves(const struct ck_hold *hold)
+int ck_packet_ring_wake_fd(const struct ck_packet_ring *hold)
 {
     return hold->leaves;
 }
 
-int ck_hold_waits(const struct ck_hold *hold)
+int ck_packet_ring_pending_fd(const struct ck_packet_ring *hold)
 {
     return hold->waits;
 }
 
-void ck_hold_wake(struct ck_hold *hold)
+void ck_packet_ring_wake(struct ck_packet_ring *hold)
 {
     event_signal(hold->leaves);
 }
 
 /* ---- the writer ---- */
 
-void *ck_hold_room(struct ck_hold *hold)
+void *ck_packet_ring_reserve(struct ck_packet_ring *hold)
 {
     uint64_t head = hold->head;
 
@@ -168,12 +168,12 @@ void *ck_hold_room(struct ck_hold *hold)
     return frame_at(hold, hold->place)->data;
 }
 
-bool ck_hold_put(struct ck_hold *hold, uint32_t bytes, uint32_t source)
+bool ck_packet_ring_put(struct ck_packet_ring *hold, uint32_t bytes, uint32_t source)
 {
-    struct ck_hold_state *state = hold->state;
+    struct ck_packet_ring_state *state = hold->state;
     struct ck_frame *frame = frame_at(hold, hold->place);
     uint64_t size = size_of(bytes);
-    uint64_t epoch = LOAD(state->open_epoch);   /* before `shut`, see ck_hold_open() */
+    uint64_t epoch = LOAD(state->open_epoch);   /* before `shut`, see ck_packet_ring_unplug() */
 
     if (!LOAD(state->shut))
         epoch = 0;
@@ -191,7 +191,7 @@ bool ck_hold_put(struct ck_hold *hold, uint32_t bytes, uint32_t source)
     STORE(hold->head, hold->place + size);
     if (epoch <= LOAD(state->released)) {
         if (LOAD(hold->asleep))
-            ck_hold_wake(hold);
+            ck_packet_ring_wake(hold);
     } else if (epoch != hold->told) {
         hold->told = epoch;
         event_signal(hold->waits);
@@ -202,12 +202,12 @@ bool ck_hold_put(struct ck_hold *hold, uint32_t bytes, uint32_t source)
 /* ---- the reader ---- */
 
 /* Position of the oldest frame. There is one. */
-static uint64_t oldest(const struct ck_hold *hold)
+static uint64_t oldest(const struct ck_packet_ring *hold)
 {
     return hold->tail == LOAD(hold->left) ? next_lap(hold, hold->tail) : hold->tail;
 }
 
-const struct ck_frame *ck_hold_next(struct ck_hold *hold)
+const struct ck_frame *ck_packet_ring_peek(struct ck_packet_ring *hold)
 {
     if (LOAD(hold->head) == hold->tail)
         return NULL;
@@ -217,9 +217,9 @@ const struct ck_frame *ck_hold_next(struct ck_hold *hold)
     return frame->epoch <= LOAD(hold->state->released) ? frame : NULL;
 }
 
-void ck_hold_taken(struct ck_hold *hold, bool sent)
+void ck_packet_ring_pop(struct ck_packet_ring *hold, bool sent)
 {
-    struct ck_hold_state *state = hold->state;
+    struct ck_packet_ring_state *state = hold->state;
     uint64_t at = oldest(hold);
     uint64_t size = size_of(frame_at(hold, at)->bytes);
 
@@ -230,12 +230,12 @@ void ck_hold_taken(struct ck_hold *hold, bool sent)
     ADD(*(sent ? &state->released_frames : &state->dropped_frames), 1);
 }
 
-void ck_hold_rest(struct ck_hold *hold)
+void ck_packet_ring_wait(struct ck_packet_ring *hold)
 {
     struct pollfd wake = { .fd = hold->leaves, .events = POLLIN };
 
     STORE(hold->asleep, 1);
-    if (!ck_hold_next(hold))    /* looked at again, because the writer may have seen us awake */
+    if (!ck_packet_ring_peek(hold))    /* looked at again, because the writer may have seen us awake */
         poll(&wake, 1, -1);
     STORE(hold->asleep, 0);
     event_drain(hold->leaves);

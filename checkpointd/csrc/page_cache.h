@@ -9,14 +9,14 @@
  * over more memory than there is room for thereby drives out itself, and not what is written again and
  * again.
  */
-#ifndef CHECKPOINTD_HISTORY_H
-#define CHECKPOINTD_HISTORY_H
+#ifndef CHECKPOINTD_PAGE_CACHE_H
+#define CHECKPOINTD_PAGE_CACHE_H
 
 #include <stdint.h>
 
-#define CK_HISTORY_WAYS 8u
+#define CK_PAGE_CACHE_WAYS 8u
 
-struct ck_history {
+struct ck_page_cache {
     uint64_t nr_sets;
     uint8_t *pages; /* page aligned */
     uint64_t *tags; /* pfn + 1; 0: nothing is here */
@@ -24,20 +24,20 @@ struct ck_history {
 };
 
 /* Bytes of memory that a history of so many sets needs. */
-uint64_t ck_history_size(uint64_t nr_sets);
+uint64_t ck_page_cache_size(uint64_t nr_sets);
 
-/* Lay it out over zeroed, page aligned memory of ck_history_size(), none of which is touched. */
-void ck_history_init(struct ck_history *history, void *memory, uint64_t nr_sets);
+/* Lay it out over zeroed, page aligned memory of ck_page_cache_size(), none of which is touched. */
+void ck_page_cache_init(struct ck_page_cache *history, void *memory, uint64_t nr_sets);
 
 /* The page as the standby holds it; NULL: not known. It counts as used again. */
-uint8_t *ck_history_find(struct ck_history *history, uint64_t pfn);
+uint8_t *ck_page_cache_find(struct ck_page_cache *history, uint64_t pfn);
 
 /* Memory for a page that find() does not know; the caller fills it. */
-uint8_t *ck_history_add(struct ck_history *history, uint64_t pfn);
+uint8_t *ck_page_cache_add(struct ck_page_cache *history, uint64_t pfn);
 
 /* The standby will hold something else: one page; those of a list of pfn words; all. */
-void ck_history_forget(struct ck_history *history, uint64_t pfn);
-void ck_history_forget_words(struct ck_history *history, const uint8_t *words, uint64_t count);
-void ck_history_clear(struct ck_history *history);
+void ck_page_cache_invalidate(struct ck_page_cache *history, uint64_t pfn);
+void ck_page_cache_invalidate_words(struct ck_page_cache *history, const uint8_t *words, uint64_t count);
+void ck_page_cache_clear(struct ck_page_cache *history);
 
 #endif

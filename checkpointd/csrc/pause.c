@@ -21,21 +21,21 @@ static int64_t lap(int64_t *mark)
 }
 
 /* Give back everything that was taken, as if the round had not been. */
-static void give_back(const struct ck_request *q, struct ck_outcome *out)
+static void give_back(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     ck_bitmap_or(q->pending, q->carried);
     ck_bitmap_clear(q->carried);
-    ck_arena_empty(q->arena);
+    ck_arena_clear(q->arena);
     out->pages = out->zeros = out->gone = out->known = out->audited = 0;
     out->cursor = q->cursor;
 }
 
 /* Drop mappings that are not true any more, and bring every dirty bit of the hypervisor's into `pending`. */
-static bool harvest(const struct ck_request *q, struct ck_outcome *out, int mode)
+static bool harvest(const struct ck_capture_request *q, struct ck_capture_result *out, int mode)
 {
     struct ck_mappings *cache = q->mappings;
     const struct ck_hypervisor *hypervisor = cache->hypervisor;
-    int64_t changes = mode == CK_HARVEST_FINAL ? ck_mappings_learn(cache)
+    int64_t changes = mode == CK_HARVEST_FINAL ? ck_mappings_detect_changes(cache)
                                                : ck_mappings_refresh(cache);
     int rc;
 
@@ -52,7 +52,7 @@ static bool harvest(const struct ck_request *q, struct ck_outcome *out, int mode
     return true;
 }
 
-static void seal(const struct ck_request *q, struct ck_outcome *out)
+static void seal(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     ck_arena_seal(q->arena);
     out->pages = q->arena->pages;
@@ -60,7 +60,7 @@ static void seal(const struct ck_request *q, struct ck_outcome *out)
     out->gone = q->arena->nr_gone;
 }
 
-static bool write_context(const struct ck_request *q, struct ck_outcome *out)
+static bool write_context(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     const struct ck_hypervisor *hypervisor = q->mappings->hypervisor;
     struct ck_arena *arena = q->arena;
@@ -73,7 +73,7 @@ static bool write_context(const struct ck_request *q, struct ck_outcome *out)
     return true;
 }
 
-static bool write_devices(const struct ck_request *q, struct ck_outcome *out)
+static bool write_devices(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     const struct ck_hypervisor *hypervisor = q->mappings->hypervisor;
     struct ck_arena *arena = q->arena;
@@ -86,7 +86,7 @@ static bool write_devices(const struct ck_request *q, struct ck_outcome *out)
 }
 
 /* List the pages of [first, end) that the replica should already have as they are now: `max` at most. */
-static uint32_t list_clean(const struct ck_request *q, uint64_t first, uint64_t end, uint64_t *pfns,
+static uint32_t list_clean(const struct ck_capture_request *q, uint64_t first, uint64_t end, uint64_t *pfns,
                            uint32_t max)
 {
     const struct ck_bitmap *populated = &q->mappings->populated;
@@ -110,7 +110,7 @@ static uint32_t list_clean(const struct ck_request *q, uint64_t first, uint64_t 
 /* Digests of clean pages, a few each epoch, so that dirt nobody reported does not stay hidden
  * (invariant 10). Bounded work: no more pages are looked at than can be audited, whatever they turn
  * out to be. */
-static bool audit(const struct ck_request *q, struct ck_outcome *out)
+static bool audit(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     struct ck_mappings *cache = q->mappings;
     struct ck_arena *arena = q->arena;
@@ -121,7 +121,7 @@ static bool audit(const struct ck_request *q, struct ck_outcome *out)
         n += list_clean(q, 0, q->cursor, pfns + n, arena->audit_capacity - n);
     if (n == 0)
         return true;
-    if (!ck_ask_types(q, out, CK_STEP_AUDIT, pfns, words, n))
+    if (!ck_query_types(q, out, CK_STEP_AUDIT, pfns, words, n))
         return false;
     for (uint32_t i = 0; i < n; i++) {
         struct ck_audit *entry = &arena->audit[arena->audited];
@@ -142,7 +142,7 @@ static bool audit(const struct ck_request *q, struct ck_outcome *out)
     return true;
 }
 
-static void close_outputs(const struct ck_request *q, struct ck_outcome *out)
+static void close_outputs(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     for (uint32_t i = 0; i < q->nr_outputs; i++) {
         const struct ck_output *output = q->outputs[i];
@@ -157,7 +157,7 @@ static void close_outputs(const struct ck_request *q, struct ck_outcome *out)
 }
 
 /* All that is done while the guest stands still. */
-static void checkpoint(const struct ck_request *q, struct ck_outcome *out, int64_t mark)
+static void checkpoint(const struct ck_capture_request *q, struct ck_capture_result *out, int64_t mark)
 {
     uint64_t end;
     bool ok = harvest(q, out, CK_HARVEST_FINAL);
@@ -170,9 +170,9 @@ static void checkpoint(const struct ck_request *q, struct ck_outcome *out, int64
         return;
     }
     if (out->dirty >= HELPED)
-        ck_helpers_wake(q->helpers);
+        ck_copy_threads_wake(q->helpers);
     ok = ck_stage_range(q, out, 0, q->mappings->nr_pfns, false, &end);
-    ck_helpers_rest(q->helpers);
+    ck_copy_threads_sleep(q->helpers);
     if (ok)
         seal(q, out);
     out->stage_ns = lap(&mark);
@@ -198,17 +198,17 @@ static void checkpoint(const struct ck_request *q, struct ck_outcome *out, int64
     out->output_ns = lap(&mark);
 }
 
-static bool begin(const struct ck_request *q, struct ck_outcome *out)
+static bool begin(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     memset(out, 0, sizeof *out);
     out->cursor = q->cursor;
     if (ck_bitmap_any(q->carried))
         return ck_fail(out, CK_STEP_ARENA, -EBUSY);
-    ck_arena_empty(q->arena);
+    ck_arena_clear(q->arena);
     return true;
 }
 
-void ck_pause(const struct ck_request *q, struct ck_outcome *out)
+void ck_pause(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     const struct ck_hypervisor *hypervisor = q->mappings->hypervisor;
     int64_t mark = ck_now_ns(), stopped, resuming;
@@ -244,7 +244,7 @@ void ck_pause(const struct ck_request *q, struct ck_outcome *out)
     out->remaining = ck_bitmap_count(q->pending);
 }
 
-void ck_live_round(const struct ck_request *q, struct ck_outcome *out)
+void ck_precopy(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     int64_t mark = ck_now_ns();
     uint64_t nr_pfns = q->mappings->nr_pfns;
@@ -266,7 +266,7 @@ void ck_live_round(const struct ck_request *q, struct ck_outcome *out)
     out->remaining = ck_bitmap_count(q->pending);
 }
 
-int ck_let_go(void *table)
+int ck_resume_late(void *table)
 {
     const struct ck_hypervisor *hypervisor = table;
 

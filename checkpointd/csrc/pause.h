@@ -40,7 +40,7 @@ enum ck_step {
 };
 
 /* All bitmaps have the cache's nr_pfns bits. */
-struct ck_request {
+struct ck_capture_request {
     struct ck_mappings *mappings;
     struct ck_bitmap *pending;
     struct ck_bitmap *carried; /* empty */
@@ -49,7 +49,7 @@ struct ck_request {
     const struct ck_bitmap *audit; /* pause: what to audit; NULL: all that was ever staged */
     uint8_t *known;        /* live: digests of the secondary's pages, CK_DIGEST_SIZE bytes a pfn, zero if unknown;
                             * becomes zero where another version is staged. NULL: none is known */
-    struct ck_helpers *helpers; /* pause: threads that help with copying; NULL: none */
+    struct ck_copy_threads *helpers; /* pause: threads that help with copying; NULL: none */
     uint64_t cursor;       /* pfn at which the audit (pause) or the staging (live) begins */
     uint64_t looks;        /* live: stop soon after so many pages were looked at; 0: look at all */
     const struct ck_output *const *outputs; /* pause: closed in this order (output.h) */
@@ -59,7 +59,7 @@ struct ck_request {
     bool detect_zero;
 };
 
-struct ck_outcome {
+struct ck_capture_result {
     int status; /* 0, CK_TOO_MANY, or negative errno */
     int resume_status;
     enum ck_step step;
@@ -79,14 +79,14 @@ struct ck_outcome {
 
 /* One epoch: suspend, harvest FINAL, stage everything, context, audit, devices, close the outputs, resume.
  * The guest is resumed on every path on which suspend() was called, but for a success with `stay`. */
-void ck_pause(const struct ck_request *request, struct ck_outcome *outcome);
+void ck_pause(const struct ck_capture_request *request, struct ck_capture_result *outcome);
 
 /* One round with the guest running: harvest CLEAN, then stage from the cursor upwards and round to
  * it again, as much as fits; the rest stays in `pending`. */
-void ck_live_round(const struct ck_request *request, struct ck_outcome *outcome);
+void ck_precopy(const struct ck_capture_request *request, struct ck_capture_result *outcome);
 
 /* After a pause that failed in suspend() the guest may still stop for it: let it go on if it has. Returns 1 if
  * it had, 0 if not, or a negative errno; `table` is a struct ck_hypervisor. */
-int ck_let_go(void *table);
+int ck_resume_late(void *table);
 
 #endif

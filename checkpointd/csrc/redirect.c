@@ -46,7 +46,7 @@ static int load(const struct bpf_insn *program, uint32_t length, char *log, uint
     return fd < 0 ? -errno : (int)fd; /* the kernel closes it on exec */
 }
 
-int ck_redirect_hold(uint32_t tap, char *log, uint32_t log_size)
+int ck_redirect_to_tap(uint32_t tap, char *log, uint32_t log_size)
 {
     const struct bpf_insn program[] = {
         LOAD(BPF_REG_2, mark),
@@ -57,7 +57,7 @@ int ck_redirect_hold(uint32_t tap, char *log, uint32_t log_size)
         SET(BPF_REG_0, TC_ACT_UNSPEC), /* go on with the next filter */
         RETURN,
         /* The guest has sent it. */
-        SET(BPF_REG_2, CK_REDIRECT_MARK), /* for ck_redirect_only_held */
+        SET(BPF_REG_2, CK_REDIRECT_MARK), /* for ck_redirect_tap_egress */
         STORE(mark, BPF_REG_2),
         SET(BPF_REG_1, tap),
         SET(BPF_REG_2, 0), /* the tap sends it */
@@ -94,7 +94,7 @@ int ck_redirect_return(uint32_t guest, char *log, uint32_t log_size)
     return LOAD_PROGRAM(program, log, log_size);
 }
 
-int ck_redirect_only_held(char *log, uint32_t log_size)
+int ck_redirect_tap_egress(char *log, uint32_t log_size)
 {
     const struct bpf_insn program[] = {
         LOAD(BPF_REG_2, mark),
@@ -108,7 +108,7 @@ int ck_redirect_only_held(char *log, uint32_t log_size)
     return LOAD_PROGRAM(program, log, log_size);
 }
 
-int ck_redirect_earlier(uint32_t guest)
+int ck_redirect_count_tcx(uint32_t guest)
 {
     union bpf_attr attr;
 

@@ -20,7 +20,7 @@
 /* The guest's interface, while output is held: a marked frame goes its way without the mark, to other filters and the
  * bridge. Any other frame goes to the interface `tap`, and is dropped if there is no such interface. No interface has
  * the index 0. */
-int ck_redirect_hold(uint32_t tap, char *log, uint32_t log_size);
+int ck_redirect_to_tap(uint32_t tap, char *log, uint32_t log_size);
 
 /* The guest's interface, as the hold ends: every frame goes its way, a marked one without the mark. */
 int ck_redirect_pass(char *log, uint32_t log_size);
@@ -28,12 +28,12 @@ int ck_redirect_pass(char *log, uint32_t log_size);
 /* The tap, for frames that the engine writes to it: the interface `guest` receives them, marked. */
 int ck_redirect_return(uint32_t guest, char *log, uint32_t log_size);
 
-/* The tap, for frames that the engine reads from it: only those that ck_redirect_hold has sent there. Others are
+/* The tap, for frames that the engine reads from it: only those that ck_redirect_to_tap has sent there. Others are
  * dropped, because they come from the host's own programs, some of which use every interface. */
-int ck_redirect_only_held(char *log, uint32_t log_size);
+int ck_redirect_tap_egress(char *log, uint32_t log_size);
 
 /* How many eBPF programs of others get what the interface `guest` receives before any filter does (tcx, since Linux
  * 6.6). A negative errno if the kernel does not say. */
-int ck_redirect_earlier(uint32_t guest);
+int ck_redirect_count_tcx(uint32_t guest);
 
 #endif

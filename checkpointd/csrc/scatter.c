@@ -120,7 +120,7 @@ void ck_scatter(uint8_t *image, struct ck_bitmap *populated, const uint8_t *reco
         uint64_t word = ck_word_at(words, i), pfn = word & CK_PFN_MASK;
 
         if (ck_word_has_data(word)) {
-            ck_kernel->copy_page(image + pfn * CK_PAGE_SIZE, data);
+            ck_simd->copy_page(image + pfn * CK_PAGE_SIZE, data);
             ck_bit_set(populated, pfn);
             data += CK_PAGE_SIZE;
         } else {
@@ -128,7 +128,7 @@ void ck_scatter(uint8_t *image, struct ck_bitmap *populated, const uint8_t *reco
             ck_bit_clear(populated, pfn);
         }
     }
-    ck_kernel->copied();
+    ck_simd->copied();
 }
 
 void ck_zero_pages(uint8_t *image, struct ck_bitmap *populated, const uint8_t *words, uint64_t count)
@@ -158,18 +158,18 @@ void ck_merge(uint8_t *image, const uint8_t *overlay, const struct ck_bitmap *ov
         for (uint64_t bits = overlaid->words[i]; bits; bits &= bits - 1) {
             uint64_t at = (i * 64 + (uint64_t)__builtin_ctzll(bits)) * CK_PAGE_SIZE;
 
-            ck_kernel->copy_page(image + at, overlay + at);
+            ck_simd->copy_page(image + at, overlay + at);
         }
-    ck_kernel->copied();
+    ck_simd->copied();
     ck_bitmap_or(populated, overlaid);
 }
 
-int ck_map_ahead(uint8_t *image, uint64_t length)
+int ck_prefault(uint8_t *image, uint64_t length)
 {
     return madvise(image, length, MADV_POPULATE_WRITE) ? -errno : 0;
 }
 
-void ck_unmap_slowly(uint8_t *image, uint64_t length)
+void ck_unmap_in_steps(uint8_t *image, uint64_t length)
 {
     const uint64_t at_once = 64ull << 20; /* bytes: milliseconds, in a PV dom0 */
 

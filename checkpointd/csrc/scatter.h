@@ -86,10 +86,10 @@ void ck_merge(uint8_t *image, const uint8_t *overlay, const struct ck_bitmap *ov
 /* Put a part of an image, which has memory, into this process's page tables, so that writing there takes no
  * faults. Both arguments are multiples of the page size. 0, or a negative errno: -EINVAL from kernels
  * before 5.14. */
-int ck_map_ahead(uint8_t *image, uint64_t length);
+int ck_prefault(uint8_t *image, uint64_t length);
 
 /* Take a part of an image out of the page tables again, in steps: one call for all of a large guest takes seconds,
  * during which no other thread of the process gets memory. What was written stays in the file. */
-void ck_unmap_slowly(uint8_t *image, uint64_t length);
+void ck_unmap_in_steps(uint8_t *image, uint64_t length);
 
 #endif

@@ -104,7 +104,7 @@ static uint32_t scalar_changes(uint8_t *was, const uint8_t *now, uint8_t *out)
     return changes_by(scalar_line, was, now, out);
 }
 
-static const struct ck_kernel scalar = {
+static const struct ck_simd scalar = {
     "scalar",         scalar_page_is_zero, scalar_nh,     scalar_count,
     scalar_copy_page, scalar_copied,       scalar_changes,
 };
@@ -207,7 +207,7 @@ AVX2 static uint32_t avx2_changes(uint8_t *was, const uint8_t *now, uint8_t *out
     return changes_by(avx2_line, was, now, out);
 }
 
-static const struct ck_kernel avx2 = {
+static const struct ck_simd avx2 = {
     "avx2",         avx2_page_is_zero, avx2_nh,      avx2_count,
     avx2_copy_page, sse_copied,        avx2_changes,
 };
@@ -217,30 +217,30 @@ static bool avx2_runs(void)
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("popcnt");
 }
 
-static const struct ck_kernel *const kernels[] = {&scalar, &avx2};
+static const struct ck_simd *const kernels[] = {&scalar, &avx2};
 
-bool ck_kernel_runs(unsigned index) { return index == 0 || (index == 1 && avx2_runs()); }
+bool ck_simd_supported(unsigned index) { return index == 0 || (index == 1 && avx2_runs()); }
 
 #else
 
-static const struct ck_kernel *const kernels[] = {&scalar};
+static const struct ck_simd *const kernels[] = {&scalar};
 
-bool ck_kernel_runs(unsigned index) { return index == 0; }
+bool ck_simd_supported(unsigned index) { return index == 0; }
 
 #endif
 
-const struct ck_kernel *ck_kernel = &scalar;
+const struct ck_simd *ck_simd = &scalar;
 
-const struct ck_kernel *ck_kernel_at(unsigned index)
+const struct ck_simd *ck_simd_at(unsigned index)
 {
     return index < sizeof kernels / sizeof *kernels ? kernels[index] : NULL;
 }
 
-const char *ck_kernel_name(unsigned index)
+const char *ck_simd_name(unsigned index)
 {
-    const struct ck_kernel *kernel = ck_kernel_at(index);
+    const struct ck_simd *kernel = ck_simd_at(index);
 
     return kernel ? kernel->name : NULL;
 }
 
-void ck_kernel_choose(unsigned index) { ck_kernel = ck_kernel_at(index); }
+void ck_simd_select(unsigned index) { ck_simd = ck_simd_at(index); }

@@ -3,11 +3,11 @@
  * once for each instruction set. All kernels give bit-identical results; self_test() and the tests
  * compare them.
  *
- * A kernel is chosen once, at import, by ck_kernel_choose(); the rest of the code calls through
- * ck_kernel.
+ * A kernel is chosen once, at import, by ck_simd_select(); the rest of the code calls through
+ * ck_simd.
  */
-#ifndef CHECKPOINTD_KERNEL_H
-#define CHECKPOINTD_KERNEL_H
+#ifndef CHECKPOINTD_SIMD_H
+#define CHECKPOINTD_SIMD_H
 
 #include <stdbool.h>
 #include <stdint.h>
@@ -20,12 +20,12 @@
 
 /* All in bytes. Changes are looked for in units of a cache line (CK_LINE). If the changes of a page take more than
  * CK_CHANGES_MAX, half of it, the page itself travels: the codec behind gains more then. A last line may
- * overrun that limit, so the memory for changes is CK_CHANGES_ROOM. */
+ * overrun that limit, so the memory for changes is CK_CHANGES_BUFFER. */
 #define CK_LINE 64u
 #define CK_CHANGES_MAX 2048u
-#define CK_CHANGES_ROOM (CK_CHANGES_MAX + 1 + CK_LINE)
+#define CK_CHANGES_BUFFER (CK_CHANGES_MAX + 1 + CK_LINE)
 
-struct ck_kernel {
+struct ck_simd {
     const char *name;
 
     /* One page (4096 bytes, any alignment) all zero? */
@@ -42,20 +42,20 @@ struct ck_kernel {
     void (*copy_page)(uint8_t *to, const uint8_t *from);
     void (*copied)(void);
 
-    /* The changes from `was` to `now`, as delta.h says, to `out` (CK_CHANGES_ROOM bytes); returns how many
+    /* The changes from `was` to `now`, as delta.h says, to `out` (CK_CHANGES_BUFFER bytes); returns how many
      * bytes, and `was` is as `now` then. 0: more than CK_CHANGES_MAX, and `was` is neither. Both are page
      * aligned or not. */
     uint32_t (*changes)(uint8_t *was, const uint8_t *now, uint8_t *out);
 };
 
 /* Kernel 0 is the scalar reference; NULL beyond the last. A kernel listed here may still be more
- * than this CPU can run: ask ck_kernel_runs(). */
-const struct ck_kernel *ck_kernel_at(unsigned index);
-bool ck_kernel_runs(unsigned index);
-const char *ck_kernel_name(unsigned index);
+ * than this CPU can run: ask ck_simd_supported(). */
+const struct ck_simd *ck_simd_at(unsigned index);
+bool ck_simd_supported(unsigned index);
+const char *ck_simd_name(unsigned index);
 
-/* The one in use; the scalar one until ck_kernel_choose(), whose index must be one that runs. */
-extern const struct ck_kernel *ck_kernel;
-void ck_kernel_choose(unsigned index);
+/* The one in use; the scalar one until ck_simd_select(), whose index must be one that runs. */
+extern const struct ck_simd *ck_simd;
+void ck_simd_select(unsigned index);
 
 #endif

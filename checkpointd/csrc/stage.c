@@ -9,7 +9,7 @@
 #define GRAIN 32u  /* pages that one thread copies before it looks for more: some 20 us */
 
 /* Ask for the types of pfns[0..n), into words, and check that the answer is about them. */
-bool ck_ask_types(const struct ck_request *q, struct ck_outcome *out, enum ck_step step,
+bool ck_query_types(const struct ck_capture_request *q, struct ck_capture_result *out, enum ck_step step,
                       const uint64_t *pfns, uint64_t *words, uint32_t n)
 {
     const struct ck_hypervisor *hypervisor = q->mappings->hypervisor;
@@ -26,7 +26,7 @@ bool ck_ask_types(const struct ck_request *q, struct ck_outcome *out, enum ck_st
 }
 
 /* Does the secondary have this page as it is now? */
-static bool is_known(const struct ck_request *q, uint64_t pfn, const uint8_t *page)
+static bool is_known(const struct ck_capture_request *q, uint64_t pfn, const uint8_t *page)
 {
     static const uint8_t none[CK_DIGEST_SIZE];
     const uint8_t *theirs;
@@ -43,7 +43,7 @@ static bool is_known(const struct ck_request *q, uint64_t pfn, const uint8_t *pa
 
 /* The secondary will get another version, so this one must not count as known if it comes back. A digest that is zero
  * already is only read, which takes no memory where no digest has come. */
-static void forget_known(const struct ck_request *q, uint64_t pfn)
+static void forget_known(const struct ck_capture_request *q, uint64_t pfn)
 {
     static const uint8_t none[CK_DIGEST_SIZE];
     uint8_t *theirs;
@@ -58,7 +58,7 @@ static void forget_known(const struct ck_request *q, uint64_t pfn)
 /* Pages that are found and not copied yet. The thread that pauses and its helpers look at them and copy them in
  * groups. What a group leaves in the arena is the same, however many threads there are. */
 struct group {
-    const struct ck_request *request;
+    const struct ck_capture_request *request;
     uint32_t n;
     struct {
         uint64_t word;
@@ -81,7 +81,7 @@ static void prefetch(const uint8_t *page)
 static void look_at(void *context, uint32_t first, uint32_t end)
 {
     struct group *group = context;
-    const struct ck_request *q = group->request;
+    const struct ck_capture_request *q = group->request;
 
     for (uint32_t i = first; i < end; i++) {
         const uint8_t *page = group->entries[i].page;
@@ -90,7 +90,7 @@ static void look_at(void *context, uint32_t first, uint32_t end)
             prefetch(group->entries[i + 1].page);
         if (is_known(q, group->entries[i].word & CK_PFN_MASK, page))
             group->entries[i].what = IS_KNOWN;
-        else if (q->detect_zero && ck_kernel->page_is_zero(page))
+        else if (q->detect_zero && ck_simd->page_is_zero(page))
             group->entries[i].what = IS_ZERO;
         else
             group->entries[i].what = IS_DATA;
@@ -108,16 +108,16 @@ static void copy(void *context, uint32_t first, uint32_t end)
             ck_arena_put(group->request->arena, group->entries[i].place, group->entries[i].word,
                          group->entries[i].page);
     }
-    ck_kernel->copied();
+    ck_simd->copied();
 }
 
 /* Put the group's pages into the arena, in their order. */
-static void flush(struct group *group, struct ck_outcome *out)
+static void flush(struct group *group, struct ck_capture_result *out)
 {
-    const struct ck_request *q = group->request;
+    const struct ck_capture_request *q = group->request;
     struct ck_arena *arena = q->arena;
 
-    ck_helpers_do(q->helpers, look_at, group, group->n, GRAIN);
+    ck_copy_threads_run(q->helpers, look_at, group, group->n, GRAIN);
     for (uint32_t i = 0; i < group->n; i++) {
         uint64_t word = group->entries[i].word;
 
@@ -128,14 +128,14 @@ static void flush(struct group *group, struct ck_outcome *out)
         }
         forget_known(q, word & CK_PFN_MASK);
     }
-    ck_helpers_do(q->helpers, copy, group, group->n, GRAIN);
+    ck_copy_threads_run(q->helpers, copy, group, group->n, GRAIN);
     group->n = 0;
 }
 
-static void stage_page(struct group *group, struct ck_outcome *out, uint64_t word,
+static void stage_page(struct group *group, struct ck_capture_result *out, uint64_t word,
                        const uint8_t *base)
 {
-    const struct ck_request *q = group->request;
+    const struct ck_capture_request *q = group->request;
     uint64_t pfn = word & CK_PFN_MASK;
 
     if (ck_content(word) == CK_NOTHING) {
@@ -158,7 +158,7 @@ static void stage_page(struct group *group, struct ck_outcome *out, uint64_t wor
  * Frames may have changed between the types and the mapping, and
  * a page that has gone is a hole now. The news of it may have come while another extent of the same
  * batch was looked at: what this round has heard so far is in `changed`. */
-static bool still_true(const struct ck_request *q, struct ck_outcome *out, const uint64_t *words,
+static bool still_true(const struct ck_capture_request *q, struct ck_capture_result *out, const uint64_t *words,
                        uint32_t n, const uint8_t *base, bool *same)
 {
     const struct ck_mappings *cache = q->mappings;
@@ -174,10 +174,10 @@ static bool still_true(const struct ck_request *q, struct ck_outcome *out, const
 
 /* Stage words[0..n), whose pfns lie in one extent. *same, live: false if they are not what they were
  * any more, and nothing is done. */
-static bool stage_run(struct group *group, struct ck_outcome *out, const uint64_t *words, uint32_t n,
+static bool stage_run(struct group *group, struct ck_capture_result *out, const uint64_t *words, uint32_t n,
                       bool live, bool *same)
 {
-    const struct ck_request *q = group->request;
+    const struct ck_capture_request *q = group->request;
     const uint8_t *base = NULL;
     uint32_t with_data = 0;
 
@@ -205,7 +205,7 @@ static bool stage_run(struct group *group, struct ck_outcome *out, const uint64_
 
 /* *done: how many were staged. Live it may be fewer than n: once the guest's map has changed, what
  * follows would be mapped in vain, for the hypervisor may not say what has changed. */
-static bool stage_batch(const struct ck_request *q, struct ck_outcome *out, const uint64_t *pfns,
+static bool stage_batch(const struct ck_capture_request *q, struct ck_capture_result *out, const uint64_t *pfns,
                         uint32_t n, bool live, uint32_t *done)
 {
     struct group group = {.request = q};
@@ -218,7 +218,7 @@ static bool stage_batch(const struct ck_request *q, struct ck_outcome *out, cons
         ck_bit_clear(q->pending, pfns[i]);
         ck_bit_set(q->carried, pfns[i]);
     }
-    if (!ck_ask_types(q, out, CK_STEP_TYPES, pfns, words, n))
+    if (!ck_query_types(q, out, CK_STEP_TYPES, pfns, words, n))
         return false;
     for (uint32_t i = 0, next; ok && i < n; i = next) {
         for (next = i + 1; next < n && pfns[next] >> CK_EXTENT_SHIFT == pfns[i] >> CK_EXTENT_SHIFT;)
@@ -239,7 +239,7 @@ static bool stage_batch(const struct ck_request *q, struct ck_outcome *out, cons
 }
 
 /* Pages that may still be taken, whatever they turn out to be. */
-static uint32_t room(const struct ck_request *q)
+static uint32_t room(const struct ck_capture_request *q)
 {
     const struct ck_arena *arena = q->arena;
     uint64_t used = arena->pages > arena->zeros ? arena->pages : arena->zeros;
@@ -249,7 +249,7 @@ static uint32_t room(const struct ck_request *q)
 }
 
 /* Stage what is pending in [first, end), as far as there is room; *next is where it stopped. */
-bool ck_stage_range(const struct ck_request *q, struct ck_outcome *out, uint64_t first,
+bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result *out, uint64_t first,
                         uint64_t end, bool live, uint64_t *next)
 {
     uint64_t pfns[CK_BATCH];

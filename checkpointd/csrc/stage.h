@@ -13,7 +13,7 @@
 
 /* Note a failure; a positive answer where only 0 means success breaks the port's contract. Returns
  * false. */
-static inline bool ck_fail(struct ck_outcome *out, enum ck_step step, int64_t rc)
+static inline bool ck_fail(struct ck_capture_result *out, enum ck_step step, int64_t rc)
 {
     out->status = rc < 0 ? (int)rc : -EPROTO;
     out->step = step;
@@ -42,11 +42,11 @@ static inline const uint8_t *ck_page_of(const uint8_t *base, uint64_t pfn)
 }
 
 /* Ask for the types of pfns[0..n), into words, and check that the answer is about them. */
-bool ck_ask_types(const struct ck_request *q, struct ck_outcome *out, enum ck_step step,
+bool ck_query_types(const struct ck_capture_request *q, struct ck_capture_result *out, enum ck_step step,
                   const uint64_t *pfns, uint64_t *words, uint32_t n);
 
 /* Stage what is pending in [first, end), as far as there is room; *next is where it stopped. */
-bool ck_stage_range(const struct ck_request *q, struct ck_outcome *out, uint64_t first,
+bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result *out, uint64_t first,
                     uint64_t end, bool live, uint64_t *next);
 
 #endif

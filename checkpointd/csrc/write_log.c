@@ -29,8 +29,8 @@
 
 /* Positions grow for ever; position % ring_bytes is the place in memory. Records are never split: where one does not
  * fit before the end of the ring, a CK_WRITE_SKIP fills the rest. */
-struct ck_recorder {
-    struct ck_recorder_state *state;
+struct ck_write_log {
+    struct ck_write_log_state *state;
     uint64_t size;
     uint64_t *regions;
     uint8_t *ring;
@@ -63,10 +63,10 @@ static uint64_t regions_of(uint64_t disk_bytes)
 
 static uint64_t size_of(uint64_t nr_regions, uint64_t ring_bytes)
 {
-    return pages(sizeof(struct ck_recorder_state)) + pages(nr_regions * 8) + ring_bytes;
+    return pages(sizeof(struct ck_write_log_state)) + pages(nr_regions * 8) + ring_bytes;
 }
 
-uint64_t ck_recorder_size(const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes)
+uint64_t ck_write_log_size(const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes)
 {
     uint64_t nr_regions = 0;
 
@@ -75,10 +75,10 @@ uint64_t ck_recorder_size(const uint64_t *disk_bytes, uint32_t nr_disks, uint64_
     return size_of(nr_regions, ring_bytes);
 }
 
-int ck_recorder_format(int fd, const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes)
+int ck_write_log_format(int fd, const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes)
 {
-    struct ck_recorder *recorder;
-    struct ck_recorder_state state = { .nr_disks = nr_disks, .ring_bytes = ring_bytes, .open_epoch = 2 };
+    struct ck_write_log *recorder;
+    struct ck_write_log_state state = { .nr_disks = nr_disks, .ring_bytes = ring_bytes, .open_epoch = 2 };
 
     if (nr_disks == 0 || nr_disks > CK_DISKS_MAX || ring_bytes < 4 * CK_WRITE_MAX || ring_bytes & (ring_bytes - 1))
         return -EINVAL;
@@ -95,31 +95,31 @@ int ck_recorder_format(int fd, const uint64_t *disk_bytes, uint32_t nr_disks, ui
         return rc;
     if (pwrite(fd, &state, sizeof state, 0) != sizeof state)
         return -errno;
-    rc = ck_recorder_map(fd, -1, &recorder);
+    rc = ck_write_log_map(fd, -1, &recorder);
     if (rc != 0)
         return rc;
     for (uint64_t i = 0; i < state.nr_regions; i++)
         recorder->regions[i] = 1;
-    ck_recorder_free(recorder);
+    ck_write_log_free(recorder);
     return 0;
 }
 
 static int close_epoch(void *self, uint64_t *closed)
 {
-    struct ck_recorder *recorder = self;
+    struct ck_write_log *recorder = self;
 
     *closed = ADD(recorder->state->open_epoch, 1);
     return 0;
 }
 
-int ck_recorder_map(int fd, int wanted, struct ck_recorder **out)
+int ck_write_log_map(int fd, int wanted, struct ck_write_log **out)
 {
-    struct ck_recorder *recorder = calloc(1, sizeof *recorder);
+    struct ck_write_log *recorder = calloc(1, sizeof *recorder);
     struct stat file;
 
     if (!recorder)
         return -ENOMEM;
-    if (fstat(fd, &file) != 0 || file.st_size < (off_t)sizeof(struct ck_recorder_state)) {
+    if (fstat(fd, &file) != 0 || file.st_size < (off_t)sizeof(struct ck_write_log_state)) {
         free(recorder);
         return -EINVAL;
     }
@@ -131,7 +131,7 @@ int ck_recorder_map(int fd, int wanted, struct ck_recorder **out)
         return -error;
     }
     if (size_of(recorder->state->nr_regions, recorder->state->ring_bytes) != recorder->size) {
-        ck_recorder_free(recorder);
+        ck_write_log_free(recorder);
         return -EINVAL;
     }
     recorder->regions = (uint64_t *)((uint8_t *)recorder->state + pages(sizeof *recorder->state));
@@ -143,7 +143,7 @@ int ck_recorder_map(int fd, int wanted, struct ck_recorder **out)
     return 0;
 }
 
-void ck_recorder_free(struct ck_recorder *recorder)
+void ck_write_log_free(struct ck_write_log *recorder)
 {
     if (!recorder)
         return;
@@ -151,31 +151,31 @@ void ck_recorder_free(struct ck_recorder *recorder)
     free(recorder);
 }
 
-struct ck_recorder_state *ck_recorder_state(struct ck_recorder *recorder)
+struct ck_write_log_state *ck_write_log_state(struct ck_write_log *recorder)
 {
     return recorder->state;
 }
 
-uint64_t *ck_recorder_regions(struct ck_recorder *recorder)
+uint64_t *ck_write_log_regions(struct ck_write_log *recorder)
 {
     return recorder->regions;
 }
 
-static struct ck_write *record_at(const struct ck_recorder *recorder, uint64_t position)
+static struct ck_write *record_at(const struct ck_write_log *recorder, uint64_t position)
 {
     return (struct ck_write *)(recorder->ring + position % recorder->state->ring_bytes);
 }
 
 /* ---- the writer ---- */
 
-static struct remembered *remembered_at(struct ck_recorder *recorder, uint32_t disk, uint64_t block)
+static struct remembered *remembered_at(struct ck_write_log *recorder, uint32_t disk, uint64_t block)
 {
     return &recorder->remembered[(block + disk * 4099ull) % REMEMBERED];
 }
 
 /* Write over the record that the open epoch has of exactly these bytes. False: there is none, or a later record has
  * some of them. */
-static bool write_over(struct ck_recorder *recorder, const struct ck_write *write, const void *data)
+static bool write_over(struct ck_write_log *recorder, const struct ck_write *write, const void *data)
 {
     const struct remembered *first = remembered_at(recorder, write->disk, write->offset / BLOCK);
 
@@ -196,9 +196,9 @@ static bool write_over(struct ck_recorder *recorder, const struct ck_write *writ
 }
 
 /* Append a record. False: the ring has no room. */
-static bool append(struct ck_recorder *recorder, const struct ck_write *write, const void *data)
+static bool append(struct ck_write_log *recorder, const struct ck_write *write, const void *data)
 {
-    struct ck_recorder_state *state = recorder->state;
+    struct ck_write_log_state *state = recorder->state;
     uint64_t size = record_size(data ? write->bytes : 0);
     uint64_t head = state->head, tail = LOAD(state->tail), place = head;
     uint64_t rest = state->ring_bytes - head % state->ring_bytes;
@@ -227,9 +227,9 @@ static bool append(struct ck_recorder *recorder, const struct ck_write *write, c
 }
 
 /* Note and record one write. False: the ring has no room. With `give_up` recording ends then, and the write is done. */
-static bool record(struct ck_recorder *recorder, struct ck_write *write, const void *data, bool give_up)
+static bool record(struct ck_write_log *recorder, struct ck_write *write, const void *data, bool give_up)
 {
-    struct ck_recorder_state *state = recorder->state;
+    struct ck_write_log_state *state = recorder->state;
     uint64_t first = state->first_region[write->disk] + write->offset / CK_REGION_BYTES;
     uint64_t last = state->first_region[write->disk] + (write->offset + write->bytes - 1) / CK_REGION_BYTES;
     bool done = true;
@@ -248,7 +248,7 @@ static bool record(struct ck_recorder *recorder, struct ck_write *write, const v
     return done;
 }
 
-void ck_recorder_succeed(struct ck_recorder *recorder)
+void ck_write_log_replace_writer(struct ck_write_log *recorder)
 {
     const volatile uint8_t *memory = (const uint8_t *)recorder->state;
 
@@ -260,7 +260,7 @@ void ck_recorder_succeed(struct ck_recorder *recorder)
         STORE(recorder->state->busy, recorder->state->busy + 1);
 }
 
-void ck_recorder_put(struct ck_recorder *recorder, uint32_t disk, uint64_t offset, uint64_t bytes, const void *data,
+void ck_write_log_put(struct ck_write_log *recorder, uint32_t disk, uint64_t offset, uint64_t bytes, const void *data,
                      int64_t patience_ns)
 {
     const struct timespec nap = { 0, NAP_NS };
@@ -288,7 +288,7 @@ void ck_recorder_put(struct ck_recorder *recorder, uint32_t disk, uint64_t offse
 /* ---- the engine ---- */
 
 /* Wait until a write that was being recorded is done. One that begins later sees what the engine has stored before. */
-static int settled(struct ck_recorder *recorder, int64_t timeout_ns)
+static int settled(struct ck_write_log *recorder, int64_t timeout_ns)
 {
     uint64_t busy = LOAD(recorder->state->busy);
     int64_t until = ck_now_ns() + timeout_ns;
@@ -301,11 +301,11 @@ static int settled(struct ck_recorder *recorder, int64_t timeout_ns)
     return 0;
 }
 
-int ck_recorder_begin(struct ck_recorder *recorder, int64_t timeout_ns)
+int ck_write_log_start(struct ck_write_log *recorder, int64_t timeout_ns)
 {
-    struct ck_recorder_state *state = recorder->state;
+    struct ck_write_log_state *state = recorder->state;
 
-    ck_recorder_end(recorder);
+    ck_write_log_stop(recorder);
     ADD(state->open_epoch, 1);              /* so that the writer leaves alone what is forgotten */
     int rc = settled(recorder, timeout_ns);
     if (rc != 0)
@@ -316,21 +316,21 @@ int ck_recorder_begin(struct ck_recorder *recorder, int64_t timeout_ns)
     STORE(state->taking, 1);
     rc = settled(recorder, timeout_ns);     /* the regions of a write that was not recorded are noted by now */
     if (rc != 0)
-        ck_recorder_end(recorder);
+        ck_write_log_stop(recorder);
     return rc;
 }
 
-void ck_recorder_end(struct ck_recorder *recorder)
+void ck_write_log_stop(struct ck_write_log *recorder)
 {
     STORE(recorder->state->taking, 0);
 }
 
-struct ck_output *ck_recorder_output(struct ck_recorder *recorder)
+struct ck_output *ck_write_log_output(struct ck_write_log *recorder)
 {
     return &recorder->output;
 }
 
-int64_t ck_recorder_take(struct ck_recorder *recorder, uint64_t closed, struct ck_run *runs, uint32_t max, uint64_t most,
+int64_t ck_write_log_take(struct ck_write_log *recorder, uint64_t closed, struct ck_run *runs, uint32_t max, uint64_t most,
                          int64_t timeout_ns)
 {
     int64_t n = 0;
@@ -363,12 +363,12 @@ int64_t ck_recorder_take(struct ck_recorder *recorder, uint64_t closed, struct c
     return n;
 }
 
-uint64_t ck_recorder_taken(const struct ck_recorder *recorder)
+uint64_t ck_write_log_taken(const struct ck_write_log *recorder)
 {
     return recorder->taken;
 }
 
-void ck_recorder_settle(struct ck_recorder *recorder, uint64_t position)
+void ck_write_log_reclaim(struct ck_write_log *recorder, uint64_t position)
 {
     if (position > recorder->state->tail)   /* else a begin() has forgotten these records */
         STORE(recorder->state->tail, position);

@@ -11,8 +11,8 @@
  * The memory also has, for each region of each disk, the last epoch that wrote to it. This tells which regions the
  * standby lacks after any loss: of the link, the standby, the engine, or of records that found no room.
  */
-#ifndef CHECKPOINTD_RECORDER_H
-#define CHECKPOINTD_RECORDER_H
+#ifndef CHECKPOINTD_WRITE_LOG_H
+#define CHECKPOINTD_WRITE_LOG_H
 
 #include <stdint.h>
 
@@ -42,7 +42,7 @@ struct ck_synced {
 
 /* The beginning of the shared memory. The regions follow, and then the ring. Words that both sides touch are accessed
  * with __atomic builtins. */
-struct ck_recorder_state {
+struct ck_write_log_state {
     uint64_t nr_disks, nr_regions;
     uint64_t disk_bytes[CK_DISKS_MAX], first_region[CK_DISKS_MAX];
     uint64_t ring_bytes;            /* a power of two */
@@ -65,41 +65,41 @@ struct ck_recorder_state {
     uint64_t copy_stop;             /* the copy rests while `copy_left` is no more than this; 0: it never rests */
 };
 
-struct ck_recorder;
+struct ck_write_log;
 
 /* How many bytes the shared memory of these disks takes. `ring_bytes`: a power of two, of 4 CK_WRITE_MAX at least. */
-uint64_t ck_recorder_size(const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes);
+uint64_t ck_write_log_size(const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes);
 /* Make a new file the memory of a recorder: nothing is taken, and each region counts as written in epoch 1. 0 or a
  * negative errno. */
-int ck_recorder_format(int fd, const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes);
+int ck_write_log_format(int fd, const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes);
 /* Map the memory of a recorder. `wanted`: an eventfd, signalled once in each epoch whose records fill half of the ring,
  * so that it ends soon; -1: none. Both descriptors stay the caller's. 0 or a negative errno. */
-int ck_recorder_map(int fd, int wanted, struct ck_recorder **out);
-void ck_recorder_free(struct ck_recorder *recorder);
-struct ck_recorder_state *ck_recorder_state(struct ck_recorder *recorder);
+int ck_write_log_map(int fd, int wanted, struct ck_write_log **out);
+void ck_write_log_free(struct ck_write_log *recorder);
+struct ck_write_log_state *ck_write_log_state(struct ck_write_log *recorder);
 /* For each region the last epoch that wrote to it. */
-uint64_t *ck_recorder_regions(struct ck_recorder *recorder);
+uint64_t *ck_write_log_regions(struct ck_write_log *recorder);
 
 /* ---- the writer ---- */
 
 /* Make this thread the writer, in place of one that is dead. If the dead one was in the midst of a write, this ends
  * that write, because an engine may wait for its end. Whoever asked for it never had an answer, and asks again. */
-void ck_recorder_succeed(struct ck_recorder *recorder);
+void ck_write_log_replace_writer(struct ck_write_log *recorder);
 
 /* Record a write, before the guest learns that it has ended. `data` NULL: zeros. If the ring is full, wait for room for
  * `patience_ns`, and then give up recording. */
-void ck_recorder_put(struct ck_recorder *recorder, uint32_t disk, uint64_t offset, uint64_t bytes, const void *data,
+void ck_write_log_put(struct ck_write_log *recorder, uint32_t disk, uint64_t offset, uint64_t bytes, const void *data,
                      int64_t patience_ns);
 
 /* ---- the engine ---- */
 
 /* Take what is written from now on, and forget all earlier records. 0, or -ETIMEDOUT if the writer stands still in the
  * midst of a write. */
-int ck_recorder_begin(struct ck_recorder *recorder, int64_t timeout_ns);
+int ck_write_log_start(struct ck_write_log *recorder, int64_t timeout_ns);
 /* Take nothing any more. Regions are still noted. */
-void ck_recorder_end(struct ck_recorder *recorder);
+void ck_write_log_stop(struct ck_write_log *recorder);
 /* The table by which a pause ends the open epoch (output.h). Its close() never fails and never waits. */
-struct ck_output *ck_recorder_output(struct ck_recorder *recorder);
+struct ck_output *ck_write_log_output(struct ck_write_log *recorder);
 
 /* A run of whole records in the ring, one behind the other. */
 struct ck_run {
@@ -109,11 +109,11 @@ struct ck_run {
 
 /* List the records of all epochs up to `closed` that were not listed before, as runs of `most` bytes at most. Returns
  * how many runs there are, `max` at most; or -ETIMEDOUT as above, or -ENODATA if records are lost. */
-int64_t ck_recorder_take(struct ck_recorder *recorder, uint64_t closed, struct ck_run *runs, uint32_t max, uint64_t most,
+int64_t ck_write_log_take(struct ck_write_log *recorder, uint64_t closed, struct ck_run *runs, uint32_t max, uint64_t most,
                          int64_t timeout_ns);
 /* The position behind the last record that was listed. */
-uint64_t ck_recorder_taken(const struct ck_recorder *recorder);
+uint64_t ck_write_log_taken(const struct ck_write_log *recorder);
 /* Free the memory of all records before a position, because nobody will read them again. */
-void ck_recorder_settle(struct ck_recorder *recorder, uint64_t position);
+void ck_write_log_reclaim(struct ck_write_log *recorder, uint64_t position);
 
 #endif

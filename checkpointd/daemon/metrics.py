@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from prometheus_client import Metric
 
-    from checkpointd.native import MappingStats, Outcome
+    from checkpointd.native import CaptureResult, MappingStats
     from checkpointd.net.base import OutputStats
 
 # Buckets in seconds for how long output is held: a fraction of the interval, or much longer once the standby is lost.
@@ -141,7 +141,7 @@ class PrimaryMetrics(GuestMetrics):
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
         return {**self._whose, **labels}
 
-    def paused(self, outcome: Outcome) -> None:
+    def paused(self, outcome: CaptureResult) -> None:
         """Count a pause that is over, also one that failed."""
         times = {phase: getattr(outcome, f"{phase}_ns") for phase in PHASES}
         for phase, nanoseconds in times.items():
@@ -154,11 +154,11 @@ class PrimaryMetrics(GuestMetrics):
             self._epochs["too-large"].inc()
         self._staged(outcome)
 
-    def live_round(self, outcome: Outcome) -> None:
+    def live_round(self, outcome: CaptureResult) -> None:
         self._rounds.inc()
         self._staged(outcome)
 
-    def _staged(self, outcome: Outcome) -> None:
+    def _staged(self, outcome: CaptureResult) -> None:
         self._dirty_total.inc(outcome.dirty)
         self._pages["data"].inc(outcome.pages)
         self._pages["zero"].inc(outcome.zeros)
@@ -181,8 +181,8 @@ class PrimaryMetrics(GuestMetrics):
     def shipped(self, nanoseconds: int) -> None:
         self._ship.observe(nanoseconds / NS)
 
-    def disks_to_copy(self, octets: int) -> None:
-        self._to_copy.set(octets)
+    def disks_to_copy(self, nbytes: int) -> None:
+        self._to_copy.set(nbytes)
 
     def scrubbed(self, found: Mapping[str, int]) -> None:
         """Note what a comparison of the guest's disks with the standby's has found, in MiB."""

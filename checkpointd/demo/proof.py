@@ -60,10 +60,10 @@ class Snapshot:
             return Verdict(step, self.populated.count(), ", ".join(found))
 
     def bitmap(self) -> bytes:
-        octets = bytearray((self.nr_pfns + 63) // 64 * 8)
+        data = bytearray((self.nr_pfns + 63) // 64 * 8)
         for pfn in self.populated:
-            octets[pfn // 8] |= 1 << pfn % 8
-        return bytes(octets)
+            data[pfn // 8] |= 1 << pfn % 8
+        return bytes(data)
 
     def close(self) -> None:
         self.image.close()
@@ -86,9 +86,7 @@ def read_guest(hypervisor: EmbeddedHypervisor, domid: int) -> tuple[Snapshot, in
         address = native.address_of(snapshot.image)
         cursor = 0
         while pending.count():
-            outcome = native.live_round(
-                domain.table, mappings, pending, carried, arena, cursor=cursor, detect_zero=False
-            )
+            outcome = native.precopy(domain.table, mappings, pending, carried, arena, cursor=cursor, detect_zero=False)
             if outcome.status:
                 raise RuntimeError(f"reading domain {domid}: {outcome.fault}")
             for record in arena.records:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import Activation
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.native import Bitmap
-    from checkpointd.native.write_log import Recorder
+    from checkpointd.native.write_log import WriteLog
     from checkpointd.net.base import OutputBuffer
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.messages import End, Retire
@@ -111,7 +111,7 @@ class Disks(Protocol):
     """
 
     @property
-    def recorder(self) -> Recorder: ...
+    def recorder(self) -> WriteLog: ...
 
     @property
     def trackers(self) -> Mapping[int, Tracker]:

@@ -31,12 +31,12 @@ class Capacity:
 MAPPED_WITH_MEMORY: Final = 1 << 30
 
 
-def mapping_limit(hypervisor: str, guest_octets: int, wanted: int | None) -> int:
+def mapping_limit(hypervisor: str, guest_bytes: int, wanted: int | None) -> int:
     """Return how many bytes of a guest the engine may keep mapped: `wanted`, or what suits this host if that is None.
     It is never more than one process can map. For embedded guests their adapter keeps that limit, so it is not applied
     here.
     """
-    most = max(guest_octets, EXTENT_PAGES * PAGE_SIZE) if wanted is None else wanted
+    most = max(guest_bytes, EXTENT_PAGES * PAGE_SIZE) if wanted is None else wanted
     if hypervisor != "xen":
         return most
     from checkpointd.hypervisor.xen import inspection

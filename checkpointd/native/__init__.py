@@ -9,7 +9,7 @@ Every call releases the GIL. None of the classes is thread safe: the caller sees
 object.
 
 The *kernels* are the functions with the most work: digest, zero test, bit count, copy, and changes of a page. There is
-one set in plain C and one for AVX2, with the same results, bit for bit. CHECKPOINTD_KERNEL demands one by name. Without
+one set in plain C and one for AVX2, with the same results, bit for bit. CHECKPOINTD_SIMD demands one by name. Without
 it the best that this CPU runs is taken.
 """
 
@@ -17,23 +17,23 @@ from __future__ import annotations
 
 from checkpointd.native.arena import Arena
 from checkpointd.native.bitmap import Bitmap
-from checkpointd.native.checkpoint import TOO_MANY, Late, Outcome, let_go, live_round, pause
-from checkpointd.native.copy_threads import Helpers, spare_processors
-from checkpointd.native.delta import History, Reduction, body_size, expand
+from checkpointd.native.checkpoint import TOO_MANY, CaptureResult, LateSuspendState, pause, precopy, resume_late
+from checkpointd.native.copy_threads import CopyThreads, default_copy_threads
+from checkpointd.native.delta import DeltaResult, PageCache, body_size, decode_delta
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
 from checkpointd.native.image import (
     check_record,
     check_words,
     drop_pages,
-    map_ahead,
     mark,
     mark_extents,
     merge,
+    prefault,
     scatter,
-    unmap_slowly,
+    unmap_in_steps,
     zero_pages,
 )
-from checkpointd.native.library import address_of, kernel, refuse_stale
+from checkpointd.native.library import address_of, check_up_to_date, simd_name
 from checkpointd.native.mappings import Mappings, MappingStats
 from checkpointd.native.selftest import self_test
 
@@ -42,32 +42,32 @@ __all__ = [
     "TOO_MANY",
     "Arena",
     "Bitmap",
+    "CaptureResult",
+    "CopyThreads",
+    "DeltaResult",
     "DigestKey",
-    "Helpers",
-    "History",
-    "Late",
+    "LateSuspendState",
     "MappingStats",
     "Mappings",
-    "Outcome",
-    "Reduction",
+    "PageCache",
     "address_of",
     "body_size",
     "check_record",
+    "check_up_to_date",
     "check_words",
+    "decode_delta",
+    "default_copy_threads",
     "drop_pages",
-    "expand",
-    "kernel",
-    "let_go",
-    "live_round",
-    "map_ahead",
     "mark",
     "mark_extents",
     "merge",
     "pause",
-    "refuse_stale",
+    "precopy",
+    "prefault",
+    "resume_late",
     "scatter",
     "self_test",
-    "spare_processors",
-    "unmap_slowly",
+    "simd_name",
+    "unmap_in_steps",
     "zero_pages",
 ]

@@ -6,8 +6,7 @@ import errno
 import mmap
 from typing import TYPE_CHECKING
 
-from checkpointd.native.library import MAX_PFNS, ffi, lib
-from checkpointd.native.memory import reserve
+from checkpointd.native.library import MAX_PFNS, ffi, lib, reserve
 from checkpointd.util.errors import NativeError
 
 if TYPE_CHECKING:
@@ -53,7 +52,7 @@ class Arena:
         self._open()
         # Map all pages at once: a fault on each page is five times slower in a PV dom0. Where the kernel cannot do it,
         # ck_arena_init() takes the faults now, and not the first pause.
-        lib.ck_map_ahead(self._base, size)
+        lib.ck_prefault(self._base, size)
         lib.ck_arena_init(self._arena, self._base, pages, context_bytes, audit_pages)
 
     def _open(self) -> None:

@@ -33,7 +33,7 @@ class Bitmap:
         return int(ffi.cast("uintptr_t", self.handle))
 
     @property
-    def _octets(self) -> int:
+    def _nbytes(self) -> int:
         """Size in bytes of the u64 words that hold the bits."""
         return (self.nr_bits + 63) // 64 * 8
 
@@ -42,20 +42,20 @@ class Bitmap:
         """Make a bitmap from the bytes that bytes() has made of one of the same size. Raises ValueError."""
         bitmap = cls(nr_bits)
         with memoryview(data) as view:
-            if view.nbytes != bitmap._octets:
+            if view.nbytes != bitmap._nbytes:
                 raise ValueError(f"{view.nbytes} bytes for a bitmap of {nr_bits} bits")
-        ffi.memmove(bitmap._memory, data, bitmap._octets)
+        ffi.memmove(bitmap._memory, data, bitmap._nbytes)
         lib.ck_bitmap_loaded(bitmap.handle)
         return bitmap
 
     def __bytes__(self) -> bytes:
         """Return the bits as little endian u64 words, with bit p in word p // 64."""
-        return bytes(ffi.buffer(self._memory, self._octets))
+        return bytes(ffi.buffer(self._memory, self._nbytes))
 
     def window(self, first: int, end: int) -> Bitmap:
         """Return a copy of the bits from `first`, a multiple of 64, up to `end`. Bit `first` is bit 0 of the copy."""
-        octets = ffi.buffer(self._memory, self._octets)[first // 8 : -(-end // 64) * 8]
-        return Bitmap.from_bytes(end - first, octets)
+        raw = ffi.buffer(self._memory, self._nbytes)[first // 8 : -(-end // 64) * 8]
+        return Bitmap.from_bytes(end - first, raw)
 
     def count(self) -> int:
         return lib.ck_bitmap_count(self.handle)

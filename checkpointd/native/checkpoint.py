@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from checkpointd._native import CData
     from checkpointd.native.arena import Arena
     from checkpointd.native.bitmap import Bitmap
-    from checkpointd.native.copy_threads import Helpers
+    from checkpointd.native.copy_threads import CopyThreads
     from checkpointd.native.digest import DigestKey
     from checkpointd.native.mappings import Mappings
 
@@ -32,7 +32,7 @@ LOOKS = 1 << 18
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class CaptureResult:
     """Tells how a pause or a live round went. If it failed (`status` is not 0), the arena is empty, and every dirty
     page is in `pending`, so that the next one takes it. Times are nanoseconds of CLOCK_MONOTONIC.
     """
@@ -108,7 +108,7 @@ _STEPS = {
     lib.CK_STEP_OUTPUT: "output",
     lib.CK_STEP_RESUME: "resume",
 }
-_NUMBERS = tuple(name for name in Outcome.__slots__ if name not in ("step", "closed"))
+_NUMBERS = tuple(name for name in CaptureResult.__slots__ if name not in ("step", "closed"))
 
 
 def pause(
@@ -125,8 +125,8 @@ def pause(
     outputs: Sequence[int] = (),
     stay: bool = False,
     detect_zero: bool = True,
-    helpers: Helpers | None = None,
-) -> Outcome:
+    helpers: CopyThreads | None = None,
+) -> CaptureResult:
     """Take one epoch in one native call: suspend the guest, harvest the dirty log, stage the dirty pages and the
     context in `arena`, audit clean pages, take the state of the device model, close the outputs, resume the guest.
 
@@ -153,12 +153,12 @@ def pause(
     request.stay = stay
     if helpers is not None:
         request.helpers = helpers.handle
-    result = ffi.new("struct ck_outcome *")
+    result = ffi.new("struct ck_capture_result *")
     lib.ck_pause(request, result)
     return _outcome(result)
 
 
-def live_round(
+def precopy(
     table: int,
     mappings: Mappings,
     pending: Bitmap,
@@ -170,7 +170,7 @@ def live_round(
     key: DigestKey | None = None,
     known: WriteableBuffer | None = None,
     looks: int = LOOKS,
-) -> Outcome:
+) -> CaptureResult:
     """Stage dirty pages while the guest runs, in one native call. The dirty log is harvested into `pending`. Then the
     pages in `pending` are staged from pfn `cursor` upwards, and from pfn 0 up to `cursor`.
 
@@ -195,12 +195,12 @@ def live_round(
         if len(digests) != mappings.nr_pfns * DIGEST_SIZE:
             raise ValueError(f"{len(digests)} bytes of digests for {mappings.nr_pfns} pfns")
         request.known = digests
-    result = ffi.new("struct ck_outcome *")
-    lib.ck_live_round(request, result)
+    result = ffi.new("struct ck_capture_result *")
+    lib.ck_precopy(request, result)
     return _outcome(result)
 
 
-class Late(Enum):
+class LateSuspendState(Enum):
     """What has become of a guest that did not stop in time when a pause asked it to."""
 
     PENDING = "it may stop yet"
@@ -208,16 +208,16 @@ class Late(Enum):
     OVER = "it has ended, or is somebody else's"
 
 
-def let_go(table: int) -> Late:
+def resume_late(table: int) -> LateSuspendState:
     """Resume the guest if it has stopped too late, after the pause that asked for it had failed in suspend. Returns
     what has become of the guest. Raises HypervisorError.
     """
-    status = lib.ck_let_go(ffi.cast("void *", table))
+    status = lib.ck_resume_late(ffi.cast("void *", table))
     if status < 0 and status != -errno.ESHUTDOWN:
         raise HypervisorError(f"letting the guest go on failed: {os.strerror(-status)}")
     if status < 0:
-        return Late.OVER
-    return Late.CAME if status else Late.PENDING
+        return LateSuspendState.OVER
+    return LateSuspendState.CAME if status else LateSuspendState.PENDING
 
 
 def _request(
@@ -226,7 +226,7 @@ def _request(
     nr_pfns = mappings.nr_pfns
     if mappings.table != table or arena.nr_pfns != nr_pfns or pending is carried:
         raise ValueError("table, mappings, bitmaps and arena must be of one domain, and distinct")
-    request = ffi.new("struct ck_request *")
+    request = ffi.new("struct ck_capture_request *")
     request.mappings = mappings.handle
     request.pending = handle_of(pending, nr_pfns)
     request.carried = handle_of(carried, nr_pfns)
@@ -236,11 +236,11 @@ def _request(
     return request
 
 
-def _outcome(result: CData) -> Outcome:
+def _outcome(result: CData) -> CaptureResult:
     if result.step == lib.CK_STEP_ARENA:
         raise NativeError(
             "an arena was to be staged into before the epoch it carries was acknowledged or given "
             "back (its `carried` bitmap is not empty)"
         )
     numbers = {name: int(getattr(result, name)) for name in _NUMBERS}
-    return Outcome(step=_STEPS[result.step], closed=tuple(result.closed[0 : result.nr_closed]), **numbers)
+    return CaptureResult(step=_STEPS[result.step], closed=tuple(result.closed[0 : result.nr_closed]), **numbers)

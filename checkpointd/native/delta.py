@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.native.bitmap import handle_of
 from checkpointd.native.image import check_record, fault_text
-from checkpointd.native.library import MAX_PFNS, ffi, lib
-from checkpointd.native.memory import reserve
+from checkpointd.native.library import MAX_PFNS, ffi, lib, reserve
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -22,12 +21,12 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Reduction:
+class DeltaResult:
     """How much shorter History.reduce() has made a record, or could have made it."""
 
     seen: int  # pages with data that were looked at
     changes: int  # how many of these pages travel as their changes
-    octets: int  # bytes of the pages looked at
+    nbytes: int  # bytes of the pages looked at
     body: int  # bytes of the body; 0: none was made
 
 
@@ -36,18 +35,18 @@ def body_size(length: int) -> int:
     return lib.ck_body_size(length)
 
 
-class History:
+class PageCache:
     """Remembers the pages that were sent last, as the standby holds them, so that their changes can be found
-    (csrc/page_cache.h). It takes `octets` bytes of memory at most, and only as it fills.
+    (csrc/page_cache.h). It takes `nbytes` bytes of memory at most, and only as it fills.
     """
 
-    def __init__(self, octets: int) -> None:
-        """Reserve the memory. Raises ValueError if `octets` is not enough for 8 pages, CheckpointdError (no memory)."""
-        sets = octets // lib.ck_history_size(1)
+    def __init__(self, nbytes: int) -> None:
+        """Reserve the memory. Raises ValueError if `nbytes` is not enough for 8 pages, CheckpointdError (no memory)."""
+        sets = nbytes // lib.ck_page_cache_size(1)
         if sets < 1:
-            raise ValueError(f"a history of {octets} bytes: must be {lib.ck_history_size(1)} at least")
-        self.capacity = sets * lib.CK_HISTORY_WAYS  # pages
-        self._memory = reserve(lib.ck_history_size(sets), "delta-history")
+            raise ValueError(f"a history of {nbytes} bytes: must be {lib.ck_page_cache_size(1)} at least")
+        self.capacity = sets * lib.CK_PAGE_CACHE_WAYS  # pages
+        self._memory = reserve(lib.ck_page_cache_size(sets), "delta-history")
         try:
             # A page of one set is 32 KiB from the next one's first: huge pages would take all of it for a few.
             self._memory.madvise(mmap.MADV_NOHUGEPAGE)
@@ -55,9 +54,9 @@ class History:
             if error.errno != errno.EINVAL:  # a kernel without huge pages
                 raise
         self._base: CData | None = ffi.from_buffer("uint8_t[]", self._memory, require_writable=True)
-        self._history = ffi.new("struct ck_history *")
-        lib.ck_history_init(self._history, self._base, sets)
-        self._result = ffi.new("struct ck_reduction *")
+        self._history = ffi.new("struct ck_page_cache *")
+        lib.ck_page_cache_init(self._history, self._base, sets)
+        self._result = ffi.new("struct ck_delta_result *")
 
     @property
     def _handle(self) -> CData:
@@ -65,7 +64,7 @@ class History:
             raise ValueError("this History is closed")
         return self._history
 
-    def reduce(self, record: ReadableBuffer, out: WriteableBuffer | None = None, *, every: int = 1) -> Reduction:
+    def reduce(self, record: ReadableBuffer, out: WriteableBuffer | None = None, *, every: int = 1) -> DeltaResult:
         """Write the body of a record to `out`, and remember the record's pages. `record` is one of Arena.records; `out`
         must have room for body_size() bytes.
 
@@ -82,18 +81,18 @@ class History:
             target = ffi.from_buffer("uint8_t[]", out, require_writable=True)
             if every != 1 or len(target) < lib.ck_body_size(len(source)):
                 raise ValueError(f"{len(target)} bytes for the body of a record of {len(source)}")
-        body = lib.ck_reduce(self._handle, source, every, target, self._result)
+        body = lib.ck_delta_encode(self._handle, source, every, target, self._result)
         result = self._result
-        return Reduction(result.seen, result.changes, result.octets, body)
+        return DeltaResult(result.seen, result.changes, result.nbytes, body)
 
     def forget(self, words: ReadableBuffer) -> None:
         """Forget the pages of these pfn words, because the standby will hold another content of them."""
         view = ffi.from_buffer("uint8_t[]", words)
-        lib.ck_history_forget_words(self._handle, view, len(view) // 8)
+        lib.ck_page_cache_invalidate_words(self._handle, view, len(view) // 8)
 
     def clear(self) -> None:
         """Forget all pages."""
-        lib.ck_history_clear(self._handle)
+        lib.ck_page_cache_clear(self._handle)
 
     def close(self) -> None:
         """Free the memory. Idempotent."""
@@ -103,7 +102,7 @@ class History:
             self._memory.close()
 
 
-def expand(
+def decode_delta(
     body: ReadableBuffer,
     out: WriteableBuffer,
     nr_pfns: int,
@@ -116,11 +115,11 @@ def expand(
     `image` and `overlay` are the pages that the standby holds: each is the address of the memory of pfn 0, and the
     bitmap of the pages that are in that memory. A page that is in both is taken from the overlay.
     """
-    held = ffi.new("struct ck_held *")
+    held = ffi.new("struct ck_delta_base *")
     held.image, held.populated = ffi.cast("uint8_t *", image[0]), handle_of(image[1], nr_pfns)
     if overlay is not None:
         held.overlay, held.overlaid = (ffi.cast("uint8_t *", overlay[0]), handle_of(overlay[1], nr_pfns))
     source, at = ffi.from_buffer("uint8_t[]", body), ffi.new("uint64_t *")
     target = ffi.from_buffer("uint8_t[]", out, require_writable=True)
-    code = lib.ck_expand(held, nr_pfns, source, len(source), target, len(target), at)
+    code = lib.ck_delta_decode(held, nr_pfns, source, len(source), target, len(target), at)
     return fault_text(code, at[0])

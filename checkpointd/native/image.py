@@ -106,21 +106,21 @@ def drop_pages(image_address: int, nr_pfns: int, populated: Bitmap, words: Reada
     lib.ck_drop_pages(ffi.cast("uint8_t *", image_address), bits, view, len(view) // 8)
 
 
-def map_ahead(image_address: int, length: int) -> bool:
+def prefault(image_address: int, length: int) -> bool:
     """Enter `length` bytes of an image, which have memory, into this process's page tables, so that scatter() takes no
     page faults there. Returns False if the kernel cannot do it (before 5.14). Raises ValueError if the image is not
     page aligned.
     """
     _check_aligned(image_address)
-    return lib.ck_map_ahead(ffi.cast("uint8_t *", image_address), length) == 0
+    return lib.ck_prefault(ffi.cast("uint8_t *", image_address), length) == 0
 
 
-def unmap_slowly(image_address: int, length: int) -> None:
+def unmap_in_steps(image_address: int, length: int) -> None:
     """Unmap an image in steps, before it is closed. To unmap a large one at once takes seconds, in which no other
     thread gets memory. Raises ValueError if the image is not page aligned.
     """
     _check_aligned(image_address)
-    lib.ck_unmap_slowly(ffi.cast("uint8_t *", image_address), length)
+    lib.ck_unmap_in_steps(ffi.cast("uint8_t *", image_address), length)
 
 
 def merge(image_address: int, overlay_address: int, nr_pfns: int, overlay: Bitmap, populated: Bitmap) -> None:

@@ -81,16 +81,16 @@ class Mappings:
         the first call it may have any.
         """
         if digests is None:
-            lib.ck_mappings_theirs(self.handle, ffi.NULL)
+            lib.ck_mappings_set_replica(self.handle, ffi.NULL)
             return
         view = ffi.from_buffer("uint8_t[]", digests)
         if len(view) != self.nr_pfns * lib.CK_DIGEST_SIZE:
             raise ValueError(f"{len(view)} bytes of digests for {self.nr_pfns} pfns")
-        lib.ck_mappings_theirs(self.handle, view)
+        lib.ck_mappings_set_replica(self.handle, view)
 
     def replica_unknown(self) -> None:
         """Note that another replica has begun, which may have any page."""
-        lib.ck_mappings_theirs_unknown(self.handle)
+        lib.ck_mappings_reset_replica(self.handle)
 
     def invalidate_all(self) -> None:
         _raise_failure("unmapping", lib.ck_mappings_invalidate_all(self.handle))

@@ -19,7 +19,7 @@ _LOG_SIZE: Final = 4096  # bytes; the kernel says some 50 about each instruction
 
 def hold_program(tap: int) -> int:
     """Load the program that sends a guest's frames to the interface with the index `tap`. 0: it drops them all."""
-    return _load(lib.ck_redirect_hold, tap)
+    return _load(lib.ck_redirect_to_tap, tap)
 
 
 def pass_program() -> int:
@@ -34,14 +34,14 @@ def return_program(guest: int) -> int:
 
 def only_held_program() -> int:
     """Load the program that keeps the host's own frames out of a tap."""
-    return _load(lib.ck_redirect_only_held)
+    return _load(lib.ck_redirect_tap_egress)
 
 
 def earlier_programs(guest: int) -> int:
     """Return how many eBPF programs of others get a guest's frames before any filter does. `guest`: index of the
     guest's interface. Raises OSError.
     """
-    found = lib.ck_redirect_earlier(guest)
+    found = lib.ck_redirect_count_tcx(guest)
     if found < 0:
         raise OSError(-found, os.strerror(-found))
     return found

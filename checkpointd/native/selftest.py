@@ -8,7 +8,7 @@ import hashlib
 import mmap
 
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
-from checkpointd.native.library import PAGE_SIZE, ffi, kernels, lib
+from checkpointd.native.library import PAGE_SIZE, ffi, lib, simd_implementations
 from checkpointd.util.errors import NativeError
 
 # Lengths of test data, in bytes: nothing, around a vector and a cache line, around a block, several blocks.
@@ -24,8 +24,8 @@ def self_test() -> None:
     """Try every kernel that this CPU runs on fixed data, against known answers. Takes a few
     milliseconds. Raises NativeError, after which nothing of checkpointd may run on this machine.
     """
-    for name, index in kernels().items():
-        if not lib.ck_kernel_runs(index):
+    for name, index in simd_implementations().items():
+        if not lib.ck_simd_supported(index):
             continue
         answers = {
             "the digest": digest_of_digests(index) == GOLDEN,
@@ -43,7 +43,7 @@ def self_test() -> None:
 
 def digest_of_digests(index: int) -> str:
     """Return the SHA-256 of all digests that kernel `index` computes of seeded data of all LENGTHS at all OFFSETS."""
-    kernel, key = lib.ck_kernel_at(index), DigestKey(bytes(range(32)))
+    kernel, key = lib.ck_simd_at(index), DigestKey(bytes(range(32)))
     digest, total = ffi.new("uint8_t[]", DIGEST_SIZE), hashlib.sha256()
     data = ffi.new("uint8_t[]", hashlib.shake_128(b"self-test").digest(max(LENGTHS) + max(OFFSETS)))
     for offset in OFFSETS:
@@ -54,7 +54,7 @@ def digest_of_digests(index: int) -> str:
 
 
 def _zero_test_is_right(index: int) -> bool:
-    kernel, memory = lib.ck_kernel_at(index), ffi.new("uint8_t[]", PAGE_SIZE + max(OFFSETS) + 1)
+    kernel, memory = lib.ck_simd_at(index), ffi.new("uint8_t[]", PAGE_SIZE + max(OFFSETS) + 1)
     for offset in OFFSETS:
         page = memory + offset
         page[PAGE_SIZE] = 1  # right behind the page, and not of it
@@ -70,22 +70,22 @@ def _zero_test_is_right(index: int) -> bool:
 
 
 def _count_is_right(index: int) -> bool:
-    kernel, octets = lib.ck_kernel_at(index), hashlib.shake_128(b"bits").digest(8 * 33)
+    kernel, raw = lib.ck_simd_at(index), hashlib.shake_128(b"bits").digest(8 * 33)
     words = ffi.new("uint64_t[]", 33)
-    ffi.memmove(words, octets, len(octets))
-    return all(kernel.count(words, nr) == int.from_bytes(octets[: 8 * nr], "little").bit_count() for nr in range(34))
+    ffi.memmove(words, raw, len(raw))
+    return all(kernel.count(words, nr) == int.from_bytes(raw[: 8 * nr], "little").bit_count() for nr in range(34))
 
 
 def _copy_is_right(index: int) -> bool:
     """Return whether a kernel copies whole pages from any address, and writes nothing beside them."""
-    kernel = lib.ck_kernel_at(index)
-    octets = hashlib.shake_128(b"page").digest(PAGE_SIZE + max(OFFSETS))
-    source = ffi.new("uint8_t[]", octets)
+    kernel = lib.ck_simd_at(index)
+    raw = hashlib.shake_128(b"page").digest(PAGE_SIZE + max(OFFSETS))
+    source = ffi.new("uint8_t[]", raw)
     with mmap.mmap(-1, 3 * PAGE_SIZE) as memory, ffi.from_buffer("uint8_t[]", memory) as pages:
         for offset in OFFSETS:
             kernel.copy_page(pages + PAGE_SIZE, source + offset)
             kernel.copied()
-            page = octets[offset : offset + PAGE_SIZE]
+            page = raw[offset : offset + PAGE_SIZE]
             if memory[:] != bytes(PAGE_SIZE) + page + bytes(PAGE_SIZE):
                 return False
     return True
@@ -95,19 +95,19 @@ def _changes_are_right(index: int) -> bool:
     """Return whether a kernel finds the changes between two pages, and makes the second page of the first with them.
     Tries a change at each place in a line, many changes, and a page that has changed everywhere.
     """
-    kernel = lib.ck_kernel_at(index)
-    octets = hashlib.shake_128(b"was").digest(PAGE_SIZE)
-    out = ffi.new("uint8_t[]", lib.CK_CHANGES_ROOM)
+    kernel = lib.ck_simd_at(index)
+    raw = hashlib.shake_128(b"was").digest(PAGE_SIZE)
+    out = ffi.new("uint8_t[]", lib.CK_CHANGES_BUFFER)
     for words in ([], [511], *([word] for word in range(65)), list(range(0, 512, 3))):
-        was, now = ffi.new("uint8_t[]", octets), ffi.new("uint8_t[]", octets)
+        was, now = ffi.new("uint8_t[]", raw), ffi.new("uint8_t[]", raw)
         for word in words:
             now[8 * word + word % 8] ^= 1
         found = kernel.changes(was, now, out)
-        if ffi.buffer(out)[:found] != _changes_by_definition(octets, bytes(ffi.buffer(now))):
+        if ffi.buffer(out)[:found] != _changes_by_definition(raw, bytes(ffi.buffer(now))):
             return False
         if bytes(ffi.buffer(was)) != bytes(ffi.buffer(now)):
             return False
-    ffi.memmove(now, octets[::-1], PAGE_SIZE)  # all of it
+    ffi.memmove(now, raw[::-1], PAGE_SIZE)  # all of it
     return not kernel.changes(was, now, out)
 
 

@@ -23,7 +23,7 @@ FRAME_BYTES: Final = 1 << 20
 WRITER_TIMEOUT: Final = 0.5
 
 
-class RecordsLostError(NativeError):
+class WriteLogOverflowError(NativeError):
     """Some writes of the guest are not recorded. The regions that it wrote to are known, and have to be copied."""
 
 
@@ -39,25 +39,25 @@ def format_memory(fd: int, disks: Sequence[int], ring_bytes: int) -> None:
     """Make the new file `fd` the memory of a recorder for disks of these sizes (bytes). `ring_bytes`: a power of two,
     2 MiB at least. Raises NativeError.
     """
-    if status := lib.ck_recorder_format(fd, list(disks), len(disks), ring_bytes):
+    if status := lib.ck_write_log_format(fd, list(disks), len(disks), ring_bytes):
         raise NativeError(f"no memory to record the writes of {len(disks)} disks: {os.strerror(-status)}")
 
 
-class Recorder:
+class WriteLog:
     """The engine's end of a recorder. One thread at a time may use it, except `lost` and `copy_left`."""
 
     def __init__(self, fd: int) -> None:
         """Map the memory `fd`, which stays the caller's. Raises NativeError."""
-        out = ffi.new("struct ck_recorder **")
-        if status := lib.ck_recorder_map(fd, -1, out):
+        out = ffi.new("struct ck_write_log **")
+        if status := lib.ck_write_log_map(fd, -1, out):
             raise NativeError(f"the record of the guest's writes cannot be read: {os.strerror(-status)}")
-        self._recorder: CData = ffi.gc(out[0], lib.ck_recorder_free)
-        self._state = lib.ck_recorder_state(self._recorder)
+        self._recorder: CData = ffi.gc(out[0], lib.ck_write_log_free)
+        self._state = lib.ck_write_log_state(self._recorder)
 
     @property
     def table(self) -> int:
         """Address of the `struct ck_output` by which a pause ends the open epoch, valid until close()."""
-        return int(ffi.cast("uintptr_t", lib.ck_recorder_output(self._recorder)))
+        return int(ffi.cast("uintptr_t", lib.ck_write_log_output(self._recorder)))
 
     @property
     def ring_bytes(self) -> int:
@@ -73,16 +73,16 @@ class Recorder:
         """Take what the guest writes from now on, and forget all earlier records. Raises NativeError if whoever serves
         the disks stands still.
         """
-        _check(lib.ck_recorder_begin(self._recorder, round(WRITER_TIMEOUT * 1e9)))
+        _check(lib.ck_write_log_start(self._recorder, round(WRITER_TIMEOUT * 1e9)))
 
     def end(self) -> None:
         """Take nothing any more."""
-        lib.ck_recorder_end(self._recorder)
+        lib.ck_write_log_stop(self._recorder)
 
     def close_epoch(self) -> int:
         """End the open epoch while the guest runs, and return its number. A pause does the same through `table`."""
         closed = ffi.new("uint64_t *")
-        table = lib.ck_recorder_output(self._recorder)
+        table = lib.ck_write_log_output(self._recorder)
         table.close(table.self, closed)
         return int(closed[0])
 
@@ -90,20 +90,20 @@ class Recorder:
         """Return the records of all epochs up to `closed` that were not taken before, in pieces of FRAME_BYTES at most,
         and the mark for settle(). The pieces are views of the shared memory, valid until then.
 
-        Raises RecordsLostError, and NativeError if whoever serves the disks stands still.
+        Raises WriteLogOverflowError, and NativeError if whoever serves the disks stands still.
         """
         # One call has to list all: if a second one failed, what the first has listed would be lost. Two neighbours are
         # more than one frame, or the ring's end is between them.
         most = 2 * (self.ring_bytes // FRAME_BYTES + 2)
         runs = ffi.new("struct ck_run[]", most)
-        count = lib.ck_recorder_take(self._recorder, closed, runs, most, FRAME_BYTES, round(WRITER_TIMEOUT * 1e9))
+        count = lib.ck_write_log_take(self._recorder, closed, runs, most, FRAME_BYTES, round(WRITER_TIMEOUT * 1e9))
         _check(count)
         pieces = [memoryview(ffi.buffer(run.records, run.bytes)) for run in runs[0:count]]
-        return pieces, int(lib.ck_recorder_taken(self._recorder))
+        return pieces, int(lib.ck_write_log_taken(self._recorder))
 
     def settle(self, mark: int) -> None:
         """Free the memory of all records that take() had returned by this mark. Nobody may read them after that."""
-        lib.ck_recorder_settle(self._recorder, mark)
+        lib.ck_write_log_reclaim(self._recorder, mark)
 
     @property
     def lost(self) -> bool:
@@ -159,13 +159,13 @@ class Recorder:
         recorded meanwhile.
         """
         first, count = self._state.first_region[disk], self.regions(disk)
-        lib.ck_recorder_regions(self._recorder)[first : first + count] = [self._state.open_epoch] * count
+        lib.ck_write_log_regions(self._recorder)[first : first + count] = [self._state.open_epoch] * count
 
     def mark(self, disk: int, regions: Sequence[int]) -> None:
         """Note these regions of a disk as written to in the open epoch, because writes may pass unseen there until they
         are copied.
         """
-        epochs, first = lib.ck_recorder_regions(self._recorder), self._state.first_region[disk]
+        epochs, first = lib.ck_write_log_regions(self._recorder), self._state.first_region[disk]
         marked = 0
         # An epoch may end meanwhile, and the writer have noted the next one, which must not be written over.
         while marked != self._state.open_epoch:
@@ -187,7 +187,7 @@ class Recorder:
         `first`, `count`: look only at so many regions from this one on; None: at all.
         """
         at = self._state.first_region[disk] + first
-        regions = lib.ck_recorder_regions(self._recorder)[at : at + (self.regions(disk) if count is None else count)]
+        regions = lib.ck_write_log_regions(self._recorder)[at : at + (self.regions(disk) if count is None else count)]
         return [number for number, epoch in enumerate(regions, first) if epoch > closed]
 
     @property
@@ -212,6 +212,6 @@ class Recorder:
 
 def _check(status: int) -> None:
     if status == -errno.ENODATA:
-        raise RecordsLostError("the guest has written to its disks faster than the standby took it")
+        raise WriteLogOverflowError("the guest has written to its disks faster than the standby took it")
     if status < 0:
         raise NativeError("the process that records the guest's writes stands still in the midst of one")

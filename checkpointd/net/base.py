@@ -6,6 +6,9 @@ the buffer's open epoch through a native table (csrc/output.h). All other calls 
 
 from __future__ import annotations
 
+import functools
+import os
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -27,7 +30,9 @@ class OutputStats:
 
     @classmethod
     def of(cls, state: Any) -> Self:
-        """Read a `struct ck_hold_state` (csrc/packet_ring.h). Each number is of this moment, not all together."""
+        """Read a `struct ck_packet_ring_state` (csrc/packet_ring.h). Each number is of this moment, not all
+        together.
+        """
         return cls(
             held_packets=state.held_frames,
             held_bytes=state.held_bytes,
@@ -89,3 +94,47 @@ class OutputBuffer(Protocol):
     def dropped(self) -> dict[str, int]:
         """Return how many packets were dropped in total, by the name of the guest's network interface."""
         ...
+
+
+# -------------------------------------------------------------------- null
+# The output buffer for an engine that leaves the guest's output as it is, because it only saves or records the guest.
+#
+# See OutputBuffer in net/base.py.
+
+
+@functools.cache
+def _never() -> int:
+    """A descriptor that never becomes readable. All guests share it."""
+    return os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+
+
+class NullOutput:
+    """An output buffer that holds nothing and opens nothing."""
+
+    @property
+    def table(self) -> None:
+        return None
+
+    @property
+    def depth(self) -> int:
+        return sys.maxsize
+
+    def hold(self) -> None:
+        """Do nothing, because nobody will release it."""
+
+    def release(self, closed: int) -> None:
+        """Do nothing, because nothing is held."""
+
+    def open(self) -> None:
+        """Do nothing: who shut the output opens it."""
+
+    def fileno(self) -> int:
+        return _never()
+
+    def dropped(self) -> dict[str, int]:
+        return {}
+
+    def stats(self) -> OutputStats:
+        return OutputStats(
+            held_packets=0, held_bytes=0, limit_bytes=0, dropped_packets=0, released_packets=0, shut=False
+        )

@@ -25,12 +25,12 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.native.netbuf import Gate
+from checkpointd.native.netbuf import NetBuffer
 from checkpointd.net import state as notes
 from checkpointd.net import tc
 from checkpointd.net.base import OutputStats
 from checkpointd.net.checks import Obstacle, obstacle_of
-from checkpointd.net.state import Link, Note
+from checkpointd.net.state import OutputState, PluggedInterface
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify, is_this_boot
@@ -70,13 +70,13 @@ class NetworkOutput:
         self._open = left.may_open if left else not any(tc.is_held(index) for index in found)
         # By the index of each interface that is led here: whether we have made its qdisc `clsact`.
         self._clsact = {link.index: link.clsact_ours for link in left.links.values()} if left else {}
-        self._note = Note(identify(), uuid, name, domid, may_open=self._open)  # as it is on disk
+        self._note = OutputState(identify(), uuid, name, domid, may_open=self._open)  # as it is on disk
         self._path = path
         self._lock = threading.Lock()  # for _clsact, _note, _taps; never held while the kernel may take its time
         self._following = threading.Lock()  # for changes of the filters
         self._taps: dict[int, int] = {}  # the index of the tap that the gate has for each interface
         self._repairs = 0  # see OutputStats; incremented by follow()
-        self._gate: Gate | None = Gate(limit_bytes)
+        self._gate: NetBuffer | None = NetBuffer(limit_bytes)
         try:
             if not self._open:
                 self._gate.hold()
@@ -129,7 +129,7 @@ class NetworkOutput:
             counts, taps = self._attached().dropped(), dict(self._taps)
         return {tc.name_of(index) or str(index): counts[str(index)] + _overflow(tap) for index, tap in taps.items()}
 
-    def _attached(self) -> Gate:
+    def _attached(self) -> NetBuffer:
         if self._gate is None:
             raise HypervisorError("the output buffer is closed")
         return self._gate
@@ -227,7 +227,7 @@ class NetworkOutput:
     def _write(self, *, may_open: bool) -> None:
         """Bring the note on disk up to date. Needs the lock. Raises HypervisorError."""
         held = {
-            name: Link(index, clsact_ours=ours)
+            name: PluggedInterface(index, clsact_ours=ours)
             for index, ours in self._clsact.items()
             if (name := tc.name_of(index)) is not None
         }
@@ -241,7 +241,7 @@ class NetworkOutput:
         """End the hold. If the output is open, everything that was held leaves first, then filters, taps and note are
         removed. Otherwise the output stays shut, the note stays, and what is held is lost. Idempotent.
 
-        Raises HypervisorError if a filter cannot be removed; open_left() may do so later.
+        Raises HypervisorError if a filter cannot be removed; unplug_orphaned() may do so later.
         """
         with self._following:
             if self._gate is None:
@@ -257,7 +257,7 @@ class NetworkOutput:
                 failpoints.point("output.closed")
                 self._path.unlink(missing_ok=True)
 
-    def _let_go(self, gate: Gate) -> None:
+    def _let_go(self, gate: NetBuffer) -> None:
         for index in self._clsact:
             with _unless_gone(index):
                 tc.let_pass(index)
@@ -283,7 +283,7 @@ def _overflow(tap: int) -> int:
         return 0
 
 
-def open_left(path: Path) -> list[str]:
+def unplug_orphaned(path: Path) -> list[str]:
     """Open the output that a dead engine has left shut, and remove what is left of its work. Returns the names of the
     interfaces. `path`: of its note; if there is none, nothing is left.
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class PluggedInterface:
     """One interface whose output was held."""
 
     index: int  # of the interface: a later one may have its name
@@ -29,7 +29,7 @@ class Link:
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class OutputState:
     """The content of a note: which engine holds the output of which guest, and whether others may open it."""
 
     engine: HostIdentity  # the process that holds the output, or held it until it died
@@ -39,14 +39,14 @@ class Note:
     # True only while no standby can have a replica: before output is held for the first time, and again before it opens
     # for good.
     may_open: bool
-    links: dict[str, Link] = field(default_factory=dict)  # by the interface's name
+    links: dict[str, PluggedInterface] = field(default_factory=dict)  # by the interface's name
 
 
 def path_of(run_dir: Path, domid: int) -> Path:
     return run_dir / "xen" / f"{domid}.output"
 
 
-def store(path: Path, note: Note) -> None:
+def store(path: Path, note: OutputState) -> None:
     """Write the note to its file, all of it or nothing. A power cut may lose it, because the domain is lost then, too.
     Raises HypervisorError.
     """
@@ -62,12 +62,12 @@ def store(path: Path, note: Note) -> None:
         ) from error
 
 
-def load(path: Path) -> Note | None:
+def load(path: Path) -> OutputState | None:
     """Read a note. None: there is none. Raises HypervisorError if it is damaged."""
     try:
         fields = json.loads(path.read_text(encoding="utf-8"))
-        links = {name: Link(**link) for name, link in fields["links"].items()}
-        return Note(**{**fields, "engine": HostIdentity(**fields["engine"]), "links": links})
+        links = {name: PluggedInterface(**link) for name, link in fields["links"].items()}
+        return OutputState(**{**fields, "engine": HostIdentity(**fields["engine"]), "links": links})
     except FileNotFoundError:
         return None
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
@@ -76,7 +76,7 @@ def load(path: Path) -> Note | None:
         ) from error
 
 
-def read_all(run_dir: Path) -> list[Note]:
+def read_all(run_dir: Path) -> list[OutputState]:
     """Read the notes of all domains, by domid. Raises HypervisorError if one is damaged."""
     found = [load(path) for path in (run_dir / "xen").glob("*.output")]
     return sorted((note for note in found if note is not None), key=lambda note: note.domid)

@@ -47,9 +47,9 @@ def failed(name: str, error: CheckpointdError) -> Item:
     return Item(name, Verdict.REFUSED, text, hint, error.exit_code)
 
 
-def mib(octets: int) -> str:
+def mib(nbytes: int) -> str:
     """Format a size in MiB, rounded up, because that much is needed."""
-    return f"{-(-octets // MIB)} MiB"
+    return f"{-(-nbytes // MIB)} MiB"
 
 
 def version_item(

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.hypervisor.base import Domain, DomainInfo
-    from checkpointd.stream.records import Octets
+    from checkpointd.stream.records import BytesLike
 
 
 # -------------------------------------------------------------------- live_save
@@ -31,13 +31,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    octets: int
+    nbytes: int
     pause_ns: int  # how long the guest stood still; with `stay` it still does
 
 
 def save(
     domain: Domain,
-    write: Callable[[Octets], object],
+    write: Callable[[BytesLike], object],
     limits: Limits,
     *,
     stay: bool,
@@ -47,12 +47,12 @@ def save(
     guest is left suspended, in the state that the image has, until the domain is closed. Raises as Capture.begin()
     does. The guest runs on after an error, at the latest once the domain is closed.
     """
-    octets = 0
+    nbytes = 0
 
-    def count(part: Octets) -> None:
-        nonlocal octets
+    def count(part: BytesLike) -> None:
+        nonlocal nbytes
         write(part)
-        octets += memoryview(part).nbytes
+        nbytes += memoryview(part).nbytes
 
     capture = Capture(domain, count, limits, progress=progress)
     try:
@@ -61,7 +61,7 @@ def save(
         capture.end()
     finally:
         capture.close()
-    return Saved(octets, outcome.pause_ns)
+    return Saved(nbytes, outcome.pause_ns)
 
 
 # How many times over a guest's memory may be copied while it runs. A guest that writes faster needs a larger arena.

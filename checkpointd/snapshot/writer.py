@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.hypervisor.base import Domain, DomainInfo
-    from checkpointd.native import Outcome
-    from checkpointd.stream.records import Octets
+    from checkpointd.native import CaptureResult
+    from checkpointd.stream.records import BytesLike
 
 
 def refuse_disks(info: DomainInfo, way_out: str) -> None:
@@ -61,11 +61,11 @@ class Capture:
     def __init__(
         self,
         domain: Domain,
-        write: Callable[[Octets], object],
+        write: Callable[[BytesLike], object],
         limits: Limits,
         *,
         progress: Callable[[int, int], None] = lambda done, total: None,
-        seen: Callable[[Outcome], object] = lambda outcome: None,
+        seen: Callable[[CaptureResult], object] = lambda outcome: None,
     ) -> None:
         """`progress` gets (pages copied, pages of RAM) during the first copy; `seen` gets the outcome of every native
         call.
@@ -104,7 +104,7 @@ class Capture:
         ram_pages = self._domain.info.ram_pages
         self._progress(ram_pages, ram_pages)
 
-    def take(self, *, stay: bool = False) -> Outcome:
+    def take(self, *, stay: bool = False) -> CaptureResult:
         """Stop the guest once its dirty pages fit the arena, and write them. `stay` leaves the guest suspended.
 
         The epoch still needs write_tail() and seal(), or end(). Raises NotTakenError, too.
@@ -199,7 +199,7 @@ class Capture:
             "large as the guest is always enough)"
         )
 
-    def _check(self, outcome: Outcome) -> None:
+    def _check(self, outcome: CaptureResult) -> None:
         if not outcome.status:
             if trouble := self._domain.problem:
                 raise HypervisorError(trouble)

@@ -16,7 +16,7 @@ from checkpointd.stream.records import (
     RECORD_HEADER,
     TYPE_SHIFT,
     TYPES_WITH_DATA,
-    Octets,
+    BytesLike,
     RecordType,
     check_size,
 )
@@ -30,7 +30,7 @@ class Body(Protocol):
     def pack(self) -> bytes: ...
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self: ...
+    def unpack(cls, body: BytesLike) -> Self: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class Opaque:
         return self.data
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         return cls(bytes(body))
 
 
@@ -60,7 +60,7 @@ class PvInfo:
         return self.FORMAT.pack(self.guest_width, self.pt_levels)
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         return cls(*_unpack(cls.FORMAT, body, "X86_PV_INFO"))
 
 
@@ -78,7 +78,7 @@ class P2mFrames:
         return struct.pack(f"<II{len(self.frames)}Q", self.start_pfn, self.end_pfn, *self.frames)
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         start, end = _head(body, 8, "X86_PV_P2M_FRAMES")
         return cls(start, end, _words(body, "X86_PV_P2M_FRAMES"))
 
@@ -96,7 +96,7 @@ class Vcpu:
         return RECORD_HEADER.pack(self.vcpu_id, 0) + self.data
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         vcpu_id, _ = _head(body, 1, "X86_PV_VCPU_*")
         return cls(vcpu_id, bytes(body[8:]))
 
@@ -116,7 +116,7 @@ class TscInfo:
         return self.FORMAT.pack(self.mode, self.khz, self.nsec, self.incarnation)
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         return cls(*_unpack(cls.FORMAT, body, "X86_TSC_INFO"))
 
 
@@ -131,7 +131,7 @@ class HvmParams:
         return struct.pack(f"<II{len(flat)}Q", len(self.params), 0, *flat)
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         count, _ = _head(body, 16, "HVM_PARAMS")
         words = _words(body, "HVM_PARAMS")
         if 2 * count != len(words):
@@ -151,7 +151,7 @@ class CpuidPolicy:
         return b"".join(self.FORMAT.pack(*leaf) for leaf in self.leaves)
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         return cls(_table(cls.FORMAT, body, "X86_CPUID_POLICY"))
 
 
@@ -167,7 +167,7 @@ class MsrPolicy:
         return b"".join(self.FORMAT.pack(*entry) for entry in self.entries)
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         return cls(_table(cls.FORMAT, body, "X86_MSR_POLICY"))
 
 
@@ -181,7 +181,7 @@ class DirtyPfnList:
         return struct.pack(f"<{len(self.pfns)}Q", *self.pfns)
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         return cls(tuple(pfn for (pfn,) in _table(struct.Struct("<Q"), body, "DIRTY_PFN_LIST")))
 
 
@@ -199,7 +199,7 @@ class PageData:
         return page_data_head(self.words) + bytes(self.pages)
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         count, _ = _head(body, 1, "PAGE_DATA")
         view = memoryview(body)
         if len(view) < 8 + 8 * count:
@@ -250,17 +250,17 @@ def census(words: memoryview) -> Census:
     strays = len(top) - sum(types.values())
     if strays:  # reserved bits set: rare, so this may be slow
         types = {}
-        for octet in top:
-            types[octet >> 4] = types.get(octet >> 4, 0) + 1
+        for byte in top:
+            types[byte >> 4] = types.get(byte >> 4, 0) + 1
     return Census(types, bool(strays) or max(words[6::8].tobytes(), default=0) > 0x0F)
 
 
-def iter_words(words: Octets) -> Iterator[int]:
+def iter_words(words: BytesLike) -> Iterator[int]:
     """Yield each u64 in `words` as an integer."""
     return (word for (word,) in struct.iter_unpack("<Q", words))
 
 
-def words_of(record: Octets) -> memoryview:
+def words_of(record: BytesLike) -> memoryview:
     """Return the pfn words of a whole PAGE_DATA record that was checked."""
     view = memoryview(record).cast("B")
     first = 2 * RECORD_HEADER.size  # behind the record's header, and the count and what is reserved beside it
@@ -268,7 +268,7 @@ def words_of(record: Octets) -> memoryview:
     return view[first : first + count * 8]
 
 
-def page_data_head(words: Octets | Sequence[int]) -> bytes:
+def page_data_head(words: BytesLike | Sequence[int]) -> bytes:
     """Make the head of a PAGE_DATA body, before its pages: count, reserved, pfn words."""
     if not isinstance(words, (bytes, bytearray, memoryview)):
         words = struct.pack(f"<{len(words)}Q", *words)
@@ -291,19 +291,19 @@ BODIES: dict[int, type[Body]] = {
 }
 
 
-def decode(record_type: int, body: Octets) -> Body:
+def decode(record_type: int, body: BytesLike) -> Body:
     """Return the body of a record as the dataclass for its type, or as Opaque if there is none. Raises StreamError if
     the body has an impossible size.
     """
     return BODIES.get(record_type, Opaque).unpack(body)
 
 
-def _unpack(form: struct.Struct, data: Octets, name: str) -> tuple[int, ...]:
+def _unpack(form: struct.Struct, data: BytesLike, name: str) -> tuple[int, ...]:
     check_size(form, data, name)
     return form.unpack(data)
 
 
-def _head(body: Octets, unit: int, name: str) -> tuple[int, int]:
+def _head(body: BytesLike, unit: int, name: str) -> tuple[int, int]:
     """Return the two u32 that begin many bodies. Raises StreamError unless a multiple of `unit` bytes follows them."""
     if len(body) < 8 or (len(body) - 8) % unit:
         raise StreamError(f"{name} has {len(body)} bytes, not 8 and a multiple of {unit}")
@@ -311,11 +311,11 @@ def _head(body: Octets, unit: int, name: str) -> tuple[int, int]:
     return first, second
 
 
-def _words(body: Octets, name: str) -> tuple[int, ...]:
+def _words(body: BytesLike, name: str) -> tuple[int, ...]:
     return tuple(word for (word,) in _table(struct.Struct("<Q"), memoryview(body)[8:], name))
 
 
-def _table(form: struct.Struct, body: Octets, name: str) -> tuple[tuple[int, ...], ...]:
+def _table(form: struct.Struct, body: BytesLike, name: str) -> tuple[tuple[int, ...], ...]:
     if len(body) % form.size:
         raise StreamError(f"{name} has {len(body)} bytes, not a multiple of {form.size}")
     rows: Iterable[tuple[int, ...]] = form.iter_unpack(body)

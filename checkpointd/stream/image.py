@@ -51,8 +51,8 @@ def read_image(path: str | Path, on_page: Callable[[int, int, memoryview | None]
                     on_page(pfn, page_type, page)
                     entries += 1
             elif kind != RecordType.END:
-                for octets in encode(content):
-                    part += octets
+                for data in encode(content):
+                    part += data
                 if kind == RecordType.STATIC_DATA_END:
                     part = tail
     reader.finish()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, ClassVar, Self
 from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
-    from checkpointd.stream.records import Octets
+    from checkpointd.stream.records import BytesLike
 
 LIBXL_IDENT = b"LibxlFmt"
 LIBXL_VERSION = 2
@@ -71,7 +71,7 @@ class LibxlHeader:
         return self.FORMAT.pack(LIBXL_IDENT, self.version, self.options)
 
     @classmethod
-    def unpack(cls, data: Octets) -> Self:
+    def unpack(cls, data: BytesLike) -> Self:
         ident, version, options = cls.FORMAT.unpack(data)
         if ident != LIBXL_IDENT:
             raise StreamError("a libxl header begins with 'LibxlFmt'")
@@ -92,7 +92,7 @@ class Emulator:
         return self.FORMAT.pack(self.emulator_id, self.index) + self.data
 
     @classmethod
-    def unpack(cls, body: Octets) -> Self:
+    def unpack(cls, body: BytesLike) -> Self:
         if len(body) < cls.FORMAT.size:
             raise StreamError(f"an emulator record has at least 8 bytes, not {len(body)}")
         emulator_id, index = cls.FORMAT.unpack_from(body)

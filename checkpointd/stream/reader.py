@@ -46,10 +46,10 @@ from checkpointd.stream.records import (
     IMAGE_OPTION_BE,
     RECORD_HEADER,
     RECORD_MAX,
+    BytesLike,
     DomainHeader,
     ImageHeader,
     Layer,
-    Octets,
     RecordType,
     padding_of,
     type_name,
@@ -149,7 +149,7 @@ class Reader:
     def between_records(self) -> bool:
         return self.offset == self._position.offset
 
-    def feed(self, data: Octets) -> Iterator[Event]:
+    def feed(self, data: BytesLike) -> Iterator[Event]:
         """Parse the next bytes of the stream, and yield each header and record that they complete.
 
         Run the iterator to its end before the next call. Raises BrokenStreamError where the stream cannot be read any

@@ -15,7 +15,7 @@ from typing import ClassVar, Self
 
 from checkpointd.util.errors import StreamError
 
-Octets = bytes | bytearray | memoryview
+BytesLike = bytes | bytearray | memoryview
 
 PAGE_SIZE = 4096  # bytes: page_shift 12 is the only one a receiver takes
 PAGE_SHIFT = 12
@@ -130,7 +130,7 @@ class ImageHeader:
         return self.FORMAT.pack(self.marker, self.ident, self.version, self.options, *self.reserved)
 
     @classmethod
-    def unpack(cls, data: Octets) -> Self:
+    def unpack(cls, data: BytesLike) -> Self:
         check_size(cls.FORMAT, data, "image header")
         marker, ident, version, options, reserved, reserved2 = cls.FORMAT.unpack(data)
         return cls(version, options, (reserved, reserved2), marker, ident)
@@ -152,7 +152,7 @@ class DomainHeader:
         return self.FORMAT.pack(self.type, self.page_shift, self.reserved, self.xen_major, self.xen_minor)
 
     @classmethod
-    def unpack(cls, data: Octets) -> Self:
+    def unpack(cls, data: BytesLike) -> Self:
         check_size(cls.FORMAT, data, "domain header")
         return cls(*cls.FORMAT.unpack(data))
 
@@ -161,7 +161,7 @@ HEADERS_SIZE = ImageHeader.FORMAT.size + DomainHeader.FORMAT.size  # 40 bytes
 RECORD_HEADER = struct.Struct("<II")  # type, length
 
 
-def split_records(buffer: Octets) -> list[tuple[int, memoryview]]:
+def split_records(buffer: BytesLike) -> list[tuple[int, memoryview]]:
     """Split a buffer of whole, padded records, such as the tail of an epoch, into pairs (type, view of the body).
 
     Raises StreamError, which names the faulty byte, if the buffer holds anything but whole records.
@@ -186,6 +186,6 @@ def split_records(buffer: Octets) -> list[tuple[int, memoryview]]:
     return found
 
 
-def check_size(form: struct.Struct, data: Octets, name: str) -> None:
+def check_size(form: struct.Struct, data: BytesLike, name: str) -> None:
     if len(data) != form.size:
         raise StreamError(f"{name} has {len(data)} bytes, not {form.size}")

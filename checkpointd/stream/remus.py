@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.stream.bodies import page_data_head
 from checkpointd.stream.libxl import LibxlHeader, LibxlType, XlHeader
-from checkpointd.stream.records import BATCH_MAX, PAGE_SIZE, RECORD_HEADER, Octets, RecordType
+from checkpointd.stream.records import BATCH_MAX, PAGE_SIZE, RECORD_HEADER, BytesLike, RecordType
 from checkpointd.stream.writer import check_static, check_tail, record, record_header
 from checkpointd.util.errors import StreamError
 
@@ -41,7 +41,7 @@ CHECKPOINT = record(RecordType.CHECKPOINT)
 CHECKPOINT_END = record(LibxlType.CHECKPOINT_END)
 
 
-def seal(devices: Octets) -> bytes:
+def seal(devices: BytesLike) -> bytes:
     """Return the records that end an epoch. A pipe to xl must get all of them or none: xl spins for ever if its input
     ends between them (Xen 4.17 to 4.20).
     """
@@ -56,11 +56,11 @@ class RemusStream:
     BATCH_MAX entries. No record is optional, because a receiver that buffers an epoch fails on optional ones.
     """
 
-    def __init__(self, write: Callable[[Octets], object]) -> None:
+    def __init__(self, write: Callable[[BytesLike], object]) -> None:
         """`write` is called with each part of the stream, in order. It must not keep the part after it returns."""
         self._write = write
 
-    def begin(self, config: str, static_records: Octets) -> None:
+    def begin(self, config: str, static_records: BytesLike) -> None:
         """Write the headers. `config`: the domain's configuration, as JSON; `static_records`: image and domain header,
         static records, STATIC_DATA_END. Raises StreamError, before anything is written, if the static records would
         spoil the stream.
@@ -70,7 +70,7 @@ class RemusStream:
         libxl = LibxlHeader().pack() + record(LibxlType.LIBXC_CONTEXT)
         self._write(b"".join((xl, libxl, static_records)))
 
-    def pages(self, page_data: Octets) -> None:
+    def pages(self, page_data: BytesLike) -> None:
         """Write a whole PAGE_DATA record as it was staged."""
         kind, _ = RECORD_HEADER.unpack_from(page_data)
         count, _ = RECORD_HEADER.unpack_from(page_data, RECORD_HEADER.size)
@@ -78,23 +78,23 @@ class RemusStream:
             raise StreamError(f"not a PAGE_DATA record of 1 to {BATCH_MAX} entries: {kind}, {count}")
         self._write(page_data)
 
-    def zero(self, words: Octets) -> None:
+    def zero(self, words: BytesLike) -> None:
         """Write pages of zeros, given by their pfn words (u64 each). The stream has no short form for such a page, so
         all its zeros are written.
         """
         for batch in _batches(words, ZERO_PAGES):
-            octets = len(batch) // WORD * PAGE_SIZE
-            self._write(_head(batch, octets))
-            self._write(ZEROS[:octets])
+            nbytes = len(batch) // WORD * PAGE_SIZE
+            self._write(_head(batch, nbytes))
+            self._write(ZEROS[:nbytes])
 
-    def gone(self, words: Octets) -> None:
+    def gone(self, words: BytesLike) -> None:
         """Write pfns without memory, as words of the types XTAB and BROKEN. A receiver of Xen keeps the page that it
         has for such a pfn; the guest cannot reach it.
         """
         for batch in _batches(words, BATCH_MAX):
             self._write(_head(batch, 0))
 
-    def tail(self, context: Octets, devices: Octets = b"") -> None:
+    def tail(self, context: BytesLike, devices: BytesLike = b"") -> None:
         """Write all that ends an epoch except its last record."""
         check_tail(context)
         self._write(b"".join((context, CHECKPOINT, devices)))
@@ -103,19 +103,19 @@ class RemusStream:
         """Mark the epoch as whole: write CHECKPOINT_END."""
         self._write(CHECKPOINT_END)
 
-    def end(self, context: Octets, devices: Octets = b"") -> None:
+    def end(self, context: BytesLike, devices: BytesLike = b"") -> None:
         """Write what ends a plain image, and the END records, which close the stream."""
         check_tail(context)
         self._write(b"".join((context, record(RecordType.END), devices, record(LibxlType.END))))
 
 
-def _head(words: memoryview, page_octets: int) -> bytes:
+def _head(words: memoryview, page_bytes: int) -> bytes:
     """Make the head of a PAGE_DATA record, before its pages. Its length is a multiple of 8."""
     body = page_data_head(words)
-    return record_header(RecordType.PAGE_DATA, len(body) + page_octets) + body
+    return record_header(RecordType.PAGE_DATA, len(body) + page_bytes) + body
 
 
-def _batches(words: Octets, entries: int) -> Iterator[memoryview]:
+def _batches(words: BytesLike, entries: int) -> Iterator[memoryview]:
     view = memoryview(words).cast("B")
     size = entries * WORD
     return (view[at : at + size] for at in range(0, len(view), size))

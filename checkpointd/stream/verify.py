@@ -36,7 +36,7 @@ from checkpointd.stream.rules import ERROR, NOTE, Severity, header_faults, libxc
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from checkpointd.stream.records import Octets
+    from checkpointd.stream.records import BytesLike
 
 # Findings that are kept. Later ones are only counted, because a hostile stream could cause millions.
 FINDINGS_MAX = 1000
@@ -68,7 +68,7 @@ class Report:
     closed: bool = False  # the stream has its outermost END
     whole_epochs: int = 0
     records: int = 0
-    octets: int = 0
+    nbytes: int = 0
     errors: int = 0
     notes: int = 0
     findings: list[Finding] = field(default_factory=list)  # the first FINDINGS_MAX
@@ -78,7 +78,7 @@ class Report:
         return not self.errors
 
 
-def verify(chunks: Iterable[Octets]) -> Report:
+def verify(chunks: Iterable[BytesLike]) -> Report:
     """Read a whole stream, and report all that is wrong with it. A broken stream raises no error: it is a finding."""
     reader, verifier = Reader(), Verifier()
     try:
@@ -140,7 +140,7 @@ class Verifier:
     def finish(self, reader: Reader) -> Report:
         """Check how the stream ends, and return the complete report."""
         report = self.report
-        report.octets = reader.offset + reader.trailing
+        report.nbytes = reader.offset + reader.trailing
         report.closed = reader.ended
         report.whole_epochs = reader.position.epoch - 1
         if reader.trailing:

@@ -20,9 +20,9 @@ from checkpointd.stream.records import (
     RECORD_MAX,
     TYPE_SHIFT,
     TYPES_WITH_DATA,
+    BytesLike,
     DomainHeader,
     ImageHeader,
-    Octets,
     PageType,
     RecordType,
     padding_of,
@@ -40,7 +40,7 @@ _KNOWN_TYPES = frozenset(PageType)
 
 
 class Sink(Protocol):
-    def write(self, data: Octets, /) -> object: ...
+    def write(self, data: BytesLike, /) -> object: ...
 
 
 def headers(domain_type: int, *, version: int = 3, xen: tuple[int, int] = (4, 17)) -> bytes:
@@ -58,12 +58,12 @@ def record_header(record_type: int, length: int) -> bytes:
     return RECORD_HEADER.pack(record_type, length)
 
 
-def record(record_type: int, body: Octets = b"") -> bytes:
+def record(record_type: int, body: BytesLike = b"") -> bytes:
     """Return a whole record as one piece, which copies its body. libxl's records have the same form."""
     return b"".join(record_parts(record_type, body))
 
 
-def record_parts(record_type: int, *body: Octets) -> Iterator[Octets]:
+def record_parts(record_type: int, *body: BytesLike) -> Iterator[BytesLike]:
     """Yield a whole record in parts, to be written one after the other. The parts of the body are not copied."""
     length = sum(part.nbytes if isinstance(part, memoryview) else len(part) for part in body)
     yield record_header(record_type, length)
@@ -71,7 +71,7 @@ def record_parts(record_type: int, *body: Octets) -> Iterator[Octets]:
     yield b"\0" * padding_of(length)
 
 
-def encode(content: Content) -> Iterator[Octets]:
+def encode(content: Content) -> Iterator[BytesLike]:
     """Yield the bytes of a header or record that the reader has parsed, in parts. Padding is always zero."""
     if isinstance(content, Record):
         yield from record_parts(content.type, content.body)
@@ -79,7 +79,9 @@ def encode(content: Content) -> Iterator[Octets]:
         yield content.pack()
 
 
-def write_image(file: Sink, static_records: Octets, pages: Iterable[tuple[Sequence[int], Octets]], tail: Octets) -> int:
+def write_image(
+    file: Sink, static_records: BytesLike, pages: Iterable[tuple[Sequence[int], BytesLike]], tail: BytesLike
+) -> int:
     """Write a plain libxc stream of version 3, and return how many bytes it has.
 
     `static_records`: image header, domain header, static records, STATIC_DATA_END, as they are to appear. `pages`:
@@ -92,7 +94,7 @@ def write_image(file: Sink, static_records: Octets, pages: Iterable[tuple[Sequen
     check_tail(tail)
     written = 0
 
-    def put(*parts: Octets) -> None:
+    def put(*parts: BytesLike) -> None:
         nonlocal written
         for part in parts:
             file.write(part)
@@ -121,7 +123,7 @@ def _has_data(word: int) -> bool:
     return kind in TYPES_WITH_DATA
 
 
-def check_static(static_records: Octets) -> None:
+def check_static(static_records: BytesLike) -> None:
     if bytes(static_records[:8]) != IMAGE_MARKER or len(static_records) < HEADERS_SIZE:
         raise StreamError("the static records do not begin with the image and domain header")
     split = split_records(memoryview(static_records)[HEADERS_SIZE:])
@@ -129,7 +131,7 @@ def check_static(static_records: Octets) -> None:
         raise StreamError("the static records do not end with STATIC_DATA_END")
 
 
-def check_tail(tail: Octets) -> None:
+def check_tail(tail: BytesLike) -> None:
     for record_type, _ in split_records(tail):
         if record_type in (RecordType.END, RecordType.CHECKPOINT) or record_type & OPTIONAL:
             raise StreamError(f"a record of type {record_type:#x} has no place in the tail")

@@ -28,7 +28,7 @@ from checkpointd.wire.sockets import BULK, next_event, watched_dealer
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.wire.frames import Header, Octets
+    from checkpointd.wire.frames import BytesLike, Header
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.sockets import Context, Endpoint, Socket
 
@@ -85,7 +85,7 @@ class BulkLink:
         self.round_trip_ns = 0
         self.trouble = ""  # why there is no connection, for a person; empty while there is one
 
-    def send(self, header: Header, payload: Octets = b"", *, timeout_s: float) -> bool:
+    def send(self, header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
         """Send one frame. Returns False if that was not possible for `timeout_s`, because there was no connection or
         too many bytes were unconfirmed. Raises FrameError if header and payload make no valid frame.
         """
@@ -125,7 +125,7 @@ class BulkLink:
                 return False
         return True
 
-    def receive(self, timeout_s: float) -> tuple[Header, Octets] | None:
+    def receive(self, timeout_s: float) -> tuple[Header, BytesLike] | None:
         """Wait for the next frame that answers a DIGESTS_WANTED, and return it. Returns None if that takes longer."""
         deadline = time.monotonic() + timeout_s
         while (frame := self._hear()) is None:
@@ -140,7 +140,7 @@ class BulkLink:
         self._asked.clear()
         self._since_asked = self._unconfirmed = 0
 
-    def _put(self, message: list[Octets], size: int) -> bool:
+    def _put(self, message: list[BytesLike], size: int) -> bool:
         """Give the message to libzmq. Returns False if there is no connection, or too many bytes are unconfirmed."""
         self._hear()
         self._follow()
@@ -152,7 +152,7 @@ class BulkLink:
             return False
         return True
 
-    def _hear(self) -> tuple[Header, Octets] | None:
+    def _hear(self) -> tuple[Header, BytesLike] | None:
         """Take in what has come, without waiting: confirmations, up to the first other frame, which is returned."""
         while self._socket is not None:
             try:

@@ -14,7 +14,7 @@ import zstandard
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, NO_DIGEST, FrameError
 
 if TYPE_CHECKING:
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 _HEAD: Final = struct.Struct("<16sIIII")
 CHANGES: Final = 1  # flag: for some pages the body has only what changed since the secondary got them
@@ -34,10 +34,10 @@ class Reduced:
     length: int  # bytes of the PAGES payload
     body_length: int  # bytes of the body, before compression
     flags: int  # CHANGES, ZSTD, or both
-    body: Octets
+    body: BytesLike
 
     @property
-    def octets(self) -> int:
+    def nbytes(self) -> int:
         """The length of the REDUCED frame's own payload, in bytes."""
         return _HEAD.size + len(self.body)
 
@@ -50,7 +50,7 @@ class Reduced:
         return b"".join((head, self.body))
 
 
-def unpack(payload: Octets) -> Reduced:
+def unpack(payload: BytesLike) -> Reduced:
     """Decode the payload of a REDUCED frame, except its body, which Codec.body() decompresses.
 
     Raises FrameError unless the flags are valid and every length is within its bounds.
@@ -82,10 +82,10 @@ class Codec:
         self._pack = zstandard.ZstdCompressor(level=LEVEL, write_checksum=False)
         self._unpack = zstandard.ZstdDecompressor()
 
-    def compress(self, body: Octets) -> bytes:
+    def compress(self, body: BytesLike) -> bytes:
         return self._pack.compress(body)
 
-    def body(self, reduced: Reduced) -> Octets:
+    def body(self, reduced: Reduced) -> BytesLike:
         """Return the body, decompressed if it was compressed. Raises FrameError if it cannot be decompressed.
 
         This takes no more memory than `body_length`, which unpack() has checked.
@@ -97,7 +97,7 @@ class Codec:
             raise FrameError(_NAME, f"holds {len(body)} octets, not {reduced.body_length}")
         return body
 
-    def decompress(self, data: Octets, name: str, most: int = BULK_PAYLOAD_MAX) -> bytes:
+    def decompress(self, data: BytesLike, name: str, most: int = BULK_PAYLOAD_MAX) -> bytes:
         """Undo compress(). The result has `most` bytes at most. Raises FrameError, with the frame's `name`, if that is
         not possible.
         """

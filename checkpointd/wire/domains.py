@@ -125,10 +125,10 @@ def decode_disks(document: Fields | None) -> SyncedDisks | None:
 
 
 def _decode_baseline(document: Fields) -> Baseline:
-    points = document.octets("points", _POINTS.size, _POINTS_MAX * _POINTS.size)
+    points = document.binary("points", _POINTS.size, _POINTS_MAX * _POINTS.size)
     if len(points) % _POINTS.size:
         document.fail("points", f"is not a multiple of {_POINTS.size} bytes")
-    compressed = document.octets("dirty", 1, BITMAPS_MAX)
+    compressed = document.binary("dirty", 1, BITMAPS_MAX)
     try:
         dirty = decompress(compressed)
     except ValueError:

@@ -119,7 +119,7 @@ class Fields:
             self.fail(field, "has a character that cannot be printed")
         return value
 
-    def octets(self, field: str, low: int, high: int) -> bytes:
+    def binary(self, field: str, low: int, high: int) -> bytes:
         value = self._take(field)
         if not isinstance(value, str):
             self.fail(field, "is not base64 text")

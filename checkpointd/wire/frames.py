@@ -15,7 +15,7 @@ from checkpointd.util.errors import WireError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-Octets: TypeAlias = bytes | bytearray | memoryview
+BytesLike: TypeAlias = bytes | bytearray | memoryview
 
 MAGIC: Final = 0x314B4843  # "CHK1" as bytes
 VERSION: Final = 14
@@ -204,7 +204,7 @@ def pack(header: Header) -> bytes:
     )
 
 
-def unpack(data: Octets) -> Header:
+def unpack(data: BytesLike) -> Header:
     """Decode a header. Raises FrameError if these bytes are no valid one."""
     size = memoryview(data).nbytes
     if size != HEADER_BYTES:
@@ -250,7 +250,7 @@ def _check(header: Header) -> None:
         raise FrameError("digest", f"is not 0, but {name} has none")
 
 
-def pack_message(header: Header, payload: Octets) -> list[Octets]:
+def pack_message(header: Header, payload: BytesLike) -> list[BytesLike]:
     """Make the ZeroMQ parts of a message: the header, and the payload if there is one. Raises FrameError if the header
     is invalid or does not fit the payload.
     """
@@ -260,7 +260,7 @@ def pack_message(header: Header, payload: Octets) -> list[Octets]:
     return [pack(header), payload] if size else [pack(header)]
 
 
-def unpack_message(parts: Sequence[Octets], channel: Channel) -> tuple[Header, memoryview]:
+def unpack_message(parts: Sequence[BytesLike], channel: Channel) -> tuple[Header, memoryview]:
     """Return the header and the payload of a message that came by `channel`. Raises FrameError if the header is
     invalid, or the payload has another size than it says. The payload's content is not checked.
     """
@@ -280,16 +280,16 @@ def unpack_message(parts: Sequence[Octets], channel: Channel) -> tuple[Header, m
 class Digester(Protocol):
     """A session's digest key (section 5), which makes a digest of 16 bytes from data of any length."""
 
-    def digest(self, data: Octets, /) -> bytes: ...
+    def digest(self, data: BytesLike, /) -> bytes: ...
 
 
-def seal(header: Header, payload: Octets, key: Digester) -> Header:
+def seal(header: Header, payload: BytesLike, key: Digester) -> Header:
     """Return the header with the length and the digest of this bulk payload filled in."""
     length = memoryview(payload).nbytes
     return replace(header, length=length, digest=key.digest(payload) if length else NO_DIGEST)
 
 
-def check_digest(header: Header, payload: Octets, key: Digester) -> None:
+def check_digest(header: Header, payload: BytesLike, key: Digester) -> None:
     """Raise FrameError if the payload does not fit the digest that seal() has put into the header."""
     if header.length and key.digest(payload) != header.digest:
         raise FrameError(
@@ -306,21 +306,21 @@ class PartEnd:
 
     frames: int  # how many frames the part has before PART_END
     final: bool  # this part ends the epoch
-    octets: int  # bytes of those frames' payloads; a REDUCED one counts as the PAGES payload that it stands for
+    nbytes: int  # bytes of those frames' payloads; a REDUCED one counts as the PAGES payload that it stands for
 
     def pack(self) -> bytes:
-        return _PART_END.pack(self.frames, FLAG if self.final else 0, self.octets)
+        return _PART_END.pack(self.frames, FLAG if self.final else 0, self.nbytes)
 
     @classmethod
-    def unpack(cls, header: Header, payload: Octets) -> PartEnd:
+    def unpack(cls, header: Header, payload: BytesLike) -> PartEnd:
         """Decode the payload of a PART_END. Raises FrameError if it contradicts its header or itself."""
         if memoryview(payload).nbytes != _PART_END.size:
             raise FrameError("length", f"of PART_END is not {_PART_END.size}")
-        frames, flags, octets = _PART_END.unpack(payload)
+        frames, flags, nbytes = _PART_END.unpack(payload)
         if flags > FLAG:
             raise FrameError("flags of PART_END", f"is {flags:#x}: bits 31-1 must be 0")
         if frames != header.sequence:
             raise FrameError("frames", f"is {frames}, but PART_END has sequence {header.sequence}")
-        if octets > frames * BULK_PAYLOAD_MAX:
-            raise FrameError("octets", f"is {octets}, more than {frames} frames can hold")
-        return cls(frames, bool(flags), octets)
+        if nbytes > frames * BULK_PAYLOAD_MAX:
+            raise FrameError("nbytes", f"is {nbytes}, more than {frames} frames can hold")
+        return cls(frames, bool(flags), nbytes)

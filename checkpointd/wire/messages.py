@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from checkpointd.util.domain import DomainInfo, HostIdentity
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 SEED_BYTES: Final = 32
 STATIC_RECORDS_MAX: Final = 128 << 10  # bytes; a PVH guest has under 4 KiB, mostly CPUID
@@ -357,13 +357,13 @@ def encode(message: Message, *, session: int, term: int) -> list[bytes]:
     return [pack(header), payload] if payload else [pack(header)]
 
 
-def decode(parts: Sequence[Octets], channel: Channel) -> tuple[Header, Message]:
+def decode(parts: Sequence[BytesLike], channel: Channel) -> tuple[Header, Message]:
     """Decode a message that came by `channel`, one of the two control channels."""
     header, payload = unpack_message(parts, channel)
     return header, decode_payload(header, payload)
 
 
-def decode_payload(header: Header, payload: Octets) -> Message:
+def decode_payload(header: Header, payload: BytesLike) -> Message:
     """Decode a message whose header is decoded already, for a receiver that looks at the header first."""
     match header.kind:
         case Kind.HELLO:
@@ -466,7 +466,7 @@ def _must_be_zero(reserved: int) -> None:
         raise FrameError("reserved", f"is {reserved:#x}, not 0")
 
 
-def _json(header: Header, payload: Octets) -> fields.Fields:
+def _json(header: Header, payload: BytesLike) -> fields.Fields:
     return fields.loads(bytes(payload), header.kind.name)
 
 
@@ -474,7 +474,7 @@ def _reason(text: str) -> bytes:
     return fields.dumps({"reason": fields.one_line(text, TEXT_MAX)})
 
 
-def _decode_reason(header: Header, payload: Octets) -> str:
+def _decode_reason(header: Header, payload: BytesLike) -> str:
     document = _json(header, payload)
     reason = document.text("reason", TEXT_MAX)
     document.done()
@@ -533,8 +533,8 @@ def _decode_hello(header: Header, document: fields.Fields) -> Hello:
         header.term,
         domains.decode_info(document.object("info")),
         interval_ns=document.integer("interval_ns", 1),
-        digest_seed=document.octets("digest_seed", SEED_BYTES, SEED_BYTES),
-        static_records=document.octets("static_records", 0, STATIC_RECORDS_MAX),
+        digest_seed=document.binary("digest_seed", SEED_BYTES, SEED_BYTES),
+        static_records=document.binary("static_records", 0, STATIC_RECORDS_MAX),
         first_epoch=document.integer("first_epoch", 1),
         resume=document.boolean("resume"),
         fences=document.boolean("fences"),

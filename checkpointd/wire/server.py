@@ -21,7 +21,7 @@ from checkpointd.wire.zap import Authenticator
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
     from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.messages import FromSecondary, Message
     from checkpointd.wire.sockets import Context, Socket
@@ -119,7 +119,7 @@ class Acceptor:
         """
         return _send(self._control, [peer.route, *encode(message, session=session, term=term)])
 
-    def send_bulk(self, peer: Peer, header: Header, payload: Octets = b"") -> Sent:
+    def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> Sent:
         """Send a bulk frame to a peer that `on_bulk` was called with. Raises FrameError if header and payload make no
         valid frame.
         """
@@ -215,7 +215,7 @@ def _peer(route: zmq.Frame, parts: list[zmq.Frame]) -> Peer:
     return Peer(str(user).encode("ascii"), route.bytes, str(address))
 
 
-def _send(socket: Socket, parts: list[Octets]) -> Sent:
+def _send(socket: Socket, parts: list[BytesLike]) -> Sent:
     try:
         socket.send_multipart(parts, zmq.NOBLOCK)
     except zmq.Again:

@@ -15,7 +15,7 @@ from checkpointd.wire.messages import Echo, Heartbeat, Hello, Message, Refused, 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 # ns until an unanswered HELLO is repeated. A secondary answers at once; a second does not flood one that is busy.
 HELLO_AGAIN_NS: Final = 1_000_000_000
@@ -163,7 +163,7 @@ class ControlSession:
         due = self._beat_at if self._hello_at is None else min(self._beat_at, self._hello_at)
         return max(0, due - now)
 
-    def received(self, parts: Sequence[Octets], now: int) -> Message | None:
+    def received(self, parts: Sequence[BytesLike], now: int) -> Message | None:
         """Decode a message that has come, and note what it means for HELLO and heartbeats. Returns None if it belongs
         to another session or term. Raises FrameError.
         """

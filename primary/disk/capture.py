@@ -121,8 +121,8 @@ class DiskTaker:
         """Make frames of all writes up to now for the part in `arena`, and return their bytes.
 
         A part that ends an epoch has that epoch's number, `epoch`, and the one under which its pause has closed the
-        recorder, `closed`. Raises RecordsLostError, and NativeError if whoever serves the disks stands still: the next
-        call then takes all.
+        recorder, `closed`. Raises WriteLogOverflowError, and NativeError if whoever serves the disks stands still: the
+        next call then takes all.
         """
         complete = self._copy.first_left  # before the epoch ends, so that it has all records of the earlier regions
         if closed is None:

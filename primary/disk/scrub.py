@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 
 if TYPE_CHECKING:
-    from checkpointd.native.write_log import Recorder
+    from checkpointd.native.write_log import WriteLog
     from checkpointd.primary.disk.checksums import Comparison, Found
 
 EVERY: Final = 1.0  # s; from one comparison to the next
@@ -47,7 +47,7 @@ class Suspicion(NamedTuple):
 class Scrub:
     """Compares all regions of one guest's disks in turn. Only the epoch loop's thread may use it."""
 
-    def __init__(self, recorder: Recorder, comparison: Comparison) -> None:
+    def __init__(self, recorder: WriteLog, comparison: Comparison) -> None:
         self._recorder = recorder
         self._comparison = comparison
         self._next = Region(0, 0)  # the next one in turn

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from _typeshed import WriteableBuffer
 
-    from checkpointd.native import DigestKey, Outcome
+    from checkpointd.native import CaptureResult, DigestKey
 
 # Bytes of a frame that lists pfns: as large as a frame of pages, so that nothing needs a bigger limit.
 LIST_FRAME_BYTES = 1 << 20
@@ -78,7 +78,7 @@ class EpochTaker:
         self._suspend_timeout_ns = suspend_timeout_ns
         self._with_digests = sealed
         self.mappings = native.Mappings(table, nr_pfns, mapping_budget)
-        self._helpers = native.Helpers(native.spare_processors())
+        self._helpers = native.CopyThreads(native.default_copy_threads())
         self.arenas = [native.Arena(arena_pages, nr_pfns, audit_pages=audit_pages) for _ in range(arenas)]
         self.dirty = DirtySet(nr_pfns, arenas)
         # Digests of the pages that the secondary has. Set by the epoch loop for a first copy, whose live rounds leave
@@ -96,7 +96,7 @@ class EpochTaker:
 
     def take(
         self, index: int, outputs: Sequence[int] = (), *, stay: bool = False, at_most_ns: int | None = None
-    ) -> Outcome:
+    ) -> CaptureResult:
         """Pause the guest and copy all dirty pages into arena `index`. With `stay` the guest stays suspended.
         `outputs` are closed at the same instant: addresses, as native.pause() takes them. `at_most_ns`: the guest has
         to stop within this time, if it is shorter than the usual one.
@@ -129,10 +129,10 @@ class EpochTaker:
             self._seal(index, [(kind, content) for kind, content in tail if content])
         return outcome
 
-    def live_round(self, index: int) -> Outcome:
+    def live_round(self, index: int) -> CaptureResult:
         """Copy as many dirty pages into arena `index` as fit, while the guest runs."""
         self._sealed[index] = []
-        outcome = native.live_round(
+        outcome = native.precopy(
             self._table,
             self.mappings,
             self.dirty.pending,
@@ -159,9 +159,9 @@ class EpochTaker:
 
         Returns True if the guest has stopped too late and runs again. Raises HypervisorError; nothing is lost then.
         """
-        late = native.let_go(self._table) if self._may_stop_yet else native.Late.OVER
-        self._may_stop_yet = late is native.Late.PENDING
-        self._came |= late is native.Late.CAME
+        late = native.resume_late(self._table) if self._may_stop_yet else native.LateSuspendState.OVER
+        self._may_stop_yet = late is native.LateSuspendState.PENDING
+        self._came |= late is native.LateSuspendState.CAME
         self.mappings.refresh()
         came, self._came = self._came, False
         return came

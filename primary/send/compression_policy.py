@@ -46,16 +46,16 @@ class ReducePolicy(Protocol):
         """Begin a part. `final`: the part ends an epoch, so most of its pages have been sent before."""
         ...
 
-    def changed(self, octets: int, left: int, ns: int) -> None:
-        """Note that looking for changes took `ns`. The pages that were looked at took `octets`, and now take `left`."""
+    def changed(self, nbytes: int, left: int, ns: int) -> None:
+        """Note that looking for changes took `ns`. The pages that were looked at took `nbytes`, and now take `left`."""
         ...
 
-    def compressed(self, octets: int, left: int, ns: int) -> None:
-        """Note that compressing a frame took `ns`. The frame had `octets` bytes, and now has `left`."""
+    def compressed(self, nbytes: int, left: int, ns: int) -> None:
+        """Note that compressing a frame took `ns`. The frame had `nbytes` bytes, and now has `left`."""
         ...
 
-    def sent(self, staged: int, octets: int, ns: int) -> None:
-        """Note that the part has arrived: `octets` bytes were sent for the `staged` bytes that it had before. `ns` is
+    def sent(self, staged: int, nbytes: int, ns: int) -> None:
+        """Note that the part has arrived: `nbytes` bytes were sent for the `staged` bytes that it had before. `ns` is
         the time since its first frame, without the times that changed() and compressed() were told.
         """
         ...
@@ -96,13 +96,13 @@ class ReduceAlways:
     def begin(self, *, final: bool) -> None:
         self.skip = self._refusals.begin()
 
-    def changed(self, octets: int, left: int, ns: int) -> None:
+    def changed(self, nbytes: int, left: int, ns: int) -> None:
         pass
 
-    def compressed(self, octets: int, left: int, ns: int) -> None:
+    def compressed(self, nbytes: int, left: int, ns: int) -> None:
         pass
 
-    def sent(self, staged: int, octets: int, ns: int) -> None:
+    def sent(self, staged: int, nbytes: int, ns: int) -> None:
         pass
 
     def refused(self) -> None:
@@ -134,9 +134,9 @@ class _Stage:
         """Begin a part. If the part before was cut short, forget what was seen of it."""
         self._seen = self._out = self._ns = 0
 
-    def add(self, octets: int, left: int, ns: int) -> None:
-        """Note that the stage took `ns` to turn `octets` bytes into `left` bytes."""
-        self._seen += octets
+    def add(self, nbytes: int, left: int, ns: int) -> None:
+        """Note that the stage took `ns` to turn `nbytes` bytes into `left` bytes."""
+        self._seen += nbytes
         self._out += left
         self._ns += ns
 
@@ -197,17 +197,17 @@ class ReduceWherePaid:
         self._trying = not self._on and not self.as_it_is and self._parts >= self._try_at
         self.compress = (self._on or self._trying) and not self.as_it_is
 
-    def changed(self, octets: int, left: int, ns: int) -> None:
-        self._changes.add(octets, left, ns)
+    def changed(self, nbytes: int, left: int, ns: int) -> None:
+        self._changes.add(nbytes, left, ns)
 
-    def compressed(self, octets: int, left: int, ns: int) -> None:
-        self._codec.add(octets, left, ns)
+    def compressed(self, nbytes: int, left: int, ns: int) -> None:
+        self._codec.add(nbytes, left, ns)
         if self._trying:
             self.compress = False  # one frame says enough
 
-    def sent(self, staged: int, octets: int, ns: int) -> None:
-        if octets >= LEAST_LEARNT and octets >= staged * 15 // 16 and self._parts:  # the first part has to connect, too
-            self._learn(ns / octets)
+    def sent(self, staged: int, nbytes: int, ns: int) -> None:
+        if nbytes >= LEAST_LEARNT and nbytes >= staged * 15 // 16 and self._parts:  # the first part has to connect, too
+            self._learn(ns / nbytes)
         elif self.as_it_is:
             self._learn_at = self._parts + LEARN_EVERY  # this part is too small, and the next one will be, too
         self._judge_codec()

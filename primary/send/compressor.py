@@ -14,7 +14,7 @@ import time
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.native import History, body_size
+from checkpointd.native import PageCache, body_size
 from checkpointd.primary.send.compression_policy import ReduceAlways, ReduceWherePaid
 from checkpointd.wire.compression import CHANGES, ZSTD, Codec, Reduced
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, Kind
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from checkpointd.primary.memory.capture import Frame
     from checkpointd.primary.send.compression_policy import ReducePolicy
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 LEAST_CODED = 512  # bytes; a smaller frame is one packet, compressed or not
 GAIN = 16  # a frame is reduced only if that saves at least one byte in so many, because the standby has to undo it
@@ -47,7 +47,7 @@ class Reducer:
         CheckpointdError if there is no memory.
         """
         self.policy = policy
-        self._history = History(history)
+        self._history = PageCache(history)
         self._out = bytearray(body_size(BULK_PAYLOAD_MAX))
         self._codec = Codec()
         self._clock = clock
@@ -100,15 +100,15 @@ class Reducer:
             return None
         return Reduced(frame.digest, length, len(body), flags, content).pack()
 
-    def _changes(self, record: memoryview) -> tuple[int, Octets]:
+    def _changes(self, record: memoryview) -> tuple[int, BytesLike]:
         every, started = self.policy.every, self._clock()
         result = self._history.reduce(record, self._out if every == 1 else None, every=every)
-        self.policy.changed(result.seen * PAGE_SIZE, result.octets, self._clock() - started)
+        self.policy.changed(result.seen * PAGE_SIZE, result.nbytes, self._clock() - started)
         if not result.changes or not result.body:
             return 0, record
         return CHANGES, memoryview(self._out)[: result.body]
 
-    def _compress(self, body: Octets) -> Octets:
+    def _compress(self, body: BytesLike) -> BytesLike:
         started = self._clock()
         packed = self._codec.compress(body)
         shorter = len(packed) < len(body)

@@ -14,7 +14,7 @@ import time
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from checkpointd.native.memory import reserve
+from checkpointd.native.library import reserve
 from checkpointd.primary.machine.events import Ship, ShipFailed, Shipped
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
@@ -207,9 +207,9 @@ class Shipper:
                 self._check_abandoned()
                 failpoints.point("ship.frame")
                 self._ship_frame(job, frame, sequence, as_it_is=again)
-        octets = sum(frame.payload.nbytes for frame in job.frames)
+        nbytes = sum(frame.payload.nbytes for frame in job.frames)
         failpoints.point("ship.end")
-        end = PartEnd(len(job.frames), ship.final, octets).pack()
+        end = PartEnd(len(job.frames), ship.final, nbytes).pack()
         self._send(seal(self._header(job, Kind.PART_END, len(job.frames)), end, job.session.key), end)
         self._wait_for(self._link.flush)
         if self._reducer is not None and not again:

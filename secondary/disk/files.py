@@ -23,7 +23,7 @@ from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 STEP: Final = 1 << 20  # bytes in one call of the kernel; larger ones are no faster
 # Bytes that an undo log leaves free in its file system. A failover has to write its records there.
@@ -38,7 +38,7 @@ class File(Protocol):
     sector: int  # bytes; what is read or written begins and ends at a multiple of this
 
     def read(self, offset: int, length: int) -> bytes: ...
-    def write(self, offset: int, data: Octets) -> None: ...
+    def write(self, offset: int, data: BytesLike) -> None: ...
     def sync(self) -> None:
         """Put all that was written on stable storage."""
         ...
@@ -108,7 +108,7 @@ class DirectFile:
             found += self._view[:got]
         return bytes(found)
 
-    def write(self, offset: int, data: Octets) -> None:
+    def write(self, offset: int, data: BytesLike) -> None:
         self._detect_foreign_write()
         self._synced = None
         self.writes += 1
@@ -203,7 +203,7 @@ class UndoFile(DirectFile):
                 f"the undo log {path} cannot be opened ({error.strerror}): check its file system"
             ) from error
 
-    def write(self, offset: int, data: Octets) -> None:
+    def write(self, offset: int, data: BytesLike) -> None:
         """Write to the log. Raises OSError; ENOSPC if less than RESERVE would remain free."""
         space = os.fstatvfs(self._fd)
         if space.f_bavail * space.f_frsize - len(data) < RESERVE:

@@ -28,7 +28,7 @@ from checkpointd.wire.domains import DISKS_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 _MAGIC: Final = b"ckptjnl3"  # another one for each format: what has an older one is no batch
 _DIGEST_SIZE: Final = 32
@@ -51,7 +51,7 @@ class Batch:
         """Yield the batch in pieces that follow each other, in whole blocks. `disks` names all disks of the guest."""
         places = {disk: place for place, disk in enumerate(sorted(disks))}
         table = bytearray()
-        data: list[Octets] = []
+        data: list[BytesLike] = []
         for disk, (start, end, content) in self.writes:
             table += _EXTENT.pack(places[disk], content is not None, start, end)
             if content is not None:
@@ -92,7 +92,7 @@ def length_of(block: bytes, most: int) -> int:
     return length if magic == _MAGIC and BLOCK <= length <= most and length % BLOCK == 0 else 0
 
 
-def digest(pieces: Iterable[Octets]) -> bytes:
+def digest(pieces: Iterable[BytesLike]) -> bytes:
     """Return the digest of successive pieces. It finds accidents, and no forgery: whoever can write here can do all."""
     state = hashlib.blake2b(digest_size=_DIGEST_SIZE)
     for piece in pieces:
@@ -100,7 +100,7 @@ def digest(pieces: Iterable[Octets]) -> bytes:
     return state.digest()
 
 
-def _in_steps(pieces: Iterable[Octets]) -> Iterator[bytes]:
+def _in_steps(pieces: Iterable[BytesLike]) -> Iterator[bytes]:
     """Join and cut successive pieces, so that all but the last have RUN bytes."""
     waiting = bytearray()
     for piece in pieces:

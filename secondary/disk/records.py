@@ -10,7 +10,7 @@ from checkpointd.wire.frames import ALIKE_ENTRY
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 ZEROS: Final = 1  # CK_WRITE_ZEROS, as all that follows from csrc/write_log.h
 DATA_MAX: Final = 512 << 10  # bytes of data in one record
@@ -24,7 +24,7 @@ class Record(NamedTuple):
     offset: int  # bytes, as is `length`
     length: int
     epoch: int  # in the recorder's own count
-    data: Octets | None  # None: zeros
+    data: BytesLike | None  # None: zeros
 
 
 class Alike(NamedTuple):
@@ -35,12 +35,12 @@ class Alike(NamedTuple):
     digest: bytes  # of what the engine has there
 
 
-def split_alike(payload: Octets) -> list[Alike]:
+def split_alike(payload: BytesLike) -> list[Alike]:
     """Return the entries of an ALIKE payload."""
     return [Alike(*entry) for entry in ALIKE_ENTRY.iter_unpack(payload)]
 
 
-def split(payload: Octets) -> Iterator[Record]:
+def split(payload: BytesLike) -> Iterator[Record]:
     """Yield the records of a WRITES payload. The last one may be cut short: fault() finds that."""
     view = memoryview(payload)
     at = 0
@@ -54,7 +54,7 @@ def split(payload: Octets) -> Iterator[Record]:
         yield Record(disk, flags, offset, length, epoch, data)
 
 
-def fault(payload: Octets, disks: Mapping[str, int]) -> str | None:
+def fault(payload: BytesLike, disks: Mapping[str, int]) -> str | None:
     """Say what is wrong with a WRITES payload; None: nothing. `disks`: the guest's, with the size of each."""
     sizes = [*disks.values()]
     last = 0

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.disk.records import Alike
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.util.domain import DomainInfo
-    from checkpointd.wire.frames import Digester, Octets
+    from checkpointd.wire.frames import BytesLike, Digester
     from checkpointd.wire.resync_state import ResumePoint
 
 
@@ -353,7 +353,7 @@ class GuestDisks:
     def admit(
         self,
         epoch: int,
-        frames: Sequence[Octets],
+        frames: Sequence[BytesLike],
         alike: Sequence[Alike] = (),
         point: ResumePoint | None = None,
         *,
@@ -401,7 +401,7 @@ class GuestDisks:
             self._replica, self._closed = epoch, self._seen
             self._committed_point = self._point
 
-    def _copy(self, store: DiskStore, frames: Sequence[Octets], *, final: bool) -> None:
+    def _copy(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool) -> None:
         """Have a part written to the volumes, and with a final part make them a whole epoch."""
         has_room = self._fit(store, sum(map(len, frames)))
         if store.unsynced and not has_room:
@@ -436,7 +436,7 @@ class GuestDisks:
         """Whether the volumes lack nothing that the session's copy has to have."""
         return not (self._from_nothing and self._regions.lacking)
 
-    def _writes(self, frames: Sequence[Octets]) -> Iterator[Write]:
+    def _writes(self, frames: Sequence[BytesLike]) -> Iterator[Write]:
         """Yield the writes of a part. Raises DiskError if one comes too late, because its epoch is whole already."""
         names = [*self._disks]
         for frame in frames:

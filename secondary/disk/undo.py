@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from checkpointd.secondary.disk.files import File, LogFile
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 _HEADER: Final = struct.Struct("<QQ")  # extents, bytes of the record
 _EXTENT: Final = struct.Struct("<HH4xQQ")  # the disk's index among the sorted names, whether it has data, start, end
@@ -99,7 +99,7 @@ class UndoLog:
         self._logged.clear()
         self.file.clear()
 
-    def _overwritten(self, disk: str, offset: int, data: Octets) -> Iterator[Extent]:
+    def _overwritten(self, disk: str, offset: int, data: BytesLike) -> Iterator[Extent]:
         """Yield the present content of the sectors that a write changes, except those known to be logged."""
         volume = self._volumes[disk]
         try:

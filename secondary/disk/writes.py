@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 RUN: Final = 1 << 20  # bytes that runs() joins at most; more in one call makes no disk faster
 _ZEROS: Final = bytes(RUN)
@@ -22,7 +22,7 @@ class Write:
     disk: str  # the guest's name of it, such as xvda
     offset: int  # bytes, as are all lengths here
     length: int
-    data: Octets | None  # None: zeros
+    data: BytesLike | None  # None: zeros
 
 
 class Extent(NamedTuple):
@@ -96,12 +96,12 @@ class WriteSet:
         for disk, extent in later:
             self.add(disk, extent)
 
-    def runs(self) -> Iterator[tuple[str, int, Octets]]:
+    def runs(self) -> Iterator[tuple[str, int, BytesLike]]:
         """Yield what has to be written, as disk, offset and data. Neighbours are joined, because each write of a disk
         costs the same time up to some size.
         """
         for disk, extents in self._disks.items():
-            joined: list[Octets] = []
+            joined: list[BytesLike] = []
             start = end = 0
             for at, data in _pieces(extents):
                 if at != end or end - start + len(data) > RUN:
@@ -126,7 +126,7 @@ def _size(extents: Iterable[Extent]) -> int:
     return sum(len(extent.data) for extent in extents if extent.data is not None)
 
 
-def _pieces(extents: list[Extent]) -> Iterator[tuple[int, Octets]]:
+def _pieces(extents: list[Extent]) -> Iterator[tuple[int, BytesLike]]:
     """Yield extents as offset and data. Long zeros are many pieces, so that they take no memory."""
     for start, end, data in extents:
         if data is not None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.wire import messages
-    from checkpointd.wire.frames import Header, Octets
+    from checkpointd.wire.frames import BytesLike, Header
     from checkpointd.wire.peers import Peer, Sent
 
 
@@ -25,7 +25,7 @@ class Link(Protocol):
     """The part of checkpointd.wire.server.Acceptor that a driver uses."""
 
     def send(self, peer: Peer, message: messages.FromSecondary, *, session: int, term: int) -> Sent: ...
-    def send_bulk(self, peer: Peer, header: Header, payload: Octets = b"") -> Sent: ...
+    def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> Sent: ...
     def post(self, call: Callable[[], None]) -> None: ...
 
 

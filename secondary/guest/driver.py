@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import Activation, Ownership
     from checkpointd.secondary.guest.context import DriverContext, Link
     from checkpointd.secondary.replica.worker import ReplicaWorker
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
     from checkpointd.wire.peers import Peer, Sent
 
 log = logging.getLogger(__name__)
@@ -175,7 +175,7 @@ class GuestDriver:
             case messages.End(reason, disks):
                 self.handle(ev.EndReceived(session, reason, disks))
 
-    def bulk(self, peer: Peer, header: Header, payload: Octets) -> None:
+    def bulk(self, peer: Peer, header: Header, payload: BytesLike) -> None:
         """Handle a bulk frame of the current session and term. Raises FrameError."""
         self.callers.bulk(peer)
         if header.kind is Kind.DIGESTS_WANTED:
@@ -631,7 +631,7 @@ class GuestDriver:
             **self.story.status(hello, self.signs.detector, self._around.clock()),
             "not_ready": self.not_ready(),
             "unverified": self._worker.unverified(hello.info) if hello and self.machine.state in LOOKED_AT else [],
-            "replica_bytes": self._worker.octets,
+            "replica_bytes": self._worker.nbytes,
             "disks": self._worker.disks.status(),
             "confirmable": self.machine.confirmable,
             "host_dir": str(self._around.records.host_dir.absolute()),

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.secondary.receive.content import Section
     from checkpointd.util.domain import DomainInfo
-    from checkpointd.wire.frames import Digester, Header, Octets
+    from checkpointd.wire.frames import BytesLike, Digester, Header
 
 # Bytes counted for each frame beside its payload: header, objects and their places in tables. They keep a peer that
 # sends the smallest frames there are within the budget.
@@ -48,7 +48,7 @@ class PartBuffer:
         self._size = 0  # bytes that the frames take
         self._limit = budget.limit
 
-    def keep(self, sequence: int, section: Section[Any], payload: Octets, *, urgent: bool) -> None:
+    def keep(self, sequence: int, section: Section[Any], payload: BytesLike, *, urgent: bool) -> None:
         """Keep a checked frame. If there is no memory for it, drop it and mark the part as `starved`. Raises
         FrameError.
         """
@@ -58,7 +58,7 @@ class PartBuffer:
         # A reduced frame counts as the pages it stands for: what it came as is dropped once it is expanded.
         size = self._size + max(len(content), len(payload)) + FRAME_OVERHEAD
         if size > self._limit:
-            raise FrameError("octets", f"of a part exceed the limit of {self._limit}")
+            raise FrameError("nbytes", f"of a part exceed the limit of {self._limit}")
         if not self.memory.claim(size, urgent=urgent):
             self.starved = True
             return
@@ -70,7 +70,7 @@ class PartBuffer:
     def finish(self, end: PartEnd) -> None:
         """Take PART_END, which says how long the part is. Raises FrameError."""
         if _size(end) > self._limit:
-            raise FrameError("octets", f"is {end.octets}, which exceeds the limit of {self._limit}")
+            raise FrameError("nbytes", f"is {end.nbytes}, which exceeds the limit of {self._limit}")
         if any(sequence >= end.frames for sequence in self.frames):
             raise FrameError("frames", f"is {end.frames}, but a frame beyond came")
         self.end = end
@@ -93,9 +93,9 @@ class PartBuffer:
         end = self.end
         if end is None or len(self.frames) < end.frames:
             return None
-        octets = sum(len(content) for _, content in self.frames.values())
-        if octets != end.octets:
-            raise FrameError("octets", f"is {end.octets}, but {octets} came")
+        nbytes = sum(len(content) for _, content in self.frames.values())
+        if nbytes != end.nbytes:
+            raise FrameError("nbytes", f"is {end.nbytes}, but {nbytes} came")
         frames: dict[Section[Any], list[Any]] = {}
         for sequence in range(end.frames):
             section, content = self.frames[sequence]
@@ -172,7 +172,7 @@ class EpochAssembler:
         """The numbers of the epoch and the part in the making."""
         return self._making.epoch, self._making.number
 
-    def frame(self, header: Header, payload: Octets) -> Part | Missing | Ack | None:
+    def frame(self, header: Header, payload: BytesLike) -> Part | Missing | Ack | None:
         """Take one bulk frame of this session and term.
 
         Return the Part that the frame makes whole, or an answer to the primary: Missing after a PART_END with gaps, Ack
@@ -273,7 +273,7 @@ class EpochAssembler:
 
     # ------------------------------------------------------------ parts
 
-    def _keep(self, section: Section[Any], header: Header, payload: Octets) -> None:
+    def _keep(self, section: Section[Any], header: Header, payload: BytesLike) -> None:
         making = self._making
         check_digest(header, payload, self._key)
         if making.starved or header.sequence in making.frames:
@@ -303,4 +303,4 @@ class EpochAssembler:
 
 def _size(end: PartEnd) -> int:
     """Return how many bytes of memory the whole part takes."""
-    return end.octets + end.frames * FRAME_OVERHEAD
+    return end.nbytes + end.frames * FRAME_OVERHEAD

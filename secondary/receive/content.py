@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from checkpointd.secondary.receive.budget import Reservation
     from checkpointd.util.domain import DomainInfo
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 Joined = TypeVar("Joined")
 
@@ -35,9 +35,9 @@ class Section(Generic[Joined]):
     kind: Kind  # of its frames
     join: Callable[[list[Any]], Joined]  # gets a part's frames in their order; raises FrameError
     # Says what is wrong with a payload of this guest, None if nothing is.
-    check: Callable[[Octets, DomainInfo], str | None] = lambda _, __: None
+    check: Callable[[BytesLike, DomainInfo], str | None] = lambda _, __: None
     # Makes what is kept of a checked payload. PART_END counts the frame by the length of that. Raises FrameError.
-    keep: Callable[[Octets], Any] = lambda payload: payload
+    keep: Callable[[BytesLike], Any] = lambda payload: payload
     final: bool = False  # only the final part of an epoch has this content
     needed: bool = False  # every final part has it
     prefetch: bool = False  # Replica.prefetch() gets its frames while the rest of their part arrives
@@ -48,10 +48,10 @@ class CompressedPages:
 
     __slots__ = ("length", "record", "reduced")
 
-    def __init__(self, payload: Octets) -> None:
+    def __init__(self, payload: BytesLike) -> None:
         """Parse the frame's payload. Raises FrameError."""
         self.reduced: Reduced | None = unpack(payload)  # None once there is a record
-        self.record: Octets | None = None  # set by the expander
+        self.record: BytesLike | None = None  # set by the expander
         self.length = self.reduced.length
 
     def __len__(self) -> int:
@@ -59,11 +59,11 @@ class CompressedPages:
         return self.length
 
 
-def _words_fault(payload: Octets, info: DomainInfo, *, with_data: bool) -> str | None:
+def _words_fault(payload: BytesLike, info: DomainInfo, *, with_data: bool) -> str | None:
     return native.check_words(payload, info.nr_pfns, with_data=with_data)
 
 
-def _audit_fault(payload: Octets, info: DomainInfo) -> str | None:
+def _audit_fault(payload: BytesLike, info: DomainInfo) -> str | None:
     """Say what is wrong with the payload of an AUDIT frame; None: nothing."""
     if len(payload) % AUDIT_ENTRY.size:
         return f"has {len(payload)} octets, which are no whole entries"
@@ -73,7 +73,7 @@ def _audit_fault(payload: Octets, info: DomainInfo) -> str | None:
     return None
 
 
-def _records(frames: list[Octets]) -> bytes:
+def _records(frames: list[BytesLike]) -> bytes:
     """Join the frames of a context. Records may span frames, so only all frames together can be checked.
     Raises FrameError if they are no whole records.
     """
@@ -85,7 +85,7 @@ def _records(frames: list[Octets]) -> bytes:
     return records
 
 
-def _devices(frames: list[Octets]) -> bytes:
+def _devices(frames: list[BytesLike]) -> bytes:
     """Decompress the state of the device model; b"": the guest has none. Raises FrameError unless the result is one
     EMULATOR_CONTEXT record.
     """
@@ -101,18 +101,18 @@ def _devices(frames: list[Octets]) -> bytes:
     return state
 
 
-PAGES: Section[list[Octets]] = Section(  # PAGE_DATA records
+PAGES: Section[list[BytesLike]] = Section(  # PAGE_DATA records
     Kind.PAGES, list, lambda payload, info: native.check_record(payload, info.nr_pfns), prefetch=True
 )
 REDUCED: Section[list[CompressedPages]] = Section(Kind.REDUCED, list, keep=CompressedPages, prefetch=True)
-ZERO: Section[list[Octets]] = Section(Kind.ZERO, list, partial(_words_fault, with_data=True))  # pfn words
-GONE: Section[list[Octets]] = Section(Kind.GONE, list, partial(_words_fault, with_data=False))  # pfn words
+ZERO: Section[list[BytesLike]] = Section(Kind.ZERO, list, partial(_words_fault, with_data=True))  # pfn words
+GONE: Section[list[BytesLike]] = Section(Kind.GONE, list, partial(_words_fault, with_data=False))  # pfn words
 CONTEXT: Section[bytes] = Section(
     Kind.CONTEXT, _records, final=True, needed=True
 )  # registers, the hypervisor's devices
 DEVICES: Section[bytes] = Section(Kind.DEVICES, _devices, final=True)  # the device model's state
 AUDIT: Section[bytes] = Section(Kind.AUDIT, b"".join, _audit_fault, final=True)  # digests of clean pages
-WRITES: Section[list[Octets]] = Section(  # records of writes to disks
+WRITES: Section[list[BytesLike]] = Section(  # records of writes to disks
     Kind.WRITES, list, lambda payload, info: records.fault(payload, info.disks)
 )
 ALIKE: Section[list[records.Alike]] = Section(  # regions of disks that the primary leaves out

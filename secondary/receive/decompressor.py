@@ -17,7 +17,7 @@ from checkpointd.wire.frames import FrameError
 if TYPE_CHECKING:
     from checkpointd.secondary.receive.content import CompressedPages
     from checkpointd.wire.compression import Reduced
-    from checkpointd.wire.frames import Digester, Octets
+    from checkpointd.wire.frames import BytesLike, Digester
 
 Pages = tuple[int, native.Bitmap]  # address of pfn 0, and which pages are there
 
@@ -36,7 +36,7 @@ class Decompressor:
 
     def expand(
         self, pages: CompressedPages, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None
-    ) -> Octets:
+    ) -> BytesLike:
         """Return the PAGE_DATA record that a reduced frame stands for. Raises DeltaBaseError."""
         if pages.record is None:
             assert pages.reduced is not None, "there is one of the two"
@@ -44,15 +44,15 @@ class Decompressor:
             pages.reduced = None  # the part's reservation is for one of the two
         return pages.record
 
-    def _record(self, reduced: Reduced, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None) -> Octets:
+    def _record(self, reduced: Reduced, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None) -> BytesLike:
         try:
             body = self._codec.body(reduced)
         except FrameError as error:
             raise DeltaBaseError(str(error)) from error
-        record: Octets
+        record: BytesLike
         if reduced.changes:
             record = bytearray(reduced.length)
-            fault = native.expand(body, record, nr_pfns, image, overlay)
+            fault = native.decode_delta(body, record, nr_pfns, image, overlay)
         else:
             record = body
             fault = native.check_record(record, nr_pfns)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.replica.worker import ReplicaWorker
     from checkpointd.util.domain import EndReason
     from checkpointd.util.errors import CheckpointdError
-    from checkpointd.wire.frames import Header, Octets
+    from checkpointd.wire.frames import BytesLike, Header
 
 
 # -------------------------------------------------------------------- prefetch
@@ -128,7 +128,7 @@ class EpochReceiver:
         )
         self._discarded = 0
 
-    def frame(self, header: Header, payload: Octets) -> None:
+    def frame(self, header: Header, payload: BytesLike) -> None:
         """Take a frame of the current session and term. Raises FrameError."""
         if not self._machine.taking or self.assembler is None or self._prefetch is None:
             return
@@ -302,7 +302,7 @@ class EpochReceiver:
         if isinstance(event, ev.CommitDone):
             self._metrics.committed(event.commit_ns)
             self._metrics.audited(event.audited, len(event.mismatches))
-            self._metrics.replica_bytes(self._worker.octets)
+            self._metrics.replica_bytes(self._worker.nbytes)
         self._handle(event)
         self._metrics.lag(len(self._machine.pending))
         if not self._prepared and self._machine.state is SecondaryState.STANDBY:

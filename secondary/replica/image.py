@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.secondary.receive.content import Part
     from checkpointd.secondary.replica.digests import PageDigester
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 log = logging.getLogger(__name__)
 
@@ -77,14 +77,14 @@ class SparseMemory:
         """Allocate memory or disk for these bytes. Raises OSError if there is none."""
         os.posix_fallocate(self.fd, offset, length)
 
-    def map_ahead(self, offset: int, length: int) -> None:
+    def prefault(self, offset: int, length: int) -> None:
         """Fill our page tables for these bytes, so that a commit writes without page faults. Where that fails, the
         faults come later.
         """
-        native.map_ahead(self.address + offset, length)
+        native.prefault(self.address + offset, length)
 
     def close(self) -> None:
-        native.unmap_slowly(self.address, len(self.map))
+        native.unmap_in_steps(self.address, len(self.map))
         self.map.close()
         os.close(self.fd)
 
@@ -157,7 +157,7 @@ class Image:
 
     # ------------------------------------------------------------ room
 
-    def reserve(self, lists: Iterable[Octets]) -> None:
+    def reserve(self, lists: Iterable[BytesLike]) -> None:
         """Allocate memory for the pages that these lists of pfn words name, before a commit writes them. Raises
         NoSpaceError, also if the guest has scattered its pages: each page could then cost an entire extent.
         """
@@ -175,15 +175,15 @@ class Image:
                 raise NoSpaceError(f"no room for {length} more bytes of the replica: {error.strerror}") from error
             self._reserved.add(extent)
 
-    def map_ahead(self, lists: Iterable[Octets]) -> None:
+    def prefault(self, lists: Iterable[BytesLike]) -> None:
         """Map the extents of the pages that `lists` names, so that a commit writes to them without page faults. Only
         for pages with data: those that are all zero are neither cleared nor mapped before they change.
         """
         for extent, offset, length in self._missing(self._mapped, lists):
-            self._memory.map_ahead(offset, length)
+            self._memory.prefault(offset, length)
             self._mapped.add(extent)
 
-    def _missing(self, there: native.Bitmap, lists: Iterable[Octets]) -> Iterator[tuple[int, int, int]]:
+    def _missing(self, there: native.Bitmap, lists: Iterable[BytesLike]) -> Iterator[tuple[int, int, int]]:
         """Yield each extent (EXTENT_PAGES pages) that has a page named in `lists` and is not marked in `there`.
 
         An extent is its number, its offset in the image and its length, both in bytes. `lists` has pfn words.
@@ -277,7 +277,7 @@ def lay(part: Part, address: int, nr_pfns: int, populated: native.Bitmap) -> Non
         native.scatter(address, nr_pfns, populated, record)
 
 
-def words_with_memory(part: Part) -> Iterator[Octets]:
+def words_with_memory(part: Part) -> Iterator[BytesLike]:
     """Yield the pfn words of the part's pages that take memory: zero ones too, because they may be written next."""
     for record in part[PAGES]:
         yield words_of(record)

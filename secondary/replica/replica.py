@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.secondary.receive.content import Part
     from checkpointd.secondary.replica.digests import PageDigester
-    from checkpointd.wire.frames import Digester, Octets
+    from checkpointd.wire.frames import BytesLike, Digester
 
 
 class ReplicaState(StrEnum):
@@ -77,7 +77,7 @@ class Replica(Image):
 
     # ------------------------------------------------------------ parts
 
-    def prefetch(self, epoch: int, content: Octets | CompressedPages, key: Digester) -> None:
+    def prefetch(self, epoch: int, content: BytesLike | CompressedPages, key: Digester) -> None:
         """Do the work of expand() and admit() for one frame, while the rest of its part arrives. Failures are ignored:
         they come again once the part is whole.
         """
@@ -85,7 +85,7 @@ class Replica(Image):
         with suppress(NoSpaceError, DeltaBaseError):
             record = self._expand(content, key) if isinstance(content, CompressedPages) else content
             self.reserve([words_of(record)])
-            self.map_ahead([words_of(record)])
+            self.prefault([words_of(record)])
 
     def expand(self, part: Part, key: Digester) -> None:
         """Make pages of the reduced frames of a whole part. To be called before admit(), which may change the pages
@@ -105,7 +105,7 @@ class Replica(Image):
         self._begin_epoch(part.epoch)
         with_data = [words_of(record) for record in part[PAGES]]
         self.reserve([*with_data, *part[ZERO]])
-        self.map_ahead(with_data)
+        self.prefault(with_data)
         self._forget_manifest()
         if part.final:
             return
@@ -165,7 +165,7 @@ class Replica(Image):
             self.forget_live()  # of an epoch that was given up
             self._live_epoch = epoch
 
-    def _expand(self, pages: CompressedPages, key: Digester) -> Octets:
+    def _expand(self, pages: CompressedPages, key: Digester) -> BytesLike:
         overlay = self._overlay.pages if self._overlay else None
         return self._expander.expand(pages, key, self.nr_pfns, (self.address, self.populated), overlay)
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.secondary.receive.content import CompressedPages, Part
     from checkpointd.secondary.replica.export import ImageExporter
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
     from checkpointd.wire.messages import Hello
 
 log = logging.getLogger(__name__)
@@ -83,7 +83,7 @@ class ReplicaWorker:
         self._key: DigestKey | None = None  # the session's
         self._committed: Description | None = None  # the description that came with the replica's epoch
         self._replica: Replica | None = None  # made for the first part of a guest
-        self.octets = 0  # bytes that the image takes, as of the last commit; read by any thread
+        self.nbytes = 0  # bytes that the image takes, as of the last commit; read by any thread
 
     # ------------------------------------------------------------ for any thread
 
@@ -98,7 +98,7 @@ class ReplicaWorker:
 
     def look(self, info: DomainInfo) -> str:
         """Try whether this host could run the guest. Return why not; "": it could. May hang with the host's files."""
-        return self._restorer.check_can_restore(info, self.octets if self.in_memory else 0) or self._lacks_disk(info)
+        return self._restorer.check_can_restore(info, self.nbytes if self.in_memory else 0) or self._lacks_disk(info)
 
     def unverified(self, info: DomainInfo) -> list[str]:
         """Name what a failover needs and cannot be tested in advance."""
@@ -152,7 +152,7 @@ class ReplicaWorker:
         """Begin to write the replica's file, if any, to its disk. Return why an earlier call has failed, or ""."""
         return self._replica.sync() if self._replica is not None else ""
 
-    def prefetch(self, session: int, epoch: int, content: Octets | CompressedPages) -> None:
+    def prefetch(self, session: int, epoch: int, content: BytesLike | CompressedPages) -> None:
         """Prepare one frame for the commit of its part, while the rest of the part arrives. Does nothing before the
         first part of a guest is whole, because none may ever be.
         """
@@ -187,7 +187,7 @@ class ReplicaWorker:
             failpoints.point("secondary.after-commit")
         except (CheckpointdError, OSError) as error:
             return CommitFailed(part.epoch, str(error))
-        self.octets = replica.size
+        self.nbytes = replica.size
         return CommitDone(part.epoch, audited, mismatches, self._clock() - started)
 
     def _describe(self, description: Description | None) -> None:
@@ -377,4 +377,4 @@ class ReplicaWorker:
         if self._replica is not None:
             self._replica.close(remove=remove)
             self._replica = None
-        self.octets = 0
+        self.nbytes = 0

@@ -22,7 +22,7 @@ from checkpointd.bench.scenarios import Size
 from checkpointd.block.nbd_device import MARGIN
 from checkpointd.hypervisor.xen.disks.nbd_server import start_leg
 from checkpointd.native.library import ffi, lib
-from checkpointd.native.write_log import Recorder, format_memory
+from checkpointd.native.write_log import WriteLog, format_memory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -71,7 +71,7 @@ def _put(writer: CData, writes: int, size: int) -> float:
     offsets = [random.randrange(DISK // size) * size for _ in range(writes)]
     begun = time.process_time_ns()
     for offset in offsets:
-        lib.ck_recorder_put(writer, 0, offset, size, data, PATIENCE)
+        lib.ck_write_log_put(writer, 0, offset, size, data, PATIENCE)
     return (time.process_time_ns() - begun) / writes / 1000
 
 
@@ -86,7 +86,7 @@ def _copy(plain: mmap.mmap, writes: int, size: int) -> float:
     return (time.process_time_ns() - begun) / writes / 1000
 
 
-def _settle(recorder: Recorder) -> None:
+def _settle(recorder: WriteLog) -> None:
     """Take all records, and free the ring."""
     _, mark = recorder.take(recorder.close_epoch())
     recorder.settle(mark)
@@ -98,24 +98,24 @@ def _used(pid: int) -> int:
 
 
 @contextmanager
-def _memory() -> Iterator[tuple[CData, Recorder]]:
+def _memory() -> Iterator[tuple[CData, WriteLog]]:
     """Make a recorder for one disk. Yields the writer's end and the engine's."""
     memory = os.memfd_create("recorder")
     format_memory(memory, [DISK], RING)
-    out = ffi.new("struct ck_recorder **")
-    assert lib.ck_recorder_map(memory, -1, out) == 0
-    recorder = Recorder(memory)
+    out = ffi.new("struct ck_write_log **")
+    assert lib.ck_write_log_map(memory, -1, out) == 0
+    recorder = WriteLog(memory)
     os.close(memory)
     recorder.begin()
     try:
         yield out[0], recorder
     finally:
         recorder.close()
-        lib.ck_recorder_free(out[0])
+        lib.ck_write_log_free(out[0])
 
 
 @contextmanager
-def _leg() -> Iterator[tuple[tuple[socket.socket, int], Recorder]]:
+def _leg() -> Iterator[tuple[tuple[socket.socket, int], WriteLog]]:
     """Start a leg for one disk. Yields the kernel's end with the leg's pid, and the engine's end."""
     kernels, legs = socket.socketpair()
     parent, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -149,15 +149,15 @@ def _connection(net: Network, port: int = CUBIC) -> socket.socket:
     return connection
 
 
-def _fetch(connection: socket.socket, octets: int) -> None:
-    connection.sendall(b"%d\n" % octets)
-    while octets:
-        octets -= len(connection.recv(min(octets, MIB)))
+def _fetch(connection: socket.socket, nbytes: int) -> None:
+    connection.sendall(b"%d\n" % nbytes)
+    while nbytes:
+        nbytes -= len(connection.recv(min(nbytes, MIB)))
 
 
-def _fetch_anew(net: Network, octets: int) -> None:
+def _fetch_anew(net: Network, nbytes: int) -> None:
     with _connection(net) as connection:
-        _fetch(connection, octets)
+        _fetch(connection, nbytes)
 
 
 def _throughput(net: Network, seconds: float, port: int = CUBIC) -> float:
@@ -165,11 +165,11 @@ def _throughput(net: Network, seconds: float, port: int = CUBIC) -> float:
     with _connection(net, port) as connection:
         connection.sendall(b"%d\n" % (1 << 40))
         buffer = bytearray(MIB)
-        octets, middle, end = 0, time.monotonic() + seconds / 2, time.monotonic() + seconds
+        nbytes, middle, end = 0, time.monotonic() + seconds / 2, time.monotonic() + seconds
         while (now := time.monotonic()) < end:
             got = connection.recv_into(buffer)
-            octets += got if now >= middle else 0
-    return octets * 8 / (seconds / 2) / 1e6
+            nbytes += got if now >= middle else 0
+    return nbytes * 8 / (seconds / 2) / 1e6
 
 
 def _buffer(net: Network, most: int) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.demo.proof import prove_guest
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.boot import FreshGuest
+from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
@@ -169,7 +169,7 @@ def test_a_guest_that_writes_all_over_its_disk_goes_on_elsewhere(pair: Pair) -> 
     until(lambda: not hypervisor.domains(), "its end")
     state = str(pair.directory / "state")
     process, booted = toolstack.create(
-        FreshGuest(str(hypervisor.namespace), LOAD, 2 << 20, domid=9, uuid=guest.info.uuid, disk=SIZE, state_dir=state)
+        BootConfig(str(hypervisor.namespace), LOAD, 2 << 20, domid=9, uuid=guest.info.uuid, disk=SIZE, state_dir=state)
     )
     until(lambda: process.poll() is not None or toolstack.look(booted).step > 1000, "a guest that has read its disk")
     assert process.poll() is None

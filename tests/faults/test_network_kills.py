@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.net import state, tc
-from checkpointd.net.buffer import NetworkOutput, open_left
+from checkpointd.net.buffer import NetworkOutput, unplug_orphaned
 from tests.support.processes import wait_stopped
 from tests.support.rigs.network import Network, frame, next_text
 
@@ -25,7 +25,7 @@ ENGINE = f"""
 import sys
 from pathlib import Path
 from checkpointd.util import failpoints
-from checkpointd.net.buffer import NetworkOutput, open_left
+from checkpointd.net.buffer import NetworkOutput, unplug_orphaned
 
 path = Path(sys.argv[1])
 for step in sys.argv[2:]:
@@ -34,7 +34,7 @@ for step in sys.argv[2:]:
     elif step == "follow":
         output.follow(["vif1.0", "vif1.1"])
     elif step == "open-left":
-        open_left(path)
+        unplug_orphaned(path)
     else:
         getattr(output, step)()
     failpoints.point(step)
@@ -129,7 +129,7 @@ def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
 
         # Whoever comes next finds out the same, and can put everything right.
         if may_open:
-            open_left(path)
+            unplug_orphaned(path)
         else:
             output = engine(path)
             assert output.stats().shut
@@ -154,6 +154,6 @@ def test_an_interface_that_comes_later_is_shut_at_each_step_after_the_first(
         found = state.load(path)
         assert found is not None
         assert (sorted(found.links), found.may_open) == (["vif1.0", "vif1.1"], False)
-        assert sorted(open_left(path)) == ["vif1.0", "vif1.1"]
+        assert sorted(unplug_orphaned(path)) == ["vif1.0", "vif1.1"]
         guest.send(frame(b"open"))
     assert next_text(client) == b"open"

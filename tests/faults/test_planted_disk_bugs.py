@@ -20,7 +20,7 @@ from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.disk.writes import WriteSet
 from checkpointd.secondary.receive.assembler import PartBuffer
-from checkpointd.wire.frames import Header, Kind, Octets
+from checkpointd.wire.frames import BytesLike, Header, Kind
 from tests.support.processes import until
 from tests.support.rigs.pair import Guest, Pair, Standby
 
@@ -73,7 +73,7 @@ def test_an_ack_before_the_last_frame_of_writes(pair: Pair, planted: bool, monke
     guest, standby, engine = pair.protected(LOAD, disk=SIZE)
     send, lost = engine.gate.send, set[tuple[int, int, int]]()
 
-    def losing(header: Header, payload: Octets = b"", *, timeout_s: float) -> bool:
+    def losing(header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
         frame = header.epoch, header.part, header.sequence
         if header.kind is Kind.WRITES and frame not in lost:
             lost.add(frame)
@@ -85,8 +85,8 @@ def test_an_ack_before_the_last_frame_of_writes(pair: Pair, planted: bool, monke
     def hasty(self: PartBuffer) -> Any:
         if self.end and len(self.frames) < self.end.frames:
             self.frames = dict(enumerate(frame for _, frame in sorted(self.frames.items())))
-            octets = sum(len(content) for _, content in self.frames.values())
-            self.end = replace(self.end, frames=len(self.frames), octets=octets)
+            nbytes = sum(len(content) for _, content in self.frames.values())
+            self.end = replace(self.end, frames=len(self.frames), nbytes=nbytes)
         return join(self)
 
     if planted:

@@ -144,7 +144,7 @@ def samples() -> dict[str, Parts]:
 
 
 def join(parts: Iterable[tuple[str, bytes]]) -> bytes:
-    return b"".join(octets for _, octets in parts)
+    return b"".join(raw for _, raw in parts)
 
 
 # -- the target ------------------------------------------------------------------------------------
@@ -184,7 +184,7 @@ def check(data: bytes, rng: random.Random) -> None:
                 continue
     report = verify([data])
     assert report == verify(slices(data, rng)), "the slices matter to the verifier"
-    assert report.octets == len(data) or whole[1] is not None
+    assert report.nbytes == len(data) or whole[1] is not None
     if report.ok:
         encoded = b"".join(bytes(part) for event in whole[0] for part in encode(event.content))
         assert encoded == data, "accepted, but not the same after decoding and encoding"
@@ -212,8 +212,8 @@ def mutate(parts: Parts, others: list[Parts], rng: random.Random) -> bytes:
             case _:
                 del parts[here + 1 :]
     starts = [0]
-    for _, octets in parts:
-        starts.append(starts[-1] + len(octets))
+    for _, raw in parts:
+        starts.append(starts[-1] + len(raw))
     data = bytearray(join(parts))
     for _ in range(rng.randint(0, 2)):  # bytes, most of them near the beginning of a record
         at = min(rng.choice(starts) + rng.randrange(32), len(data) - 1)

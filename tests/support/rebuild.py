@@ -16,7 +16,7 @@ from checkpointd.util.errors import StreamError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from checkpointd.stream.records import Octets
+    from checkpointd.stream.records import BytesLike
 
 _STATIC = (RecordType.X86_CPUID_POLICY, RecordType.X86_MSR_POLICY, RecordType.STATIC_DATA_END)
 
@@ -28,7 +28,7 @@ class Rebuilt:
     devices: bytes  # the state of the device model in that epoch, an EMULATOR_CONTEXT record; b"": it has none
 
 
-def checked(chunks: Iterable[Octets]) -> Iterator[Event]:
+def checked(chunks: Iterable[BytesLike]) -> Iterator[Event]:
     """Yield the events of a stream, and check that Xen's receivers would take it. Raises StreamError at the first
     fault. How the stream ends is not checked: it may stop within an epoch.
     """
@@ -41,7 +41,7 @@ def checked(chunks: Iterable[Octets]) -> Iterator[Event]:
             yield event
 
 
-def rebuild(chunks: Iterable[Octets], image: int, nr_pfns: int) -> Rebuilt:
+def rebuild(chunks: Iterable[BytesLike], image: int, nr_pfns: int) -> Rebuilt:
     """Write the stream's pages into the memory at address `image`, pfn p at byte p * 4096. Raises StreamError.
 
     The memory must be all zero before. The chunks must end with a whole epoch, or with the END of a plain image.
@@ -53,19 +53,19 @@ def rebuild(chunks: Iterable[Octets], image: int, nr_pfns: int) -> Rebuilt:
         content = event.content
         if not isinstance(content, Record):
             continue
-        octets = b"".join(encode(content))
+        data = b"".join(encode(content))
         if content.layer is Layer.LIBXL:
             if content.type == LibxlType.EMULATOR_CONTEXT:
-                devices = octets
+                devices = data
             continue
         if content.type == RecordType.PAGE_DATA:
             try:
-                native.scatter(image, nr_pfns, populated, octets)
+                native.scatter(image, nr_pfns, populated, data)
             except ValueError as error:
                 raise StreamError(f"{event.position}: {error}") from error
         elif content.type in (RecordType.CHECKPOINT, RecordType.END):
             context = bytes(tail) or context  # END behind CHECKPOINT brings nothing new
             tail.clear()
         elif content.type not in _STATIC:
-            tail += octets
+            tail += data
     return Rebuilt(bytes(populated), context, devices)

@@ -14,9 +14,9 @@ int64_t bench_now(void)
     return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
 }
 
-void bench_evict(uint8_t *buffer, uint64_t octets)
+void bench_evict(uint8_t *buffer, uint64_t nbytes)
 {
-    for (uint64_t at = 0; at < octets; at += 64)
+    for (uint64_t at = 0; at < nbytes; at += 64)
         buffer[at]++;
 }
 
@@ -38,10 +38,10 @@ int64_t bench_put_pages(uint8_t *memory, const uint8_t *from, const uint64_t *pf
     return bench_now() - began;
 }
 
-int64_t bench_copy(uint8_t *to, const uint8_t *from, uint64_t octets)
+int64_t bench_copy(uint8_t *to, const uint8_t *from, uint64_t nbytes)
 {
     int64_t began = bench_now();
 
-    memcpy(to, from, octets);
+    memcpy(to, from, nbytes);
     return bench_now() - began;
 }

@@ -8,7 +8,7 @@ int64_t bench_now(void); /* CLOCK_MONOTONIC, ns */
 
 /* Write to each cache line of `buffer`, which is larger than all caches: nothing else stays in
  * them, nor in the translation buffers. */
-void bench_evict(uint8_t *buffer, uint64_t octets);
+void bench_evict(uint8_t *buffer, uint64_t nbytes);
 
 /* memcpy of the pages `pfns` of `memory`, one after the other, to `to`. Takes so many ns. */
 int64_t bench_copy_pages(uint8_t *to, const uint8_t *memory, const uint64_t *pfns, uint64_t n);
@@ -17,6 +17,6 @@ int64_t bench_copy_pages(uint8_t *to, const uint8_t *memory, const uint64_t *pfn
 int64_t bench_put_pages(uint8_t *memory, const uint8_t *from, const uint64_t *pfns, uint64_t n);
 
 /* One memcpy. Takes so many ns. */
-int64_t bench_copy(uint8_t *to, const uint8_t *from, uint64_t octets);
+int64_t bench_copy(uint8_t *to, const uint8_t *from, uint64_t nbytes);
 
 #endif

@@ -93,14 +93,14 @@ static int64_t devices(void *domain, uint8_t *buffer, uint64_t capacity)
 
 struct standin *standin_new(int fd, uint64_t nr_pfns, const uint64_t *populated)
 {
-    size_t octets = nr_words(nr_pfns) * sizeof(uint64_t);
+    size_t nbytes = nr_words(nr_pfns) * sizeof(uint64_t);
     struct standin *s = calloc(1, sizeof *s);
 
     if (!s)
         return NULL;
     s->memory = mmap(NULL, nr_pfns * CK_PAGE_SIZE, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
-    s->populated = malloc(octets);
-    s->log = calloc(1, octets);
+    s->populated = malloc(nbytes);
+    s->log = calloc(1, nbytes);
     if (s->memory == MAP_FAILED || !s->populated || !s->log) {
         int error = errno;
 
@@ -110,7 +110,7 @@ struct standin *standin_new(int fd, uint64_t nr_pfns, const uint64_t *populated)
         errno = error;
         return NULL;
     }
-    memcpy(s->populated, populated, octets);
+    memcpy(s->populated, populated, nbytes);
     s->fd = fd;
     s->nr_pfns = nr_pfns;
     s->table = (struct ck_hypervisor){

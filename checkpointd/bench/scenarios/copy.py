@@ -36,7 +36,7 @@ KEPT = Goal(0.9, least=True)  # share of its rate that a guest keeps during a co
 
 def run(size: Size, machine: Machine) -> Iterator[Figure]:
     memory, pages, rounds, seconds = SIZES[size]
-    octets = pages * PAGE
+    nbytes = pages * PAGE
     ours: list[float] = []
     reduced: list[float] = []
     limits: dict[str, list[float]] = {kind: [] for kind in LIMITS}
@@ -54,10 +54,10 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
                 other.unprotect()
         guest.pause()
         for _ in range(rounds):
-            ours.append(octets / _seconds(guest, "off"))
-            reduced.append(octets / _seconds(guest, "auto"))
+            ours.append(nbytes / _seconds(guest, "off"))
+            reduced.append(nbytes / _seconds(guest, "auto"))
             for kind, found in limits.items():
-                found.append(_memcpy(octets) if kind == "memcpy" else sink.rate(kind, octets))
+                found.append(_memcpy(nbytes) if kind == "memcpy" else sink.rate(kind, nbytes))
     with Guest("dirty:1@1", f"{memory}MiB") as empty:
         empty.pause()
         zeros = [_seconds(empty, "auto") for _ in range(rounds)]
@@ -67,7 +67,7 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
     name, _ = LIMITS["curve"]
     what_reduced = f"{pages:,} pages, a line in each, reduced"
     yield compare(what_reduced, "GB/s", reduced, name, limits["curve"], scale=1e-9)
-    yield compare(f"{memory:,} MiB of zeros", "s", zeros, what, [octets / rate for rate in ours], FREE)
+    yield compare(f"{memory:,} MiB of zeros", "s", zeros, what, [nbytes / rate for rate in ours], FREE)
     yield compare(
         f"a guest that writes {pages:,} lines a second, beside its copy", "steps/s", beside, "unprotected", alone, KEPT
     )
@@ -94,11 +94,11 @@ def _beside(guest: Guest, pages: int, rounds: int, seconds: float) -> tuple[list
     return alone, beside
 
 
-def _memcpy(octets: int) -> float:
+def _memcpy(nbytes: int) -> float:
     """Return how many bytes a second memcpy copies between two buffers whose memory is allocated already."""
-    size = min(octets, COPIED_AT_ONCE)
+    size = min(nbytes, COPIED_AT_ONCE)
     here, there = (ffi.from_buffer("uint8_t[]", bytearray(size), require_writable=True) for _ in range(2))
-    times = -(-octets // size)
+    times = -(-nbytes // size)
     return times * size * 1e9 / sum(int(lib.bench_copy(there, here, size)) for _ in range(times))
 
 

@@ -10,7 +10,7 @@ from checkpointd.bench.baselines import Copies, Evictor, scattered
 from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
 from checkpointd.bench.null_domain import Standin
 from checkpointd.bench.scenarios import Size
-from checkpointd.native.netbuf import Gate
+from checkpointd.native.netbuf import NetBuffer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -43,7 +43,7 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
                 yield _figure(domain, copies, evictor, pfns, rounds, contiguous=True)
         finally:
             copies.close()
-        with closing(Gate(limit_bytes=1 << 20)) as gate:
+        with closing(NetBuffer(limit_bytes=1 << 20)) as gate:
             closes = [domain.pause(gate.table).output_ns / 1e3 for _ in range(10 * rounds)]
         yield Figure("closing the epoch of a network's held output", "us", Spread.of(closes), goal=HOLD)
 

@@ -48,12 +48,12 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
     frames, parts, rounds = SIZES[size]
     # Two versions of the same pages, sent in turn, so that each page has changed throughout when it is sent again.
     records = [[_record(i, kind) for i in range(frames)] for kind in (0, 1)]
-    octets = parts * sum(map(len, records[0]))
+    nbytes = parts * sum(map(len, records[0]))
     costs: dict[str, list[float]] = {kind: [] for kind in ("ours", "off", *LIMITS)}
 
     def rate(kind: str) -> float:
         if kind in LIMITS:
-            flow = sink.flow(kind, octets)
+            flow = sink.flow(kind, nbytes)
         else:
             flow = _flow(records, parts, Reducer(ReduceWherePaid(), HISTORY) if kind == "ours" else None)
         costs[kind].append(flow.cost)
@@ -81,15 +81,15 @@ def _flow(records: list[list[bytes]], parts: int, reducer: Reducer | None) -> si
     there is to learn.
     """
     size = sum(map(len, records[0]))
-    octets = (FIRST + parts) * (size + PART_END)
+    nbytes = (FIRST + parts) * (size + PART_END)
     events: queue.SimpleQueue[Any] = queue.SimpleQueue()
     session = Session(1, 0, DigestKey(bytes(32)))
     frames = [[Frame(Kind.PAGES, memoryview(one), session.key.digest(one)) for one in kind] for kind in records]
     with tempfile.TemporaryDirectory() as directory, new_context() as context:
         near, far = loopback_pair(Path(directory))
-        with sink.process("ours", octets, str(far.directory)) as (port, key, printed):
+        with sink.process("ours", nbytes, str(far.directory)) as (port, key, printed):
             link = BulkLink(context, Endpoint("127.0.0.1", key.encode(), bulk_port=port), near.own())
-            shipper = Shipper(link, events.put, events.put, lambda staged, octets: None, reducer)
+            shipper = Shipper(link, events.put, events.put, lambda staged, nbytes: None, reducer)
             shipper.start()
             for part in range(FIRST + parts):
                 if part == FIRST:
@@ -99,5 +99,5 @@ def _flow(records: list[list[bytes]], parts: int, reducer: Reducer | None) -> si
                 assert done == Shipped(part + 1, 0), done
             taken, spent = time.monotonic() - began, time.process_time_ns() - spent
             shipper.close()
-            cost = spent / (parts * size) + int(printed.readline()) / octets
+            cost = spent / (parts * size) + int(printed.readline()) / nbytes
     return sink.Flow(parts * size / taken, cost)

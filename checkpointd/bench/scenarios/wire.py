@@ -92,9 +92,9 @@ def _zeroed(pages: int) -> Figure:
         domain.map_all()
         domain.clear(range(pages))
         domain.pause()
-        octets = len(domain.arena.zero_pfns) + sum(map(len, domain.arena.records))
+        nbytes = len(domain.arena.zero_pfns) + sum(map(len, domain.arena.records))
     return compare(
-        f"{pages:,} pages that became zero", "KiB", [octets], "unreduced", [pages * PAGE], Goal(0.01), scale=1 / 1024
+        f"{pages:,} pages that became zero", "KiB", [nbytes], "unreduced", [pages * PAGE], Goal(0.01), scale=1 / 1024
     )
 
 

@@ -20,7 +20,7 @@ from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, HostIdentity
 from checkpointd.hypervisor.embedded import volume
-from checkpointd.hypervisor.embedded.domain_dir import DOMID_MAX, Place
+from checkpointd.hypervisor.embedded.domain_dir import DOMID_MAX, DomainDir
 from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, Build, Host
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.domain import identity_of
@@ -36,7 +36,7 @@ DISK_MAX = 1 << 30  # bytes; at boot the guest reads all that its disk has, and 
 
 
 @dataclass(frozen=True, slots=True)
-class FreshGuest:
+class BootConfig:
     """Describes a guest that is to be run. Without `domid` it gets the first free one from `next_domid` on."""
 
     namespace: str  # directory of the namespace
@@ -72,16 +72,16 @@ class FreshGuest:
             raise UsageError("; ".join(wrong))
 
 
-def build(guest: FreshGuest) -> Host:
+def build(guest: BootConfig) -> Host:
     """Make all that the guest needs: claim its domid, take its UDP address, lay out its RAM. Does not start it.
     Raises OwnershipError if the start gate refuses the guest.
     """
     guest.check()
     namespace = Path(guest.namespace)
     if guest.domid is None:
-        place = Place.claim_next(namespace, guest.next_domid)
+        place = DomainDir.claim_next(namespace, guest.next_domid)
     else:
-        place = Place.claim(namespace, guest.domid)
+        place = DomainDir.claim(namespace, guest.domid)
     try:
         info = DomainInfo(
             uuid=guest.uuid or str(uuid4()),
@@ -117,7 +117,7 @@ def build(guest: FreshGuest) -> Host:
     return host
 
 
-def _pass_gate(guest: FreshGuest, info: DomainInfo) -> None:
+def _pass_gate(guest: BootConfig, info: DomainInfo) -> None:
     """Take the guest through the start gate, as Xen's hotplug scripts do, and create its disk if it has none."""
     namespace = Path(guest.namespace)
     records = OwnershipStore(Path(guest.state_dir) if guest.state_dir else paths.state_dir(), namespace.name)
@@ -151,7 +151,7 @@ def show(host: Host) -> None:
     show_as("checkpointd", "guest", "--domid", str(info.domid), "--namespace", namespace, "--name", info.name)
 
 
-def run(guest: FreshGuest) -> EndReason:
+def run(guest: BootConfig) -> EndReason:
     """Build a guest and run it to its end. If the guest reboots, this does not return: the process replaces itself
     (exec) by one that runs the guest anew.
     """
@@ -159,7 +159,7 @@ def run(guest: FreshGuest) -> EndReason:
     return run_host(host, guest, lambda: announce(host))
 
 
-def run_host(host: Host, guest: FreshGuest, started: Callable[[], None]) -> EndReason:
+def run_host(host: Host, guest: BootConfig, started: Callable[[], None]) -> EndReason:
     """Run the guest of a Host that was built before, to its end, as run() does. `started` is called once the guest
     runs. `guest` describes the guest, so that it can be built anew if it reboots.
     """
@@ -188,10 +188,10 @@ def run_host(host: Host, guest: FreshGuest, started: Callable[[], None]) -> EndR
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the guest that the one argument describes (a FreshGuest as JSON), to its end. Reboots and create() start
+    """Run the guest that the one argument describes (a BootConfig as JSON), to its end. Reboots and create() start
     this.
     """
-    guest = FreshGuest(**json.loads(argv[0]))
+    guest = BootConfig(**json.loads(argv[0]))
     try:
         host = build(guest)
         show(host)

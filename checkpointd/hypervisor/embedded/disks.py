@@ -14,7 +14,7 @@ from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.block.tracking.tracker import Tracker
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.volume import NAME
-from checkpointd.native.write_log import REGION_BYTES, Recorder
+from checkpointd.native.write_log import REGION_BYTES, WriteLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -58,7 +58,7 @@ class EmbeddedDisks:
         self._size = size
         self._calls = PendingCalls()
         try:
-            self._recorder = Recorder(memory)
+            self._recorder = WriteLog(memory)
         except BaseException:
             os.close(wanted)
             os.close(file)
@@ -67,7 +67,7 @@ class EmbeddedDisks:
             os.close(memory)
 
     @property
-    def recorder(self) -> Recorder:
+    def recorder(self) -> WriteLog:
         return self._recorder
 
     def watch(self) -> None:

@@ -29,7 +29,7 @@ def namespace_directory(namespace: str, run_dir: Path | None = None) -> Path:
     return (run_dir or paths.run_dir()).absolute() / "embedded" / namespace
 
 
-class Place:
+class DomainDir:
     """The directory of one guest, claimed by this process until close() or until the process dies."""
 
     def __init__(self, directory: Path, lock: int) -> None:
@@ -40,7 +40,7 @@ class Place:
         self._lock = lock
 
     @classmethod
-    def claim(cls, namespace: Path, domid: int) -> Place:
+    def claim(cls, namespace: Path, domid: int) -> DomainDir:
         """Claim the place of `domid`. What a dead host has left there is removed, except its input log. Raises
         DomainBusyError if a live host has the place.
         """
@@ -63,7 +63,7 @@ class Place:
         return place
 
     @classmethod
-    def claim_next(cls, namespace: Path, first: int) -> Place:
+    def claim_next(cls, namespace: Path, first: int) -> DomainDir:
         """Claim the place of the first free domid from `first` on. Raises DomainBusyError if none is free."""
         for domid in range(first, DOMID_MAX + 1):
             with suppress(DomainBusyError):

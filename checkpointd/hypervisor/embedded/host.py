@@ -30,7 +30,7 @@ from checkpointd.util.errors import DomainBusyError, HypervisorError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.hypervisor.embedded.domain_dir import Place
+    from checkpointd.hypervisor.embedded.domain_dir import DomainDir
     from checkpointd.hypervisor.embedded.protocol import Message
 
 # Bytes of output that a host holds at most until the engine releases it. At a thousand answers a second this lasts for
@@ -83,7 +83,7 @@ class Build:
 
     info: DomainInfo
     memory_fd: int  # file with the guest's RAM
-    state_dir: str  # see FreshGuest
+    state_dir: str  # see BootConfig
     populated: bytes | None = None  # bitmap of the pages with memory behind them; None: all have
     base_step: int = 0  # step of the replica from which the guest goes on; 0: a fresh guest
     devices: bytes = b""  # the state of the replica's device; b"": as it is when the machine is switched on
@@ -92,7 +92,7 @@ class Build:
 class Host:
     """One embedded guest with its threads and its control socket. run() returns when the guest has ended."""
 
-    def __init__(self, place: Place, build: Build, bind_timeout: float = 0.0) -> None:
+    def __init__(self, place: DomainDir, build: Build, bind_timeout: float = 0.0) -> None:
         config, nr_pfns = build.info.config, build.info.nr_pfns
         self.place = place
         self._selector = selectors.DefaultSelector()

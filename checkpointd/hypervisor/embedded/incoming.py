@@ -24,7 +24,7 @@ from checkpointd.daemon import paths
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import boot, protocol, volume
-from checkpointd.hypervisor.embedded.domain_dir import Place, parse_info
+from checkpointd.hypervisor.embedded.domain_dir import DomainDir, parse_info
 from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, Build, Host
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
@@ -174,11 +174,11 @@ def _check_memory(info: DomainInfo, context: Context, memory_fd: int, populated:
         )
 
 
-def _claim(namespace: Path, domid: int) -> Place:
+def _claim(namespace: Path, domid: int) -> DomainDir:
     """Claim the place of the domid that the guest had, or of the next one that is free in this namespace."""
     with suppress(DomainBusyError):
-        return Place.claim(namespace, domid)
-    return Place.claim_next(namespace, domid + 1)
+        return DomainDir.claim(namespace, domid)
+    return DomainDir.claim_next(namespace, domid + 1)
 
 
 def _build(build: Build, namespace: Path) -> Host:
@@ -236,7 +236,7 @@ def main(argv: Sequence[str]) -> int:
     except CheckpointdError as error:
         protocol.send(channel, protocol.failure(error))
         return error.exit_code
-    guest = boot.FreshGuest(
+    guest = boot.BootConfig(
         namespace=str(namespace),
         program=context.program,
         memory=info.nr_pfns * PAGE_SIZE,

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.native import refuse_stale
+from checkpointd.native import check_up_to_date
 from checkpointd.util import failpoints
 from checkpointd.util.errors import INSTALL_AGAIN, HypervisorError, NativeError, UsageError
 
@@ -23,7 +23,7 @@ __all__ = ["arm", "check", "ffi", "lib"]
 
 _SOURCES = Path(__file__).parent / "csrc"
 _PORT = _SOURCES.parents[2] / "csrc"
-refuse_stale(
+check_up_to_date(
     "checkpointd._embedded",
     ffi.string(lib.CK_SOURCE_HASH).decode(),
     _SOURCES,

@@ -153,7 +153,7 @@ class Memory(Closing):
 
 
 def _bits(bitmap: bytes) -> list[int]:
-    return [index * 8 + bit for index, octet in enumerate(bitmap) if octet for bit in range(8) if octet >> bit & 1]
+    return [index * 8 + bit for index, byte in enumerate(bitmap) if byte for bit in range(8) if byte >> bit & 1]
 
 
 def replay(paths: Sequence[Path], until: int | None = None) -> Memory:

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.hypervisor.embedded.boot import FreshGuest
+    from checkpointd.hypervisor.embedded.boot import BootConfig
 
 BALLOON_BATCH = 4096  # pfns in one order: less than 48 KiB of JSON, which is within MESSAGE_MAX
 
 
-def create(guest: FreshGuest) -> tuple[subprocess.Popen[str], DomainInfo]:
+def create(guest: BootConfig) -> tuple[subprocess.Popen[str], DomainInfo]:
     """Start a fresh guest in a process of its own, and return once the guest runs. The caller has to wait for the end
     of the process. Raises HypervisorError, with what the process has said, if it ends before the guest runs.
     """

@@ -22,7 +22,7 @@ from checkpointd.hypervisor.xen.recovery.supervisor_handle import WatcherHandle
 from checkpointd.hypervisor.xen.toolstack import migration_detect
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
 from checkpointd.hypervisor.xen.vifs import GuestNetwork, obstacles_for
-from checkpointd.net.null import UntouchedOutput
+from checkpointd.net.base import NullOutput
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError, UnfitError
 from checkpointd.util.proc import identify, start_time
@@ -104,7 +104,7 @@ class XenDomain:
         self._allow = allow
         self._output_limit = output_limit
         self._network: GuestNetwork | None = None  # None: this engine leaves the guest's output as it is
-        self._untouched = UntouchedOutput()
+        self._untouched = NullOutput()
         self._disks: XenDisks | None = None  # None: the guest has none in its epochs, or this engine only saves it
         self._ended: EndReason | None = None
         self._problem: str | None = None

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen import versions
-from checkpointd.native import refuse_stale
+from checkpointd.native import check_up_to_date
 from checkpointd.util.errors import INSTALL_AGAIN, HypervisorError, NativeError
 
 try:
@@ -30,7 +30,7 @@ EMULATORS = b"/var/run/xen"  # where libxl puts the sockets of device models
 
 _SOURCES = Path(__file__).parent / "csrc"
 _PORT = _SOURCES.parents[2] / "csrc"
-refuse_stale(
+check_up_to_date(
     "checkpointd._xen",
     ffi.string(lib.CK_SOURCE_HASH).decode(),
     _SOURCES,

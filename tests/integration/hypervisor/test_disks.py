@@ -12,7 +12,7 @@ import pytest
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.hypervisor.embedded.replay import replay
-from checkpointd.native.write_log import REGION_BYTES, RecordsLostError
+from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.rigs.backends import dying_engine
 from tests.support.rigs.host_processes import PATIENCE, wait_step
@@ -156,7 +156,7 @@ def test_a_record_that_is_half_full_is_told_and_a_full_one_does_not_stop_the_gue
     while not disks.recorder.lost:
         assert time.monotonic() < deadline
         time.sleep(0.01)
-    with pytest.raises(RecordsLostError):
+    with pytest.raises(WriteLogOverflowError):
         disks.recorder.take(disks.recorder.close_epoch())
     wait_step(info, toolstack.look(info).step + 1000)
     copy(table, disks, shadow)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.native.library import ffi
-from checkpointd.native.netbuf import Gate
+from checkpointd.native.netbuf import NetBuffer
 from checkpointd.net import tc
 from checkpointd.net.base import OutputStats
 from tests.support.processes import TIMEOUT, until
@@ -26,7 +26,7 @@ SO_RCVBUFFORCE = 33  # <asm-generic/socket.h>
 class Guest:
     """A guest whose interfaces are led through a gate, a client beside it, and the engine's part in the pause."""
 
-    def __init__(self, net: Network, gate: Gate) -> None:
+    def __init__(self, net: Network, gate: NetBuffer) -> None:
         self.net, self.gate = net, gate
         with net.guest.entered():  # by itself it then sends nothing, and frames can be counted
             Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1", encoding="ascii")
@@ -71,7 +71,7 @@ class Guest:
 
 @pytest.fixture
 def guest() -> Iterator[Guest]:
-    gate = Gate(LIMIT)
+    gate = NetBuffer(LIMIT)
     with network() as net, net.dom0.entered():
         made = Guest(net, gate)
         yield made

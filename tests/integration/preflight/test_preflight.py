@@ -21,7 +21,7 @@ from checkpointd.ha.arbiter import Reason
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.boot import FreshGuest
+from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.xen.toolstack import migration_detect
@@ -56,7 +56,7 @@ def check(pair: Pair, ports: tuple[int, int], timeout: float = TIMEOUT, **option
 @contextmanager
 def copy_of(guest: Guest, domid: int = 4) -> Iterator[None]:
     """A guest of its own with that one's UUID."""
-    fresh = FreshGuest(
+    fresh = BootConfig(
         str(namespace_directory("primary", guest.run_dir)),
         "kv",
         2 << 20,

@@ -19,13 +19,13 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.native import Outcome
+from checkpointd.native import CaptureResult
 from checkpointd.primary import main, service
 from checkpointd.primary.memory.capture import EpochTaker
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util.errors import NoSuchDomainError, RefusedError
 from checkpointd.wire import messages
-from checkpointd.wire.frames import Header, Octets
+from checkpointd.wire.frames import BytesLike, Header
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
 ARENA_PAGES = 512  # the whole guest
@@ -153,7 +153,7 @@ def test_words_of_a_session_that_was_given_up_are_not_about_the_next(
     busy, go = threading.Event(), threading.Event()
     take = service._taker.take
 
-    def held(*arguments: Any, **options: Any) -> Outcome:
+    def held(*arguments: Any, **options: Any) -> CaptureResult:
         busy.set()
         assert go.wait(LIMIT)
         return take(*arguments, **options)
@@ -212,7 +212,7 @@ def test_what_ends_the_shipper_is_what_the_engine_ends_with(pair: Pair) -> None:
     engine = pair.engine(guest, standby)
     engine.wait("protected")
 
-    def broken(header: Header, payload: Octets = b"", *, timeout_s: float) -> bool:
+    def broken(header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
         raise ValueError("broken")
 
     engine.gate.send = broken  # type: ignore[method-assign]  # as no link should be

@@ -94,7 +94,7 @@ def test_a_guest_is_saved_while_it_works(
     assert len(written) > 2
     assert step >= written[-1], "what was done before the pause is in the image"
     assert client.incr("n").step > step, "the guest goes on"
-    assert saved.octets == path.stat().st_size
+    assert saved.nbytes == path.stat().st_size
     assert saved.pause_ns > 0
     assert path.stat().st_mode & 0o777 == 0o600
     report = verify(read_chunks(str(path)))
@@ -177,7 +177,7 @@ def test_pages_that_the_guest_gave_back_are_not_in_the_image(
 def small_files() -> Iterator[Callable[[int], None]]:
     """Let this process write no file larger than so many bytes, which looks like a full disk."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
-    yield lambda octets: resource.setrlimit(resource.RLIMIT_FSIZE, (octets, before[1]))
+    yield lambda nbytes: resource.setrlimit(resource.RLIMIT_FSIZE, (nbytes, before[1]))
     resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
@@ -311,7 +311,7 @@ def test_compressed_to_save_room(primary: Side, save: Callable[..., Saved], run_
     info = primary.guest(pages=1024)
     path = run_dir / "guest.save.zst"
     saved = save(info, target=str(path))
-    assert path.stat().st_size < saved.octets // 2
+    assert path.stat().st_size < saved.nbytes // 2
     same_as_oracle(path, info, primary)
 
 

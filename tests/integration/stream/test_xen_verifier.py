@@ -171,7 +171,7 @@ def test_xen_accepts_a_whole_image(xen: XenVerifier, tmp_path: Path) -> None:
 def written(*, epochs: int) -> bytes:
     """A checkpointed stream of so many epochs by RemusStream; for 0 a plain one."""
     parts: list[bytes] = []
-    stream = RemusStream(lambda octets: parts.append(bytes(octets)))
+    stream = RemusStream(lambda raw: parts.append(bytes(raw)))
     stream.begin('{"c_info": {"name": "sample"}}', fuzz.join(fuzz.hvm_start()))
     for number in range(1, max(1, epochs) + 1):
         stream.pages(fuzz.pages(0, 1, XTAB | 2, seed=number)[1])

@@ -50,13 +50,13 @@ class Watch:
         assert not self.rig.secondary.fatal
 
 
-def answer_to(port: int, octets: bytes) -> bytes:
+def answer_to(port: int, blob: bytes) -> bytes:
     """Send something, and return all that comes back until the other side ends the connection."""
     got = b""
     with socket.create_connection(("127.0.0.1", port)) as connection:
         connection.settimeout(LIMIT_S)
         with suppress(ConnectionError):  # it may end the connection while we still speak
-            connection.sendall(octets)
+            connection.sendall(blob)
             while data := connection.recv(4096):
                 got += data
     return got

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.secondary.disk.files import File
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 SECTOR = 512  # bytes; a power cut leaves each sector old or new
 DISKS = {"xvda": 16 * SECTOR, "xvdb": 8 * SECTOR}
@@ -56,7 +56,7 @@ class MemoryFile:
     def read(self, offset: int, length: int) -> bytes:
         return bytes(self._content[offset : offset + length])
 
-    def write(self, offset: int, data: Octets) -> None:
+    def write(self, offset: int, data: BytesLike) -> None:
         self._content[offset : offset + len(data)] = data
 
     def sync(self) -> None: ...
@@ -70,7 +70,7 @@ class MemoryLog(MemoryFile):
         super().__init__(UNDO, bytearray())
         self.limit = limit
 
-    def write(self, offset: int, data: Octets) -> None:
+    def write(self, offset: int, data: BytesLike) -> None:
         super().write(offset, data)
         self.size = len(self._content)
 
@@ -155,7 +155,7 @@ class LoggedFile:
         if self.read(0, self.size) != bytes(self.size):
             self.write(0, bytes(self.size))
 
-    def write(self, offset: int, data: Octets) -> None:
+    def write(self, offset: int, data: BytesLike) -> None:
         if self.name == JOURNAL:
             self._kind = "mark" if offset < AREAS else "batch"
         fails = self._fails()

@@ -7,7 +7,7 @@ import struct
 from typing import TYPE_CHECKING
 
 from checkpointd.native.library import ffi, lib
-from checkpointd.native.write_log import REGION_BYTES, Recorder, format_memory
+from checkpointd.native.write_log import REGION_BYTES, WriteLog, format_memory
 from checkpointd.primary.disk.checksums import Comparison
 from checkpointd.wire.messages import IN_MEMORY, Regions, RegionsWanted
 
@@ -26,16 +26,16 @@ class Writer:
     """The process that serves the disks, as far as the recorder knows it."""
 
     def __init__(self, fd: int, wanted: int = -1) -> None:
-        out = ffi.new("struct ck_recorder **")
-        assert lib.ck_recorder_map(fd, wanted, out) == 0
-        self._recorder = ffi.gc(out[0], lib.ck_recorder_free)
-        self.state = lib.ck_recorder_state(self._recorder)
+        out = ffi.new("struct ck_write_log **")
+        assert lib.ck_write_log_map(fd, wanted, out) == 0
+        self._recorder = ffi.gc(out[0], lib.ck_write_log_free)
+        self.state = lib.ck_write_log_state(self._recorder)
 
     def write(self, disk: int, offset: int, data: bytes | int, patience_ns: int = 0) -> None:
         """Write `data`, or as many zeros as it says."""
         zeros = isinstance(data, int)
         size = data if isinstance(data, int) else len(data)
-        lib.ck_recorder_put(self._recorder, disk, offset, size, ffi.NULL if zeros else data, patience_ns)
+        lib.ck_write_log_put(self._recorder, disk, offset, size, ffi.NULL if zeros else data, patience_ns)
 
 
 def records(pieces: Iterable[memoryview]) -> list[tuple[int, int, bytes | int]]:
@@ -59,7 +59,7 @@ class FakeDisks:
         self._memory, self._wanted = os.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
         format_memory(self._memory, [len(disk) for disk in self.content], ring_bytes)
         self._writer = Writer(self._memory, self._wanted)
-        self.recorder = Recorder(self._memory)
+        self.recorder = WriteLog(self._memory)
         self.trackers: dict[int, Tracker] = {}
         self.late: list[tuple[int, int, bytes]] = []  # writes that are recorded, and still on their way to the disk
         self.regions: list[tuple[int, int]] = []  # disk and region that are still to be copied

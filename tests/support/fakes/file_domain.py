@@ -134,7 +134,7 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
                     output.hold()
                     say("held")
                 case ["close"]:  # the epoch, as a pause does
-                    say(str(int(lib.ck_hold_close(output._attached().state))))
+                    say(str(int(lib.ck_packet_ring_close_epoch(output._attached().state))))
                 case ["release", epoch]:
                     output.release(int(epoch))
                     say("released")

@@ -13,7 +13,7 @@ from typing import Any
 from cffi import FFI
 
 from checkpointd import native
-from checkpointd.native import Arena, Bitmap, DigestKey, Mappings, Outcome
+from checkpointd.native import Arena, Bitmap, CaptureResult, DigestKey, Mappings
 from tests.support.fakes.library import compile_library, declared
 
 PAGE = 4096
@@ -84,12 +84,12 @@ class Guest:
     def passages(self) -> dict[str, int]:
         return {name: self.lib.fake_passages(self.handle, i) for i, name in enumerate(CALLS)}
 
-    def pause(self, **options: Any) -> Outcome:
+    def pause(self, **options: Any) -> CaptureResult:
         options = {"key": KEY, "suspend_timeout_ns": SECOND, "outputs": self.outputs[:1], **options}
         return native.pause(self.table, self.mappings, self.pending, self.carried, self.arena, **options)
 
-    def live_round(self, cursor: int = 0, **options: Any) -> Outcome:
-        return native.live_round(
+    def precopy(self, cursor: int = 0, **options: Any) -> CaptureResult:
+        return native.precopy(
             self.table, self.mappings, self.pending, self.carried, self.arena, cursor=cursor, **options
         )
 

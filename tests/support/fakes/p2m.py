@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd import native
-from checkpointd.native import TOO_MANY, Arena, Bitmap, Mappings, Outcome
+from checkpointd.native import TOO_MANY, Arena, Bitmap, CaptureResult, Mappings
 from tests.support.fakes.hypervisor import EXTENT, KEY, PAGE, SECOND, ZERO, staged, words_of
 from tests.support.fakes.library import declared
 from tests.support.fakes.libxen import adapter, compile_fake_xen
@@ -73,21 +73,19 @@ class XenGuest:
     def memory(self) -> dict[int, int]:
         return {pfn: self.value(pfn) for pfn in range(self.nr_pfns) if self.value(pfn) >= 0}
 
-    def live_round(self) -> Outcome:
-        outcome = native.live_round(
-            self.table, self.mappings, self.pending, self.carried, self.arena, cursor=self.cursor
-        )
+    def live_round(self) -> CaptureResult:
+        outcome = native.precopy(self.table, self.mappings, self.pending, self.carried, self.arena, cursor=self.cursor)
         self.cursor = outcome.cursor
         return self._take(outcome)
 
-    def pause(self) -> Outcome:
+    def pause(self) -> CaptureResult:
         return self._take(
             native.pause(
                 self.table, self.mappings, self.pending, self.carried, self.arena, key=KEY, suspend_timeout_ns=SECOND
             )
         )
 
-    def _take(self, outcome: Outcome) -> Outcome:
+    def _take(self, outcome: CaptureResult) -> CaptureResult:
         """Ack and apply at once what was staged."""
         if outcome.status == 0:
             pages = staged(self.arena) | dict.fromkeys(words_of(self.arena.zero_pfns), ZERO)

@@ -190,11 +190,11 @@ class _Receiver:
         self.epochs = 0  # applied
         self.most = 0  # pages that the domain may have; 0: any number
 
-    def read(self, octets: int) -> bytes:
+    def read(self, nbytes: int) -> bytes:
         data = b""
-        while len(data) < octets:
+        while len(data) < nbytes:
             drips = self.ordered("drip") is not None
-            some = os.read(0, octets - len(data) if not drips else 1)
+            some = os.read(0, nbytes - len(data) if not drips else 1)
             if drips:
                 time.sleep(0.02)  # of another process's time
             if not some:

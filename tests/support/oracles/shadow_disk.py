@@ -9,7 +9,7 @@ from tests.support.fakes.disks import records as records  # for the users of thi
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from checkpointd.native.write_log import Recorder
+    from checkpointd.native.write_log import WriteLog
 
 
 class ShadowDisk:
@@ -19,7 +19,7 @@ class ShadowDisk:
         self.path = path
         path.write_bytes(b"\xee" * size)  # so that a block of zeros has to be recorded, too
 
-    def take(self, recorder: Recorder, closed: int) -> int:
+    def take(self, recorder: WriteLog, closed: int) -> int:
         """Write what was recorded up to the epoch `closed`, and return how many bytes that were."""
         pieces, mark = recorder.take(closed)
         written = 0

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.boot import FreshGuest
+from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from tests.support.fakes.plain_bitmap import PlainBitmap
@@ -126,7 +126,7 @@ class Adapter:
         self.domains: list[Domain] = []
 
     def guest(self, program: str = "kv", pages: int = 1024, **options: Any) -> DomainInfo:
-        guest = FreshGuest(
+        guest = BootConfig(
             str(self.hypervisor.namespace),
             program,
             pages * PAGE_SIZE,

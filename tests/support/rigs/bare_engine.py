@@ -16,7 +16,7 @@ from typing import Final
 from checkpointd import native
 from checkpointd.hypervisor.xen import versions
 from checkpointd.hypervisor.xen.lib import EMULATORS, check, ffi, lib, open_libs
-from checkpointd.native import TOO_MANY, Arena, Bitmap, DigestKey, Mappings, Outcome
+from checkpointd.native import TOO_MANY, Arena, Bitmap, CaptureResult, DigestKey, Mappings
 
 PAGE: Final = 4096
 MIB: Final = 1 << 20
@@ -63,15 +63,13 @@ class Engine:
         self.cursor = 0
         self.pending.fill()
 
-    def live_round(self) -> Outcome:
-        outcome = native.live_round(
-            self.table, self.mappings, self.pending, self.carried, self.arena, cursor=self.cursor
-        )
+    def precopy(self) -> CaptureResult:
+        outcome = native.precopy(self.table, self.mappings, self.pending, self.carried, self.arena, cursor=self.cursor)
         self.cursor = outcome.cursor
         assert outcome.status in (0, -errno.EAGAIN), outcome
         return self._apply(outcome)
 
-    def pause(self, *, stay: bool = False) -> Outcome:
+    def pause(self, *, stay: bool = False) -> CaptureResult:
         end = time.monotonic() + LIMIT
         while True:
             outcome = native.pause(
@@ -92,10 +90,10 @@ class Engine:
     def epoch(self, *, stay: bool = False) -> None:
         """Live rounds until what is left fits, and the pause. With `stay` the guest is left suspended."""
         while self.pause(stay=stay).status == TOO_MANY:
-            while self.live_round().remaining > self.arena.capacity // 2:
+            while self.precopy().remaining > self.arena.capacity // 2:
                 pass
 
-    def _apply(self, outcome: Outcome) -> Outcome:
+    def _apply(self, outcome: CaptureResult) -> CaptureResult:
         if outcome.status == 0:
             for record in self.arena.records:
                 native.scatter(self.image, self.nr_pfns, self.populated, record)

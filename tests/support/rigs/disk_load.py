@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING
 
-from checkpointd.native.write_log import RecordsLostError
+from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.util.errors import NativeError
 from tests.support.fakes.disks import records
 from tests.support.processes import POLL_INTERVAL, command_line
@@ -17,7 +17,7 @@ from tests.support.processes import POLL_INTERVAL, command_line
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from checkpointd.native.write_log import Recorder
+    from checkpointd.native.write_log import WriteLog
 
 BLOCK = 4096  # bytes
 MOST = 40  # blocks of one write: more than a socket buffer takes
@@ -81,7 +81,7 @@ class Load:
 class Replica:
     """Disks made from records alone."""
 
-    def __init__(self, sizes: Sequence[int], recorder: Recorder) -> None:
+    def __init__(self, sizes: Sequence[int], recorder: WriteLog) -> None:
         self.content = [bytearray(size) for size in sizes]
         self._recorder = recorder
         recorder.begin()
@@ -90,7 +90,7 @@ class Replica:
         """Take one epoch, and return True. False: whoever records has died in the midst of a write, so try again."""
         try:
             pieces, mark = self._recorder.take(self._recorder.close_epoch())
-        except RecordsLostError:
+        except WriteLogOverflowError:
             raise
         except NativeError:
             return False

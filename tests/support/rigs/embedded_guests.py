@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.boot import FreshGuest
+from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi
@@ -83,7 +83,7 @@ class Side:
 
     def guest(self, program: str = "kv", pages: int = 1024, **options: Any) -> DomainInfo:
         options = {"address": f"127.0.0.1:{free_port()}", **options}
-        guest = FreshGuest(str(self.hypervisor.namespace), program, pages * PAGE_SIZE, **options)
+        guest = BootConfig(str(self.hypervisor.namespace), program, pages * PAGE_SIZE, **options)
         process, info = toolstack.create(guest)
         self.processes.append(process)
         return info

@@ -26,7 +26,7 @@ from checkpointd.ha.ownership import PeerAddress
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.boot import FreshGuest
+from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
     from checkpointd.secondary.guest.driver import GuestDriver
-    from checkpointd.wire.frames import Header, Octets
+    from checkpointd.wire.frames import BytesLike, Header
 
 MS = 1_000_000  # ns
 LIMIT = 30.0  # s, for any wait; only a failure reaches it
@@ -68,7 +68,7 @@ class Guest:
     def __init__(self, run_dir: Path, program: str, memory: int, domid: int = 4, disk: int = 0) -> None:
         """`memory` and `disk` in bytes; 0: it has no disk."""
         self.run_dir = run_dir
-        fresh = FreshGuest(
+        fresh = BootConfig(
             namespace=str(namespace_directory("primary", run_dir)),
             program=program,
             memory=memory,
@@ -169,7 +169,7 @@ class Gate(BulkLink):
     def let_go(self) -> None:
         self._held = self.waiting = None
 
-    def send(self, header: Header, payload: Octets = b"", *, timeout_s: float) -> bool:
+    def send(self, header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
         deadline = time.monotonic() + timeout_s
         while (held := self._held) is not None and held(header):
             self.waiting = header

@@ -273,8 +273,8 @@ class Engine:
         content += [(Kind.CONTEXT, self.tail)] if final else []
         content += [(Kind.AUDIT, audit)] if audit else []
         content += [(Kind.WRITES, writes)] if writes else []
-        octets = sum(len(payload) for _, payload in content)
-        content.append((Kind.PART_END, PartEnd(len(content), final, octets).pack()))
+        nbytes = sum(len(payload) for _, payload in content)
+        content.append((Kind.PART_END, PartEnd(len(content), final, nbytes).pack()))
         frames = []
         for sequence, (kind, payload) in enumerate(content):
             header = Header(kind, self.session, self.term, epoch, part, sequence)

@@ -22,8 +22,8 @@ struct sent {
     uint64_t epoch;     /* that was open just before */
 };
 
-static struct ck_hold_state state;
-static struct ck_hold *ring;
+static struct ck_packet_ring_state state;
+static struct ck_packet_ring *ring;
 static uint64_t open_epoch = 1, acked, ended;
 
 static void *guest(void *argument)
@@ -33,11 +33,11 @@ static void *guest(void *argument)
     for (uint64_t number = 0; number < FRAMES; ) {
         uint32_t bytes = (uint32_t)sizeof(struct sent) + (uint32_t)rand_r(&seed) % (MOST - sizeof(struct sent));
         struct sent sent = { number, LOAD(open_epoch) };
-        uint8_t *room = ck_hold_room(ring);
+        uint8_t *room = ck_packet_ring_reserve(ring);
 
         memcpy(room, &sent, sizeof sent);
         memset(room + sizeof sent, (uint8_t)number, bytes - sizeof sent);
-        if (ck_hold_put(ring, bytes, (uint32_t)number))
+        if (ck_packet_ring_put(ring, bytes, (uint32_t)number))
             number++;
         else
             sched_yield();
@@ -48,13 +48,13 @@ static void *guest(void *argument)
 static void *engine(void *argument)
 {
     for (uint64_t i = 0; !LOAD(ended); i++) {
-        uint64_t closed = ck_hold_close(&state);
+        uint64_t closed = ck_packet_ring_close_epoch(&state);
 
         STORE(open_epoch, closed + 1);
         if (i % 3 == 0) {   /* acks come in bunches */
             STORE(acked, closed);
-            ck_hold_release(&state, closed);
-            ck_hold_wake(ring);
+            ck_packet_ring_release(&state, closed);
+            ck_packet_ring_wake(ring);
         }
         sched_yield();
     }
@@ -70,10 +70,10 @@ static int wrong(const char *what, const struct sent *sent)
 static int network(void)
 {
     for (uint64_t number = 0; number < FRAMES; ) {
-        const struct ck_frame *frame = ck_hold_next(ring);
+        const struct ck_frame *frame = ck_packet_ring_peek(ring);
 
         if (!frame) {
-            ck_hold_rest(ring);
+            ck_packet_ring_wait(ring);
             continue;
         }
         const struct sent *sent = (const struct sent *)frame->data;
@@ -86,7 +86,7 @@ static int network(void)
         for (uint32_t i = 0; i < frame->bytes - sizeof *sent; i++)
             if (rest[i] != (uint8_t)number)
                 return wrong("not whole", sent);
-        ck_hold_taken(ring, true);
+        ck_packet_ring_pop(ring, true);
         number++;
     }
     return state.held_frames || state.held_bytes || state.released_frames != FRAMES;
@@ -96,9 +96,9 @@ int main(void)
 {
     pthread_t threads[2];
 
-    ck_hold_begin(&state, LIMIT);
-    ck_hold_shut(&state);
-    if (ck_hold_new(&state, MOST, &ring) != 0)
+    ck_packet_ring_init_state(&state, LIMIT);
+    ck_packet_ring_plug(&state);
+    if (ck_packet_ring_new(&state, MOST, &ring) != 0)
         return 2;
     pthread_create(&threads[0], NULL, guest, NULL);
     pthread_create(&threads[1], NULL, engine, NULL);
@@ -109,6 +109,6 @@ int main(void)
     pthread_join(threads[0], NULL);
     pthread_join(threads[1], NULL);
     printf("%lu epochs, %lu frames found no room\n", state.open_epoch - 1, state.dropped_frames);
-    ck_hold_free(ring);
+    ck_packet_ring_free(ring);
     return 0;
 }

@@ -140,9 +140,9 @@ static void *guest(void *argument)
 
 /* ---- the writer ---- */
 
-static void copy(struct ck_recorder *recorder)
+static void copy(struct ck_write_log *recorder)
 {
-    const uint64_t *regions = ck_recorder_regions(recorder);
+    const uint64_t *regions = ck_write_log_regions(recorder);
     uint32_t asked = LOAD(shared->asked), each = DISK_BYTES / CK_REGION_BYTES;
     uint64_t since = LOAD(shared->since);
 
@@ -150,16 +150,16 @@ static void copy(struct ck_recorder *recorder)
         return;
     for (uint32_t i = 0; i < DISKS * each; i++)
         if (regions[i] > since)
-            ck_recorder_put(recorder, i / each, i % each * CK_REGION_BYTES, CK_REGION_BYTES,
+            ck_write_log_put(recorder, i / each, i % each * CK_REGION_BYTES, CK_REGION_BYTES,
                             shared->volumes[i / each] + i % each * CK_REGION_BYTES, PATIENCE_NS);
     STORE(shared->copied, asked);
 }
 
-static void serve(struct ck_recorder *recorder)
+static void serve(struct ck_write_log *recorder)
 {
     static uint8_t data[MOST * BLOCK];
 
-    ck_recorder_succeed(recorder);
+    ck_write_log_replace_writer(recorder);
     for (;;) {
         for (uint32_t i = 0; i < THREADS; i++) {
             struct thread *thread = &shared->threads[i];
@@ -171,7 +171,7 @@ static void serve(struct ck_recorder *recorder)
 #ifdef ANSWER_FIRST                 /* a planted mistake */
             STORE(thread->asked, 0);
 #endif
-            ck_recorder_put(recorder, i % DISKS, offset_of(i) + thread->first * BLOCK, bytes,
+            ck_write_log_put(recorder, i % DISKS, offset_of(i) + thread->first * BLOCK, bytes,
                             thread->number ? data : NULL, PATIENCE_NS);
             STORE(thread->asked, 0);
         }
@@ -179,7 +179,7 @@ static void serve(struct ck_recorder *recorder)
     }
 }
 
-static pid_t start(struct ck_recorder *recorder)
+static pid_t start(struct ck_write_log *recorder)
 {
     pid_t pid = fork();
 
@@ -209,12 +209,12 @@ static void apply(const struct ck_run *run)
 }
 
 /* Take all records up to an epoch. False: some are lost. */
-static bool ship(struct ck_recorder *engine, uint64_t closed, pid_t writer)
+static bool ship(struct ck_write_log *engine, uint64_t closed, pid_t writer)
 {
     struct ck_run runs[RUNS];
     int64_t n;
 
-    while ((n = ck_recorder_take(engine, closed, runs, RUNS, CK_REGION_BYTES, TIMEOUT_NS)) != 0) {
+    while ((n = ck_write_log_take(engine, closed, runs, RUNS, CK_REGION_BYTES, TIMEOUT_NS)) != 0) {
         if (n == -ENODATA)
             return false;
         if (n == -ETIMEDOUT)
@@ -222,7 +222,7 @@ static bool ship(struct ck_recorder *engine, uint64_t closed, pid_t writer)
         for (int64_t i = 0; i < n; i++)
             apply(&runs[i]);
     }
-    ck_recorder_settle(engine, ck_recorder_taken(engine));
+    ck_write_log_reclaim(engine, ck_write_log_taken(engine));
     return true;
 }
 
@@ -252,21 +252,21 @@ int main(int argc, char **argv)
     const struct timespec lazy = { 0, 2 * PATIENCE_NS };
     unsigned seed = argc > 2 ? (unsigned)atoi(argv[1]) : 1, kills = 0, stops = 0, losses = 0, compared = 0;
     unsigned cuts = argc > 2 ? (unsigned)atoi(argv[2]) : 1000;
-    struct ck_recorder *writer, *engine;
+    struct ck_write_log *writer, *engine;
     struct thread then[THREADS];
     uint64_t closed, whole = 0;     /* the last epoch that the replica has, since when regions are copied */
     int fd = memfd_create("recorder", 0);
 
     shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
-    if (shared == MAP_FAILED || ck_recorder_format(fd, sizes, DISKS, RING_BYTES) != 0
-        || ck_recorder_map(fd, -1, &writer) != 0 || ck_recorder_map(fd, -1, &engine) != 0)
+    if (shared == MAP_FAILED || ck_write_log_format(fd, sizes, DISKS, RING_BYTES) != 0
+        || ck_write_log_map(fd, -1, &writer) != 0 || ck_write_log_map(fd, -1, &engine) != 0)
         return 2;
     for (uintptr_t i = 0; i < THREADS; i++) {
         pthread_t thread;
         pthread_create(&thread, NULL, guest, (void *)i);
     }
     pid_t pid = start(writer);
-    struct ck_output *output = ck_recorder_output(engine);
+    struct ck_output *output = ck_write_log_output(engine);
     bool begin = true;
 
     for (uint64_t cut = 0; compared < cuts; cut++) {
@@ -289,7 +289,7 @@ int main(int argc, char **argv)
             nanosleep(&lazy, NULL);
         }
         if (begin) {
-            while (ck_recorder_begin(engine, TIMEOUT_NS) != 0)
+            while (ck_write_log_start(engine, TIMEOUT_NS) != 0)
                 kill(pid, SIGCONT);
             STORE(shared->since, whole);
             ADD(shared->asked, 1);

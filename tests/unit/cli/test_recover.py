@@ -12,7 +12,7 @@ from checkpointd.hypervisor.xen.recovery import cleanup as releases
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.net import state as notes
 from checkpointd.net import tc
-from checkpointd.net.state import Link, Note
+from checkpointd.net.state import OutputState, PluggedInterface
 from checkpointd.util.proc import HostIdentity, machine_boot
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID, FileDomain
 
@@ -84,8 +84,8 @@ def test_it_opens_the_output_if_it_may_and_else_says_what_lets_it_go_on(
 ) -> None:
     """The engine has ended in order, and has left nothing else behind."""
     dead = HostIdentity(machine_boot(), 2**22 + 1, 1)  # no pid is as high
-    gone = {"vif4.0": Link(2**31 - 1, clsact_ours=True)}
-    notes.store(notes.path_of(tmp_path, DOMID), Note(dead, UUID, "shop", DOMID, may_open=may_open, links=gone))
+    gone = {"vif4.0": PluggedInterface(2**31 - 1, clsact_ours=True)}
+    notes.store(notes.path_of(tmp_path, DOMID), OutputState(dead, UUID, "shop", DOMID, may_open=may_open, links=gone))
     monkeypatch.setattr(tc, "is_held", lambda index: True)
     assert run(tmp_path, "--uuid", UUID) == 0
     assert says in capsys.readouterr().out

@@ -17,8 +17,8 @@ def test_a_duration_is_read_back_as_it_was(nanoseconds: int) -> None:
 
 
 @given(st.integers(0, 2**60))
-def test_a_size_is_read_back_as_it_was(octets: int) -> None:
-    assert parse_size(format_size(octets)) == octets
+def test_a_size_is_read_back_as_it_was(nbytes: int) -> None:
+    assert parse_size(format_size(nbytes)) == nbytes
 
 
 @pytest.mark.parametrize(
@@ -68,10 +68,10 @@ def test_what_is_no_duration_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "octets"), [("256MiB", 256 << 20), ("64kB", 64_000), ("1.5GiB", 3 << 29), ("1GB", 10**9), ("7B", 7)]
+    ("text", "nbytes"), [("256MiB", 256 << 20), ("64kB", 64_000), ("1.5GiB", 3 << 29), ("1GB", 10**9), ("7B", 7)]
 )
-def test_sizes_people_write(text: str, octets: int) -> None:
-    assert parse_size(text) == octets
+def test_sizes_people_write(text: str, nbytes: int) -> None:
+    assert parse_size(text) == nbytes
 
 
 @pytest.mark.parametrize("text", ["", "256", "MiB", "1KB", "1mib", "-1B", "1 MiB", "1MiB1KiB", "0.3B", "1e3B", "1M"])

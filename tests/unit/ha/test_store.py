@@ -55,8 +55,8 @@ class Disk:
     def __init__(self) -> None:
         self.names: dict[str, int] = {}  # as seen now: path to inode
         self.stable_names: dict[str, int] = {}
-        self.octets: dict[int, bytes] = {}
-        self.stable_octets: dict[int, bytes] = {}
+        self.raw: dict[int, bytes] = {}
+        self.stable_data: dict[int, bytes] = {}
         self.handles: dict[int, tuple[str, int]] = {}
         self.numbers = count(100)
         self.calls = 0
@@ -75,30 +75,30 @@ class Disk:
         if not flags & os.O_DIRECTORY:
             if flags & os.O_CREAT and path not in self.names:
                 self.names[path] = next(self.numbers)
-                self.octets[self.names[path]] = b""
+                self.raw[self.names[path]] = b""
             if path not in self.names:
                 raise FileNotFoundError(2, "No such file or directory", path)
             if flags & os.O_TRUNC:
-                self.octets[self.names[path]] = b""
+                self.raw[self.names[path]] = b""
         fd = next(self.numbers)
         self.handles[fd] = (path, self.names.get(path, 0))
         return fd
 
     def read(self, fd: int, length: int, /) -> bytes:
         self._call()
-        return self.octets[self.handles[fd][1]][:length]
+        return self.raw[self.handles[fd][1]][:length]
 
     def write(self, fd: int, data: bytes, /) -> int:
         self._call()
         some = data[: max(1, len(data) // 2)]  # writes may be short
-        self.octets[self.handles[fd][1]] += some
+        self.raw[self.handles[fd][1]] += some
         return len(some)
 
     def fsync(self, fd: int) -> None:
         self._call()
         path, inode = self.handles[fd]
         if inode:
-            self.stable_octets[inode] = self.octets[inode]
+            self.stable_data[inode] = self.raw[inode]
         else:
             inside = {name: number for name, number in self.names.items() if name.startswith(path)}
             self.stable_names = inside
@@ -114,7 +114,7 @@ class Disk:
         """Lose all that was not fsynced. A file system may have written names early."""
         self.handles.clear()
         self.names = dict(self.names if kept_names else self.stable_names)
-        self.octets = {inode: self.stable_octets.get(inode, b"") for inode in self.octets}
+        self.raw = {inode: self.stable_data.get(inode, b"") for inode in self.raw}
         self.stable_names = dict(self.names)
         self.calls = self.crash_at = self.fail_at = 0
 

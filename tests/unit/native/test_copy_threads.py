@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.native import Helpers
+from checkpointd.native import CopyThreads
 from checkpointd.native.library import ffi, lib
 from tests.support.fakes.hypervisor import NR_PFNS, ZERO, Guest, staged, text, words_of
 from tests.support.processes import TIMEOUT, until
@@ -20,14 +20,14 @@ EPOCHS = 30
 
 
 @pytest.fixture(params=[0, 1, 3])
-def helpers(request: pytest.FixtureRequest) -> Iterator[Helpers]:
-    made = Helpers(request.param)
+def helpers(request: pytest.FixtureRequest) -> Iterator[CopyThreads]:
+    made = CopyThreads(request.param)
     yield made
     made.close()
     made.close()
 
 
-def test_what_is_staged_does_not_depend_on_who_helps(make_guest: Callable[..., Guest], helpers: Helpers) -> None:
+def test_what_is_staged_does_not_depend_on_who_helps(make_guest: Callable[..., Guest], helpers: CopyThreads) -> None:
     """Compared with a guest without helpers, the records are equal byte by byte, and so is every list. Little of the
     guest is mapped at a time, so that extents go while pages of others wait to be copied.
     """
@@ -56,7 +56,7 @@ def test_what_is_staged_does_not_depend_on_who_helps(make_guest: Callable[..., G
 
 
 def test_they_help_where_much_is_dirty_and_sleep_otherwise(make_guest: Callable[..., Guest]) -> None:
-    helpers = Helpers(2)
+    helpers = CopyThreads(2)
     guest = make_guest(capacity=NR_PFNS)
 
     def pause(dirty: int, *, fails: bool = False) -> None:
@@ -85,7 +85,7 @@ def test_they_help_where_much_is_dirty_and_sleep_otherwise(make_guest: Callable[
 
 def test_one_who_is_kept_from_his_processor_is_done_without_for_some_pauses() -> None:
     """If he were waited for, the guest would stand still for him in each pause."""
-    helpers = Helpers(1)
+    helpers = CopyThreads(1)
     who: set[int] = set()
     came, gone = threading.Event(), threading.Event()
     wanted = True  # by us: we take no second part before he has one
@@ -106,9 +106,9 @@ def test_one_who_is_kept_from_his_processor_is_done_without_for_some_pauses() ->
         who.clear()
         came.clear()
         gone.clear()
-        lib.ck_helpers_wake(helpers.handle)
-        lib.ck_helpers_do(helpers.handle, work, ffi.NULL, 2, 1)
-        lib.ck_helpers_rest(helpers.handle)
+        lib.ck_copy_threads_wake(helpers.handle)
+        lib.ck_copy_threads_run(helpers.handle, work, ffi.NULL, 2, 1)
+        lib.ck_copy_threads_sleep(helpers.handle)
         return len(who)
 
     for alone in (1, 2, 4):

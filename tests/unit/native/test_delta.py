@@ -13,29 +13,38 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from checkpointd.native import Bitmap, History, Reduction, address_of, body_size, check_record, expand, library
-from checkpointd.native.memory import reserve
+from checkpointd.native import (
+    Bitmap,
+    DeltaResult,
+    PageCache,
+    address_of,
+    body_size,
+    check_record,
+    decode_delta,
+    library,
+)
+from checkpointd.native.library import reserve
 from checkpointd.util.errors import CheckpointdError
 from tests.support.fakes.hypervisor import PAGE, page_data
 
-WAYS = library.lib.CK_HISTORY_WAYS
+WAYS = library.lib.CK_PAGE_CACHE_WAYS
 NR_PFNS = 100
 HEAD = 16
 
 
 def room_for(sets: int) -> int:
     """The bytes that a history of so many sets takes."""
-    return sets * library.lib.ck_history_size(1)
+    return sets * library.lib.ck_page_cache_size(1)
 
 
 @pytest.fixture
-def history() -> Iterator[History]:
-    history = History(room_for(16))
+def history() -> Iterator[PageCache]:
+    history = PageCache(room_for(16))
     yield history
     history.close()
 
 
-def reduce(history: History, sent: bytes) -> tuple[bytes, Reduction]:
+def reduce(history: PageCache, sent: bytes) -> tuple[bytes, DeltaResult]:
     out = bytearray(body_size(len(sent)))
     result = history.reduce(sent, out)
     return bytes(out[: result.body]), result
@@ -56,10 +65,10 @@ class Held:
             bits.add(pfn)
         return memory, bits
 
-    def expand(self, body: bytes, length: int) -> bytes | str:
+    def decode_delta(self, body: bytes, length: int) -> bytes | str:
         out = bytearray(length)
         over = None if self.overlay is None else (address_of(self.overlay[0]), self.overlay[1])
-        fault = expand(body, out, NR_PFNS, (address_of(self.image), self.populated), over)
+        fault = decode_delta(body, out, NR_PFNS, (address_of(self.image), self.populated), over)
         return bytes(out) if fault is None else fault
 
 
@@ -74,28 +83,28 @@ def with_words(page: bytes, words: dict[int, int]) -> bytes:
     return bytes(changed)
 
 
-def test_a_page_sent_again_travels_as_its_changes(history: History) -> None:
+def test_a_page_sent_again_travels_as_its_changes(history: PageCache) -> None:
     before = {pfn: noise(pfn) for pfn in (3, 4, 90)}
     first, result = reduce(history, page_data(before))
-    assert (result.seen, result.changes, result.octets) == (3, 0, 3 * PAGE)
-    assert Held({}).expand(first, len(page_data(before))) == page_data(before)
+    assert (result.seen, result.changes, result.nbytes) == (3, 0, 3 * PAGE)
+    assert Held({}).decode_delta(first, len(page_data(before))) == page_data(before)
 
     words = {60 * n: n for n in range(8)}  # on eight lines
     after = {3: before[3], 4: with_words(before[4], words), 90: noise(1000)}
     body, result = reduce(history, page_data(after))
     assert (result.seen, result.changes) == (3, 2)
-    assert result.octets == 8 + (8 + 8 * (1 + 8)) + PAGE
-    assert len(body) == HEAD + 3 * 8 + 1 + result.octets
-    assert Held(before).expand(body, len(page_data(after))) == page_data(after)
+    assert result.nbytes == 8 + (8 + 8 * (1 + 8)) + PAGE
+    assert len(body) == HEAD + 3 * 8 + 1 + result.nbytes
+    assert Held(before).decode_delta(body, len(page_data(after))) == page_data(after)
 
 
-def test_an_overlay_goes_before_the_image(history: History) -> None:
+def test_an_overlay_goes_before_the_image(history: PageCache) -> None:
     old, new = noise(1), with_words(noise(1), {5: 5})
     newest = {7: with_words(new, {6: 6})}
     reduce(history, page_data({7: new}))
     body, _ = reduce(history, page_data(newest))
-    assert Held({7: old}, {7: new}).expand(body, len(page_data(newest))) == page_data(newest)
-    wrong = Held({7: new}, {7: old}).expand(body, len(page_data(newest)))
+    assert Held({7: old}, {7: new}).decode_delta(body, len(page_data(newest))) == page_data(newest)
+    wrong = Held({7: new}, {7: old}).decode_delta(body, len(page_data(newest)))
     assert wrong != page_data(newest)  # which the digest shows
 
 
@@ -103,7 +112,7 @@ def test_an_overlay_goes_before_the_image(history: History) -> None:
 @settings(deadline=None)
 def test_what_leaves_comes_back(data: st.DataObject) -> None:
     """Rounds of pages, some of them forgotten in between, through a history that may be too small for them."""
-    history = History(room_for(data.draw(st.sampled_from([1, 2, 16]))))
+    history = PageCache(room_for(data.draw(st.sampled_from([1, 2, 16]))))
     held: dict[int, bytes] = {}
     shared = data.draw(st.integers(0, 3))
     for step in range(data.draw(st.integers(1, 6))):
@@ -117,8 +126,8 @@ def test_what_leaves_comes_back(data: st.DataObject) -> None:
         sent = page_data(pages)
         body, result = reduce(history, sent)
         assert result.seen == len(pages)
-        assert len(body) == HEAD + 8 * len(pages) + (len(pages) + 7) // 8 + result.octets
-        assert Held(held).expand(body, len(sent)) == sent
+        assert len(body) == HEAD + 8 * len(pages) + (len(pages) + 7) // 8 + result.nbytes
+        assert Held(held).decode_delta(body, len(sent)) == sent
         held |= pages
         gone = data.draw(st.sets(st.integers(0, NR_PFNS - 1), max_size=5))
         history.forget(struct.pack(f"<{len(gone)}Q", *gone))
@@ -128,24 +137,24 @@ def test_what_leaves_comes_back(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize("words", [0, 200, 224, 225, 226, 230, 512])
-def test_where_the_changes_are_no_shorter_the_page_travels(history: History, words: int) -> None:
+def test_where_the_changes_are_no_shorter_the_page_travels(history: PageCache, words: int) -> None:
     """The changes of a page may take 2048 bytes: 8 for the lines, one for each of them, 8 for each word."""
     before = noise(1)
     after = with_words(before, dict.fromkeys(range(words), 1))
     reduce(history, page_data({1: before}))
     body, result = reduce(history, page_data({1: after}))
-    octets = 8 + -(-words // 8) + 8 * words
-    assert result.changes == (octets <= 2048)
-    assert result.octets == (octets if octets <= 2048 else PAGE)
-    assert Held({1: before}).expand(body, len(page_data({1: after}))) == page_data({1: after})
+    nbytes = 8 + -(-words // 8) + 8 * words
+    assert result.changes == (nbytes <= 2048)
+    assert result.nbytes == (nbytes if nbytes <= 2048 else PAGE)
+    assert Held({1: before}).decode_delta(body, len(page_data({1: after}))) == page_data({1: after})
     # And the history went along, whichever way it was.
     again = {1: with_words(after, {7: 7})}
     body, result = reduce(history, page_data(again))
     assert result.changes == 1
-    assert Held({1: after}).expand(body, len(page_data(again))) == page_data(again)
+    assert Held({1: after}).decode_delta(body, len(page_data(again))) == page_data(again)
 
 
-def test_what_is_forgotten_travels_whole(history: History) -> None:
+def test_what_is_forgotten_travels_whole(history: PageCache) -> None:
     pages = {pfn: noise(pfn) for pfn in range(10)}
     reduce(history, page_data(pages))
     history.forget(struct.pack("<2Q", 3, 0xF << 60 | 4))  # a type beside the pfn
@@ -155,7 +164,7 @@ def test_what_is_forgotten_travels_whole(history: History) -> None:
 
 
 def test_a_sweep_does_not_drive_out_what_is_written_again_and_again() -> None:
-    history = History(room_for(8))  # 64 pages
+    history = PageCache(room_for(8))  # 64 pages
     hot, page = range(32), noise(0)
     for _ in range(2):
         reduce(history, page_data(dict.fromkeys(hot, page)))
@@ -166,7 +175,7 @@ def test_a_sweep_does_not_drive_out_what_is_written_again_and_again() -> None:
 
 
 def test_a_sample_tells_what_all_would_be() -> None:
-    history = History(room_for(256))
+    history = PageCache(room_for(256))
     pages = {pfn: noise(pfn) for pfn in range(1024)}
     parts = [page_data({pfn: pages[pfn] for pfn in range(at, at + 256)}) for at in range(0, 1024, 256)]
     for part in parts:
@@ -185,27 +194,27 @@ def test_a_sample_tells_so_of_more_pages_than_there_is_room_for() -> None:
     pages = {pfn: noise(pfn % 7) for pfn in range(1024)}
     parts = [page_data({pfn: pages[pfn] for pfn in range(at, at + 256)}) for at in range(0, 1024, 256)]
     for every in (1, 8):
-        history = History(room_for(32))
+        history = PageCache(room_for(32))
         results = [history.reduce(part, every=every) for _ in range(4) for part in parts]
         assert sum(result.seen for result in results) > 0
         assert sum(result.changes for result in results) == 0
         history.close()
 
 
-def test_a_sample_forgets_what_it_does_not_look_at(history: History) -> None:
+def test_a_sample_forgets_what_it_does_not_look_at(history: PageCache) -> None:
     """If it remembered such a page, one that is sent beside the history would be taken for what it was before."""
     before = {pfn: noise(pfn) for pfn in range(64)}
     reduce(history, page_data(before))
     between = {pfn: noise(500 + pfn) for pfn in range(64)}
     history.reduce(page_data(between), every=16)
     body, _ = reduce(history, page_data(before))
-    assert Held(between).expand(body, len(page_data(before))) == page_data(before)
+    assert Held(between).decode_delta(body, len(page_data(before))) == page_data(before)
 
 
 def test_a_history_says_what_it_needs() -> None:
     with pytest.raises(ValueError, match="must be 32840 at least"):
-        History(32839)
-    history = History(room_for(3))
+        PageCache(32839)
+    history = PageCache(room_for(3))
     assert history.capacity == 3 * WAYS
     with pytest.raises(ValueError, match="for the body of a record"):
         history.reduce(page_data({1: noise(1)}), bytearray(100))
@@ -220,51 +229,51 @@ def test_a_history_says_what_it_needs() -> None:
 # ---------------------------------------------------------------- bodies that nobody sane would send
 
 
-def test_what_is_wrong_with_a_body_is_said(history: History) -> None:
+def test_what_is_wrong_with_a_body_is_said(history: PageCache) -> None:
     before = {pfn: noise(pfn) for pfn in (3, 4)}
     reduce(history, page_data(before))
     after = {3: with_words(before[3], {1: 1}), 4: noise(5)}
     body, _ = reduce(history, page_data(after))
     length, held = len(page_data(after)), Held(before)
-    assert held.expand(body, length) == page_data(after)
+    assert held.decode_delta(body, length) == page_data(after)
     bits = HEAD + 16
 
-    def with_octets(at: int, octets: bytes) -> bytes:
-        return body[:at] + octets + body[at + len(octets) :]
+    def with_bytes(at: int, raw: bytes) -> bytes:
+        return body[:at] + raw + body[at + len(raw) :]
 
     cases = {
         "it is too short": body[:15],
-        "its count is zero, or more": with_octets(8, b"\xff\xff\xff\xff"),
-        "its count": with_octets(8, b"\0\0\0\0"),
-        "not of type PAGE_DATA": with_octets(0, b"\2"),
-        "its reserved field": with_octets(12, b"\1"),
-        "its length field": with_octets(4, b"\1"),
-        "pfn word 0 names a pfn beyond": with_octets(16, struct.pack("<Q", NR_PFNS)),
-        "pfn word 1 has a page type": with_octets(24, struct.pack("<Q", 0x5 << 60 | 4)),
-        "as many pages as its page types": with_octets(24, struct.pack("<Q", 0xF << 60 | 4)),
-        "changes of a page that is not held": with_octets(16, struct.pack("<Q", 9)),
+        "its count is zero, or more": with_bytes(8, b"\xff\xff\xff\xff"),
+        "its count": with_bytes(8, b"\0\0\0\0"),
+        "not of type PAGE_DATA": with_bytes(0, b"\2"),
+        "its reserved field": with_bytes(12, b"\1"),
+        "its length field": with_bytes(4, b"\1"),
+        "pfn word 0 names a pfn beyond": with_bytes(16, struct.pack("<Q", NR_PFNS)),
+        "pfn word 1 has a page type": with_bytes(24, struct.pack("<Q", 0x5 << 60 | 4)),
+        "as many pages as its page types": with_bytes(24, struct.pack("<Q", 0xF << 60 | 4)),
+        "changes of a page that is not held": with_bytes(16, struct.pack("<Q", 9)),
         "it does not hold as many": body[:-1],
         "its length": body + b"\0",
     }
     for said, bad in cases.items():
-        found = held.expand(bad, length)
+        found = held.decode_delta(bad, length)
         assert isinstance(found, str), said
         assert said in found
-    assert held.expand(with_octets(bits, b"\3"), length) != page_data(after)
-    assert isinstance(held.expand(body, length - PAGE), str)
+    assert held.decode_delta(with_bytes(bits, b"\3"), length) != page_data(after)
+    assert isinstance(held.decode_delta(body, length - PAGE), str)
 
 
 @contextmanager
-def guarded(octets: bytes) -> Iterator[memoryview]:
+def guarded(raw: bytes) -> Iterator[memoryview]:
     """Put the bytes right before memory that nobody may touch."""
-    pages = -(-len(octets) // PAGE)
+    pages = -(-len(raw) // PAGE)
     mprotect = ctypes.CDLL(None, use_errno=True).mprotect
     mprotect.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
     with mmap.mmap(-1, (pages + 1) * PAGE) as memory:
         guard = address_of(memory) + pages * PAGE
-        memory[pages * PAGE - len(octets) : pages * PAGE] = octets
+        memory[pages * PAGE - len(raw) : pages * PAGE] = raw
         assert mprotect(guard, PAGE, 0) == 0
-        with memoryview(memory) as view, view[pages * PAGE - len(octets) : pages * PAGE] as end:
+        with memoryview(memory) as view, view[pages * PAGE - len(raw) : pages * PAGE] as end:
             yield end
         assert mprotect(guard, PAGE, mmap.PROT_READ) == 0
 
@@ -274,7 +283,7 @@ def guarded(octets: bytes) -> Iterator[memoryview]:
 def test_no_octets_harm_a_standby(data: st.DataObject) -> None:
     """Whatever is damaged: a fault, or a record that passes every check; and nothing beside it is written."""
     rng = random.Random(data.draw(st.integers(0, 1 << 30)))
-    history = History(room_for(16))
+    history = PageCache(room_for(16))
     before = {pfn: rng.randbytes(PAGE) for pfn in range(0, 12, 3)}
     reduce(history, page_data(before))
     after = {pfn: with_words(page, {rng.randrange(512): 1}) for pfn, page in before.items()}
@@ -287,7 +296,7 @@ def test_no_octets_harm_a_standby(data: st.DataObject) -> None:
     out = bytearray(length + 64)
     held = Held(before)
     with memoryview(out) as view, view[:length] as room, guarded(cut) as end:
-        fault = expand(end, room, NR_PFNS, (address_of(held.image), held.populated))
+        fault = decode_delta(end, room, NR_PFNS, (address_of(held.image), held.populated))
     assert out[length:] == bytes(64)
     assert fault is not None or check_record(out[:length], NR_PFNS) is None
 
@@ -295,6 +304,6 @@ def test_no_octets_harm_a_standby(data: st.DataObject) -> None:
 def test_want_of_memory_names_the_option_that_asks_for_it() -> None:
     """The error blames neither the file that a save goes to nor the program."""
     with pytest.raises(CheckpointdError, match="delta-history smaller"):
-        History(1 << 48)  # more than an address space has
+        PageCache(1 << 48)  # more than an address space has
     with pytest.raises(CheckpointdError, match="--arena smaller"):
         reserve(1 << 48, "--arena")

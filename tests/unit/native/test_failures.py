@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from checkpointd import native
-from checkpointd.native import Arena, Bitmap, Outcome
+from checkpointd.native import Arena, Bitmap, CaptureResult
 from tests.support.fakes.hypervisor import BLOCKS, CALLS, EXTENT, NR_PFNS, PAGE, ZERO, Guest, is_empty, staged, text
 
 
@@ -41,11 +41,11 @@ def points(make_guest: Callable[..., Guest], how: str) -> list[tuple[str, int]]:
     return [(call, at + 1) for call, n in guest.passages().items() for at in range(n - before[call])]
 
 
-@pytest.mark.parametrize("how", ["pause", "live_round"])
+@pytest.mark.parametrize("how", ["pause", "precopy"])
 @pytest.mark.parametrize("late", [False, True], ids=["before", "after"])
 def test_a_failure_of_any_call_keeps_every_dirty_bit(make_guest: Callable[..., Guest], how: str, late: bool) -> None:
     where = points(make_guest, how)
-    expected = {"pause": set(CALLS), "live_round": {"harvest", "p2m", "types", "map", "unmap"}}
+    expected = {"pause": set(CALLS), "precopy": {"harvest", "p2m", "types", "map", "unmap"}}
     assert {call for call, _ in where} == expected[how]
     for call, at in where:
         if call == "unmap" and late:
@@ -124,7 +124,7 @@ def test_a_replica_follows_its_guest_through_any_misfortune(make_guest: Callable
         native.drop_pages(address, nr_pfns, populated, guest.arena.gone_pfns)
         guest.carried.clear()
 
-    def step(*, calm: bool) -> Outcome:
+    def step(*, calm: bool) -> CaptureResult:
         nonlocal cursor
         if not calm and dice.random() < 0.4:
             call = dice.choice([c for c in CALLS if c != "resume"])
@@ -132,10 +132,10 @@ def test_a_replica_follows_its_guest_through_any_misfortune(make_guest: Callable
             guest.fail(call, dice.randrange(1, 4), late=late, error=dice.choice([5, errno.EAGAIN]))
             if call in ("harvest", "p2m") and late:
                 guest.fail(call, 1, late=True)  # not -EAGAIN, which would promise that nothing changed
-        outcome = guest.pause() if calm or dice.random() < 0.6 else guest.live_round(cursor)
+        outcome = guest.pause() if calm or dice.random() < 0.6 else guest.precopy(cursor)
         guest.heal()
         if outcome.status == native.TOO_MANY:
-            outcome = guest.live_round(cursor)
+            outcome = guest.precopy(cursor)
         if outcome.status != 0:
             assert is_empty(guest.arena)
             return outcome

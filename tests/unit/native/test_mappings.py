@@ -163,7 +163,7 @@ def test_refresh_raises_what_went_wrong(guest: Guest) -> None:
     guest.fail("p2m", error=errno.EHOSTDOWN)
     with pytest.raises(HostLostError):
         guest.mappings.refresh()
-    assert guest.live_round().dirty == NR_PFNS  # nothing is known about what changed
+    assert guest.precopy().dirty == NR_PFNS  # nothing is known about what changed
 
 
 def test_a_table_of_another_version_is_refused(guest: Guest) -> None:

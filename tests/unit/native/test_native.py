@@ -115,15 +115,15 @@ def test_a_seed_of_another_length_is_refused() -> None:
 # Kernels.
 
 
-@pytest.fixture(params=library.kernels())
+@pytest.fixture(params=library.simd_implementations())
 def kernel(request: pytest.FixtureRequest) -> Iterator[str]:
     """Run the test with each kernel in turn."""
     name = str(request.param)
-    if not library.lib.ck_kernel_runs(library.kernels()[name]):
+    if not library.lib.ck_simd_supported(library.simd_implementations()[name]):
         pytest.skip(f"this CPU does not run {name}")
-    library.choose_kernel(name)
+    library.select_simd(name)
     yield name
-    library.choose_kernel(native.kernel())
+    library.select_simd(native.simd_name())
 
 
 @given(
@@ -136,12 +136,12 @@ def test_kernels_agree_at_every_length_and_alignment(offset: int, length: int, s
     data = memoryview(random.Random(seed).randbytes(offset + length))[offset:]
     answers = set()
     try:
-        for name, index in library.kernels().items():
-            if library.lib.ck_kernel_runs(index):
-                library.choose_kernel(name)
+        for name, index in library.simd_implementations().items():
+            if library.lib.ck_simd_supported(index):
+                library.select_simd(name)
                 answers.add(key.digest(data))
     finally:
-        library.choose_kernel(native.kernel())
+        library.select_simd(native.simd_name())
     assert len(answers) == 1
 
 
@@ -167,8 +167,8 @@ def test_the_self_test_passes_and_can_fail(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def import_with_kernel(demanded: str) -> subprocess.CompletedProcess[str]:
-    program = "from checkpointd import native; print(native.kernel())"
-    environment = {library.KERNEL_ENVIRONMENT: demanded, "PYTHONPATH": str(ROOT)}
+    program = "from checkpointd import native; print(native.simd_name())"
+    environment = {library.SIMD_ENVIRONMENT: demanded, "PYTHONPATH": str(ROOT)}
     return subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False)
 
 
@@ -179,13 +179,13 @@ def test_a_kernel_is_demanded_by_the_environment() -> None:
 def test_a_kernel_that_cannot_be_had_is_refused() -> None:
     result = import_with_kernel("avx1024")
     assert result.returncode != 0
-    assert "NativeError: CHECKPOINTD_KERNEL=avx1024: there is none of that name" in result.stderr
+    assert "NativeError: CHECKPOINTD_SIMD=avx1024: there is none of that name" in result.stderr
 
 
 def test_without_a_demand_the_best_is_taken() -> None:
-    running = [n for n, i in library.kernels().items() if library.lib.ck_kernel_runs(i)]
-    assert library.choose_kernel(None) == running[-1]
-    library.choose_kernel(native.kernel())
+    running = [n for n, i in library.simd_implementations().items() if library.lib.ck_simd_supported(i)]
+    assert library.select_simd(None) == running[-1]
+    library.select_simd(native.simd_name())
 
 
 # The build.
@@ -195,12 +195,12 @@ def test_a_stale_module_is_noticed(tmp_path: Path) -> None:
     compiled = library.ffi.string(library.lib.CK_SOURCE_HASH).decode()
     copy = tmp_path / "csrc"
     shutil.copytree(CSRC, copy)
-    native.refuse_stale("checkpointd._native", compiled, copy)
+    native.check_up_to_date("checkpointd._native", compiled, copy)
     with (copy / "bitmap.c").open("a") as source:
         source.write("/* changed */\n")
     with pytest.raises(NativeError, match=r"checkpointd\._native .*install checkpointd again"):
-        native.refuse_stale("checkpointd._native", compiled, copy)
-    native.refuse_stale("checkpointd._native", compiled, tmp_path)  # no sources: nothing to compare
+        native.check_up_to_date("checkpointd._native", compiled, copy)
+    native.check_up_to_date("checkpointd._native", compiled, tmp_path)  # no sources: nothing to compare
 
 
 def test_our_c_compiles_without_a_warning(tmp_path: Path) -> None:

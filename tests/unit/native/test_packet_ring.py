@@ -31,24 +31,24 @@ class Ring:
     """The writer, the reader and the engine of one ring."""
 
     def __init__(self, limit: int) -> None:
-        self.state: Any = ffi.new("struct ck_hold_state *")
-        lib.ck_hold_begin(self.state, limit)
-        out = ffi.new("struct ck_hold **")
-        assert lib.ck_hold_new(self.state, MOST, out) == 0
-        self.ring = ffi.gc(out[0], lib.ck_hold_free)
+        self.state: Any = ffi.new("struct ck_packet_ring_state *")
+        lib.ck_packet_ring_init_state(self.state, limit)
+        out = ffi.new("struct ck_packet_ring **")
+        assert lib.ck_packet_ring_new(self.state, MOST, out) == 0
+        self.ring = ffi.gc(out[0], lib.ck_packet_ring_free)
 
     def put(self, data: bytes, source: int = 0) -> bool:
-        ffi.memmove(lib.ck_hold_room(self.ring), data, len(data))
-        return lib.ck_hold_put(self.ring, len(data), source)
+        ffi.memmove(lib.ck_packet_ring_reserve(self.ring), data, len(data))
+        return lib.ck_packet_ring_put(self.ring, len(data), source)
 
     def look(self) -> bytes | None:
-        frame = lib.ck_hold_next(self.ring)
+        frame = lib.ck_packet_ring_peek(self.ring)
         return bytes(ffi.buffer(frame.data, frame.bytes)) if frame else None
 
     def take(self) -> bytes | None:
         found = self.look()
         if found is not None:
-            lib.ck_hold_taken(self.ring, True)
+            lib.ck_packet_ring_pop(self.ring, True)
         return found
 
     def all(self) -> list[bytes]:
@@ -56,7 +56,7 @@ class Ring:
 
     def waits(self) -> bool:
         """Whether a frame of an open epoch has told of itself since the last call."""
-        fd = lib.ck_hold_waits(self.ring)
+        fd = lib.ck_packet_ring_pending_fd(self.ring)
         ready = bool(select.select([fd], [], [], 0)[0])
         if ready:
             os.read(fd, 8)
@@ -105,16 +105,16 @@ def test_a_ring_does_what_a_list_would(limit: int, steps: list[tuple[str, int]])
                     left += free is not None
                     assert ring.take() == free
             case "release":
-                lib.ck_hold_release(ring.state, max(0, epoch + value))
+                lib.ck_packet_ring_release(ring.state, max(0, epoch + value))
                 released = max(released, min(epoch - 1, epoch + value))
             case "close":
-                assert lib.ck_hold_close(ring.state) == epoch
+                assert lib.ck_packet_ring_close_epoch(ring.state) == epoch
                 shut, epoch = True, epoch + 1
             case "shut":
-                lib.ck_hold_shut(ring.state)
+                lib.ck_packet_ring_plug(ring.state)
                 shut = True
             case "open":
-                lib.ck_hold_open(ring.state)
+                lib.ck_packet_ring_unplug(ring.state)
                 shut, released, epoch = False, epoch, epoch + 1
         assert ring.state.held_frames == len(listed)
         assert ring.state.held_bytes == sum(noted(len(frame)) for _, frame in listed) <= limit
@@ -124,14 +124,14 @@ def test_a_ring_does_what_a_list_would(limit: int, steps: list[tuple[str, int]])
 
 def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(make_ring: Callable[..., Ring]) -> None:
     ring = make_ring()
-    lib.ck_hold_shut(ring.state)
+    lib.ck_packet_ring_plug(ring.state)
     for epoch in range(1, 11):
         for i in range(epoch):
             ring.put(f"{epoch} {i}".encode())
-        assert lib.ck_hold_close(ring.state) == epoch
+        assert lib.ck_packet_ring_close_epoch(ring.state) == epoch
     assert ring.take() is None
     for first, last in ((1, 1), (2, 5), (6, 6), (7, 10)):
-        lib.ck_hold_release(ring.state, last)
+        lib.ck_packet_ring_release(ring.state, last)
         assert ring.all() == [f"{epoch} {i}".encode() for epoch in range(first, last + 1) for i in range(epoch)]
 
 
@@ -139,20 +139,20 @@ def test_the_first_frame_of_each_epoch_tells_that_output_waits(make_ring: Callab
     ring = make_ring()
     ring.put(b"leaves at once")
     assert not ring.waits()
-    lib.ck_hold_shut(ring.state)
+    lib.ck_packet_ring_plug(ring.state)
     for _ in range(3):
         ring.put(b"first")
         assert ring.waits()
         ring.put(b"second")
         assert not ring.waits()
-        lib.ck_hold_close(ring.state)
+        lib.ck_packet_ring_close_epoch(ring.state)
 
 
 def test_an_empty_ring_starts_over_so_that_little_memory_is_used(make_ring: Callable[..., Ring]) -> None:
     ring = make_ring(1 << 30)
     places = set()
     for _ in range(100):
-        places.add(lib.ck_hold_room(ring.ring))
+        places.add(lib.ck_packet_ring_reserve(ring.ring))
         ring.put(b"frame")
         assert ring.all() == [b"frame"]
     assert len(places) == 1

@@ -138,7 +138,7 @@ def test_bits_beyond_the_guest_are_not_pages(guest: Guest) -> None:
 
 def test_final_harvest_brings_what_the_hypervisor_holds_writable(guest: Guest) -> None:
     guest.lib.fake_hold(guest.handle, 12)
-    assert guest.live_round().dirty == 0  # CLEAN must not be FINAL
+    assert guest.precopy().dirty == 0  # CLEAN must not be FINAL
     assert guest.pause().dirty == 1
 
 
@@ -258,7 +258,7 @@ def test_a_carried_epoch_is_never_staged_over(guest: Guest) -> None:
     guest.pause()
     guest.write(2, text(2))
     guest.journal()
-    for stage in (guest.pause, guest.live_round):
+    for stage in (guest.pause, guest.precopy):
         with pytest.raises(NativeError, match="acknowledged"):
             stage()
     assert guest.journal() == ""

@@ -17,7 +17,7 @@ def test_rounds_go_on_from_the_cursor_until_nothing_is_left(make_guest: Callable
     replica: dict[int, bytes] = {}
     cursor, rounds, left = 1000, 0, NR_PFNS
     while left:
-        outcome = guest.live_round(cursor)
+        outcome = guest.precopy(cursor)
         assert outcome.status == 0
         assert (outcome.closed, outcome.pause_ns) == ((), 0)
         assert outcome.dirty == left
@@ -37,11 +37,11 @@ def test_a_round_begins_at_its_cursor_and_goes_round(make_guest: Callable[..., G
     guest = make_guest(capacity=3)
     for pfn in (1, 2, 700, 701):
         guest.write(pfn, text(pfn))
-    outcome = guest.live_round(700)
+    outcome = guest.precopy(700)
     assert list(staged(guest.arena)) == [700, 701, 1]
     assert (outcome.cursor, outcome.remaining) == (2, 1)
     guest.carried.clear()
-    assert guest.live_round(outcome.cursor).pages == 1
+    assert guest.precopy(outcome.cursor).pages == 1
     assert list(staged(guest.arena)) == [2]
 
 
@@ -51,7 +51,7 @@ def test_a_round_of_gone_pages_stops_when_their_list_is_full(make_guest: Callabl
         guest.lib.fake_hole(guest.handle, pfn)
     gone: list[int] = []
     for left in (5, 2, 0):
-        assert guest.live_round().remaining == left
+        assert guest.precopy().remaining == left
         gone += words_of(guest.arena.gone_pfns)
         guest.carried.clear()
     assert gone == [XTAB << 60 | pfn for pfn in range(100, 108)]
@@ -63,7 +63,7 @@ def test_pages_that_the_other_side_has_are_left_out(guest: Guest) -> None:
     known = bytearray(16 * NR_PFNS)
     known[160:176] = KEY.digest(text(10))
     known[176:192] = KEY.digest(text(11, 1))  # it has another version of this one
-    outcome = guest.live_round(key=KEY, known=known)
+    outcome = guest.precopy(key=KEY, known=known)
     assert (outcome.known, outcome.pages, outcome.remaining) == (1, 2, 0)
     assert staged(guest.arena) == {11: text(11), 12: text(12)}
     guest.carried.clear()
@@ -71,11 +71,11 @@ def test_pages_that_the_other_side_has_are_left_out(guest: Guest) -> None:
     guest.pause()
     assert staged(guest.arena) == {10: text(10, 2)}
     with pytest.raises((TypeError, BufferError)):
-        guest.live_round(key=KEY, known=bytes(known))  # read-only: it could not be forgotten
+        guest.precopy(key=KEY, known=bytes(known))  # read-only: it could not be forgotten
     with pytest.raises(ValueError, match="bytes of digests"):
-        guest.live_round(key=KEY, known=known[:-1])
+        guest.precopy(key=KEY, known=known[:-1])
     with pytest.raises(ValueError, match="key"):
-        guest.live_round(known=known)
+        guest.precopy(known=known)
 
 
 def test_a_round_that_finds_everything_known_comes_to_an_end(make_guest: Callable[..., Guest]) -> None:
@@ -84,12 +84,12 @@ def test_a_round_that_finds_everything_known_comes_to_an_end(make_guest: Callabl
     for pfn in range(NR_PFNS):
         guest.write(pfn, text(pfn))
     known = bytearray(b"".join(KEY.digest(text(pfn)) for pfn in range(NR_PFNS)))
-    first = guest.live_round(key=KEY, known=known, looks=100)
+    first = guest.precopy(key=KEY, known=known, looks=100)
     assert first.known + first.remaining == NR_PFNS
     assert first.cursor == first.known < 2 * 1024  # one call of types() more, at most
     assert first.remaining > 0
     guest.carried.clear()
-    rest = guest.live_round(first.cursor, key=KEY, known=known)
+    rest = guest.precopy(first.cursor, key=KEY, known=known)
     assert (rest.known, rest.remaining) == (first.remaining, 0)
 
 
@@ -101,11 +101,11 @@ def test_a_known_page_that_changes_there_and_back_is_sent_both_times(guest: Gues
         guest.lib.fake_hole(guest.handle, 10)
     else:
         guest.write(10, text(10, 1) if between == "data" else ZERO)
-    assert guest.live_round(key=KEY, known=known).known == 0
+    assert guest.precopy(key=KEY, known=known).known == 0
     guest.carried.clear()
     guest.lib.fake_swap(guest.handle, 10)
     guest.write(10, text(10))
-    assert guest.live_round(key=KEY, known=known).known == 0
+    assert guest.precopy(key=KEY, known=known).known == 0
     assert staged(guest.arena) == {10: text(10)}
 
 
@@ -117,14 +117,14 @@ def test_a_frame_that_changes_under_a_round_waits_for_the_next(guest: Guest, cha
     for pfn in (5, 6, 700):
         guest.write(pfn, text(pfn))
     guest.lib.fake_after_types(guest.handle, 6 if change == "swap" else -1, 6 if change == "hole" else -1)
-    outcome = guest.live_round()
+    outcome = guest.precopy()
     assert outcome.status == 0
     assert staged(guest.arena) == {}
     assert (set(guest.pending), set(guest.carried)) == ({5, 6, 700}, set())
     assert (outcome.cursor, outcome.remaining) == (5, 3)
     if change == "swap":
         guest.write(6, text(6, 1))
-    assert guest.live_round(outcome.cursor).status == 0
+    assert guest.precopy(outcome.cursor).status == 0
     there = {5: text(5), 700: text(700)}
     assert staged(guest.arena) == there | ({6: text(6, 1)} if change == "swap" else {})
 
@@ -137,6 +137,6 @@ def test_a_frame_that_changes_before_its_extent_is_reached_waits_too(guest: Gues
     for pfn in (5, 700, 701):
         guest.write(pfn, text(pfn))
     guest.lib.fake_after_types(guest.handle, 701 if change == "swap" else -1, 701 if change == "hole" else -1)
-    assert guest.live_round().status == 0
+    assert guest.precopy().status == 0
     assert staged(guest.arena) == {5: text(5)}
     assert (set(guest.pending), set(guest.carried)) == ({700, 701}, {5})

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.native.library import lib
-from checkpointd.native.write_log import REGION_BYTES, Recorder, RecordsLostError, Synced, format_memory
+from checkpointd.native.write_log import REGION_BYTES, Synced, WriteLog, WriteLogOverflowError, format_memory
 from checkpointd.util.errors import NativeError
 from tests.support import ROOT
 from tests.support.fakes.disks import Writer, records
@@ -31,14 +31,14 @@ class Mortal(Writer):
 
     def succeed(self) -> None:
         """Become the next writer."""
-        lib.ck_recorder_succeed(self._recorder)
+        lib.ck_write_log_replace_writer(self._recorder)
 
 
 @pytest.fixture
-def sides() -> Iterator[tuple[Mortal, Recorder, int]]:
+def sides() -> Iterator[tuple[Mortal, WriteLog, int]]:
     fd, wanted = os.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
     format_memory(fd, DISKS, RING)
-    writer, engine = Mortal(fd, wanted), Recorder(fd)
+    writer, engine = Mortal(fd, wanted), WriteLog(fd)
     engine.begin()
     yield writer, engine, wanted
     engine.close()
@@ -46,7 +46,7 @@ def sides() -> Iterator[tuple[Mortal, Recorder, int]]:
     os.close(wanted)
 
 
-def test_a_write_belongs_to_the_epoch_that_is_open(sides: tuple[Mortal, Recorder, int]) -> None:
+def test_a_write_belongs_to_the_epoch_that_is_open(sides: tuple[Mortal, WriteLog, int]) -> None:
     writer, engine, _ = sides
     writer.write(0, 4096, b"one" * 512)
     first = engine.close_epoch()
@@ -57,14 +57,14 @@ def test_a_write_belongs_to_the_epoch_that_is_open(sides: tuple[Mortal, Recorder
     assert records(engine.take(engine.close_epoch())[0]) == [(1, 0, 8192)]
 
 
-def test_only_the_last_write_to_a_block_is_kept_of_an_epoch(sides: tuple[Mortal, Recorder, int]) -> None:
+def test_only_the_last_write_to_a_block_is_kept_of_an_epoch(sides: tuple[Mortal, WriteLog, int]) -> None:
     writer, engine, _ = sides
     for turn in range(1000):
         writer.write(0, 0, turn.to_bytes(2, "little") * 2048)
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, (999).to_bytes(2, "little") * 2048)]
 
 
-def test_writes_that_overlap_keep_their_order(sides: tuple[Mortal, Recorder, int]) -> None:
+def test_writes_that_overlap_keep_their_order(sides: tuple[Mortal, WriteLog, int]) -> None:
     writer, engine, _ = sides
     written = [(0, 0, b"a" * 4096), (0, 0, b"b" * 8192), (0, 0, b"c" * 4096)]
     for write in written:
@@ -73,7 +73,7 @@ def test_writes_that_overlap_keep_their_order(sides: tuple[Mortal, Recorder, int
 
 
 def test_a_full_ring_asks_for_an_epoch_and_then_loses_records_but_no_region(
-    sides: tuple[Mortal, Recorder, int],
+    sides: tuple[Mortal, WriteLog, int],
 ) -> None:
     writer, engine, wanted = sides
     before = engine.close_epoch()
@@ -83,7 +83,7 @@ def test_a_full_ring_asks_for_an_epoch_and_then_loses_records_but_no_region(
         writer.write(0, at, b"x" * (512 << 10))
     assert os.eventfd_read(wanted) == 1
     assert engine.lost
-    with pytest.raises(RecordsLostError):
+    with pytest.raises(WriteLogOverflowError):
         engine.take(engine.close_epoch())
     assert engine.written_after(0, before) == list(range(8))
     assert engine.written_after(1, before) == []
@@ -92,7 +92,7 @@ def test_a_full_ring_asks_for_an_epoch_and_then_loses_records_but_no_region(
     assert records(engine.take(engine.close_epoch())[0]) == [(1, 2 << 20, b"y" * 512)]
 
 
-def test_a_new_beginning_within_an_epoch_loses_nothing_that_comes_after_it(sides: tuple[Mortal, Recorder, int]) -> None:
+def test_a_new_beginning_within_an_epoch_loses_nothing_that_comes_after_it(sides: tuple[Mortal, WriteLog, int]) -> None:
     writer, engine, wanted = sides
     for _ in range(2):
         for at in range(0, 3 << 19, 512 << 10):
@@ -103,7 +103,7 @@ def test_a_new_beginning_within_an_epoch_loses_nothing_that_comes_after_it(sides
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"y" * (512 << 10))]
 
 
-def test_a_writer_that_died_in_the_midst_of_a_write_is_followed_by_another(sides: tuple[Mortal, Recorder, int]) -> None:
+def test_a_writer_that_died_in_the_midst_of_a_write_is_followed_by_another(sides: tuple[Mortal, WriteLog, int]) -> None:
     writer, engine, _ = sides
     writer.write(0, 0, b"a" * 4096)
     writer.die_busy()
@@ -115,7 +115,7 @@ def test_a_writer_that_died_in_the_midst_of_a_write_is_followed_by_another(sides
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"b" * 4096)]
 
 
-def test_records_go_round_the_ring(sides: tuple[Mortal, Recorder, int]) -> None:
+def test_records_go_round_the_ring(sides: tuple[Mortal, WriteLog, int]) -> None:
     writer, engine, _ = sides
     for turn in range(100):
         written = [(turn % 2, each * 4096, bytes([turn]) * (each * 1000 + 1)) for each in range(30)]
@@ -127,7 +127,7 @@ def test_records_go_round_the_ring(sides: tuple[Mortal, Recorder, int]) -> None:
     assert not engine.lost
 
 
-def test_what_the_standby_has_is_there_for_the_next_engine(sides: tuple[Mortal, Recorder, int]) -> None:
+def test_what_the_standby_has_is_there_for_the_next_engine(sides: tuple[Mortal, WriteLog, int]) -> None:
     _, engine, _ = sides
     assert engine.synced is None
     assert engine.written_after(1, 0) == [0, 1, 2]

@@ -8,13 +8,15 @@ from pathlib import Path
 import pytest
 
 from checkpointd.net import state
-from checkpointd.net.state import Link, Note
+from checkpointd.net.state import OutputState, PluggedInterface
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify
 
 
-def a_note() -> Note:
-    return Note(identify(), "8a5e", "wéb", 4, may_open=False, links={"vif4.0": Link(7, clsact_ours=True)})
+def a_note() -> OutputState:
+    return OutputState(
+        identify(), "8a5e", "wéb", 4, may_open=False, links={"vif4.0": PluggedInterface(7, clsact_ours=True)}
+    )
 
 
 def test_a_note_is_read_as_it_was_written(tmp_path: Path) -> None:

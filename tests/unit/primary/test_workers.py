@@ -201,13 +201,13 @@ class Bench:
         self.reports: queue.Queue[Shipped | ShipFailed | Known] = queue.Queue()
         self.fatal: queue.Queue[BaseException] = queue.Queue()
         self.session = Session(7, 1, DigestKey(bytes(32)))
-        self.staged = self.octets = 0
+        self.staged = self.nbytes = 0
         self.shipper = Shipper(self.link, self.reports.put, self.fatal.put, self._count)  # type: ignore[arg-type] # a fake
         self.shipper.start()
 
-    def _count(self, staged: int, octets: int) -> None:
+    def _count(self, staged: int, nbytes: int) -> None:
         self.staged += staged
-        self.octets += octets
+        self.nbytes += nbytes
 
     def known(self) -> mmap.mmap:
         report = self.reports.get(timeout=PATIENCE)
@@ -242,7 +242,7 @@ def test_a_part_goes_out_in_order_and_ends_with_its_sum(bench: Bench) -> None:
     ]
     assert PartEnd.unpack(*bench.link.sent[-1]) == PartEnd(2, True, 40)
     assert all(bench.session.key.digest(payload) == header.digest for header, payload in bench.link.sent)
-    assert bench.octets == 40 + 16
+    assert bench.nbytes == 40 + 16
 
 
 def test_only_what_is_missing_is_shipped_again(bench: Bench) -> None:
@@ -506,7 +506,7 @@ def test_a_reduced_part_counts_as_what_it_stands_for(bench: Bench, reducing: Red
     ]
     assert PartEnd.unpack(*bench.link.sent[-1]) == PartEnd(2, True, 880)
     assert all(bench.session.key.digest(payload) == header.digest for header, payload in bench.link.sent)
-    assert (bench.staged, bench.octets) == (880 + 16, 120 + 16)
+    assert (bench.staged, bench.nbytes) == (880 + 16, 120 + 16)
     assert reducing.told == ["begin", "reduce", "reduce", "sent"]
 
 

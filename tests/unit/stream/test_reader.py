@@ -37,13 +37,13 @@ def read(data: bytes) -> list[Event]:
 @pytest.mark.parametrize("name", SAMPLES)
 def test_every_header_and_record_is_found_where_it_is(name: str) -> None:
     offset = 0
-    for event, (label, octets) in zip(read(fuzz.join(SAMPLES[name])), SAMPLES[name], strict=True):
+    for event, (label, raw) in zip(read(fuzz.join(SAMPLES[name])), SAMPLES[name], strict=True):
         position = event.position
         assert position.offset == offset
         assert label.split()[-1] == position.name.split()[-1]
         assert label.startswith("libxl") == (position.layer is Layer.LIBXL)
-        assert b"".join(bytes(part) for part in writer.encode(event.content)) == octets
-        offset += len(octets)
+        assert b"".join(bytes(part) for part in writer.encode(event.content)) == raw
+        offset += len(raw)
 
 
 @pytest.mark.parametrize("name", SAMPLES)
@@ -191,7 +191,7 @@ def test_no_more_than_one_record_is_held() -> None:
     assert peak_of(reader, record * 10) < 3 * len(body)
 
 
-def seconds_octet_by_octet(size: int) -> float:
+def seconds_byte_by_byte(size: int) -> float:
     reader = Reader()
     record = writer.record(RecordType.HVM_CONTEXT, bytes(size))
     list(reader.feed(HVM))
@@ -203,7 +203,7 @@ def seconds_octet_by_octet(size: int) -> float:
 
 def test_octet_by_octet_stays_linear() -> None:
     # Eight times the bytes: eight times the time if linear, 64 times if each byte copied all.
-    assert seconds_octet_by_octet(1 << 19) < 24 * seconds_octet_by_octet(1 << 16)
+    assert seconds_byte_by_byte(1 << 19) < 24 * seconds_byte_by_byte(1 << 16)
 
 
 # -- fuzzing ---------------------------------------------------------------------------------------

@@ -33,8 +33,8 @@ U8, U32, U64 = (st.integers(0, (1 << bits) - 1) for bits in (8, 32, 64))
 
 
 def test_headers_are_those_of_xen() -> None:
-    octets = writer.headers(DomainType.HVM, version=3, xen=(4, 17))
-    assert octets == bytes.fromhex(
+    raw = writer.headers(DomainType.HVM, version=3, xen=(4, 17))
+    assert raw == bytes.fromhex(
         "ffffffffffffffff 58454e46 00000003 0000 0000 0000000002000000 0c00 0000 04000000 11000000"
     )
 
@@ -47,7 +47,7 @@ def test_libxl_and_xl_headers_are_those_of_xen() -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "octets"),
+    ("body", "raw"),
     [
         (bodies.PvInfo(8, 4), "0804000000000000"),
         (bodies.TscInfo(1, 2, 3, 4), "01000000 02000000 0300000000000000 04000000 00000000"),
@@ -58,8 +58,8 @@ def test_libxl_and_xl_headers_are_those_of_xen() -> None:
         (Emulator(2, 0, b"x"), "02000000 00000000 78"),
     ],
 )
-def test_bodies_have_the_layout_of_the_spec(body: bodies.Body, octets: str) -> None:
-    assert body.pack() == bytes.fromhex(octets)
+def test_bodies_have_the_layout_of_the_spec(body: bodies.Body, raw: str) -> None:
+    assert body.pack() == bytes.fromhex(raw)
 
 
 def test_records_are_padded_to_eight_octets() -> None:
@@ -88,8 +88,8 @@ def page_data(draw: st.DrawFn) -> bodies.PageData:
         )
     )
     data = sum(word >> 60 in TYPES_WITH_DATA for word in words)
-    octets = draw(st.binary(min_size=1, max_size=3)) * (12 * PAGE_SIZE)
-    return bodies.PageData(memoryview(struct.pack(f"<{len(words)}Q", *words)), memoryview(octets[: data * PAGE_SIZE]))
+    raw = draw(st.binary(min_size=1, max_size=3)) * (12 * PAGE_SIZE)
+    return bodies.PageData(memoryview(struct.pack(f"<{len(words)}Q", *words)), memoryview(raw[: data * PAGE_SIZE]))
 
 
 opaque = st.builds(bodies.Opaque, st.binary(max_size=100))

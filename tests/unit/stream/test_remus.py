@@ -9,7 +9,7 @@ import pytest
 from checkpointd.stream import bodies
 from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.stream.reader import Reader, Record
-from checkpointd.stream.records import PAGE_SIZE, Layer, Octets, RecordType
+from checkpointd.stream.records import PAGE_SIZE, BytesLike, Layer, RecordType
 from checkpointd.stream.remus import RemusStream, seal
 from checkpointd.stream.verify import Shape, verify
 from checkpointd.stream.writer import record
@@ -36,15 +36,15 @@ class Output:
         self.pieces: list[bytes] = []
         self.stream = RemusStream(self.write)
 
-    def write(self, octets: Octets) -> None:
-        self.pieces.append(bytes(octets))
+    def write(self, raw: BytesLike) -> None:
+        self.pieces.append(bytes(raw))
 
     @property
-    def octets(self) -> bytes:
+    def raw(self) -> bytes:
         return b"".join(self.pieces)
 
     def records(self) -> list[Record]:
-        events = list(Reader().feed(self.octets))
+        events = list(Reader().feed(self.raw))
         return [event.content for event in events if isinstance(event.content, Record)]
 
 
@@ -70,7 +70,7 @@ def test_epochs_are_framed_as_libxl_reads_them(out: Output) -> None:
     for number in (1, 2, 3):
         out.stream.pages(fuzz.pages(0, 1, seed=number)[1])
         end_epoch(out, number)
-    report = verify([out.octets])
+    report = verify([out.raw])
     assert report.ok, report.findings
     assert report.formats == [Layer.XL, Layer.LIBXL, Layer.LIBXC]
     assert (report.shape, report.whole_epochs, report.notes) == (Shape.CHECKPOINTED, 3, 0)
@@ -79,7 +79,7 @@ def test_epochs_are_framed_as_libxl_reads_them(out: Output) -> None:
 def test_an_image_is_plain_and_closed(out: Output) -> None:
     out.stream.pages(fuzz.pages(0, 1)[1])
     out.stream.end(tail(1), devices(1))
-    report = verify([out.octets])
+    report = verify([out.raw])
     assert report.ok, report.findings
     assert (report.shape, report.closed, report.notes) == (Shape.PLAIN, True, 0)
 
@@ -89,7 +89,7 @@ def test_the_record_that_makes_an_epoch_whole_leaves_alone(out: Output) -> None:
     out.stream.pages(fuzz.pages(0)[1])
     end_epoch(out, 1)
     assert out.pieces[-2:] == [tail(1) + record(RecordType.CHECKPOINT) + devices(1), record(LibxlType.CHECKPOINT_END)]
-    assert seal(devices(1)) == out.octets[-len(seal(devices(1))) :]
+    assert seal(devices(1)) == out.raw[-len(seal(devices(1))) :]
 
 
 @pytest.mark.parametrize("count", [0, 1, 255, 256, 257, 1025])
@@ -112,11 +112,11 @@ def test_pages_that_have_gone_carry_no_data(out: Output, count: int) -> None:
 
 
 def test_words_may_come_as_any_octets(out: Output) -> None:
-    before = len(out.octets)
+    before = len(out.raw)
     out.stream.zero(memoryview(words(1, 2)).cast("Q"))
-    first = out.octets[before:]
+    first = out.raw[before:]
     out.stream.zero(bytearray(words(1, 2)))
-    assert out.octets[before + len(first) :] == first
+    assert out.raw[before + len(first) :] == first
 
 
 @pytest.mark.parametrize(
@@ -128,23 +128,23 @@ def test_words_may_come_as_any_octets(out: Output) -> None:
     ],
 )
 def test_what_is_no_batch_of_pages_is_refused(out: Output, page_data: bytes) -> None:
-    before = out.octets
+    before = out.raw
     with pytest.raises(StreamError, match="PAGE_DATA"):
         out.stream.pages(page_data)
-    assert out.octets == before
+    assert out.raw == before
 
 
 @pytest.mark.parametrize("kind", [RecordType.END, RecordType.CHECKPOINT, 1 << 31])
 def test_what_would_spoil_an_epoch_is_refused_in_its_tail(out: Output, kind: int) -> None:
-    before = out.octets
+    before = out.raw
     for end in (out.stream.tail, out.stream.end):
         with pytest.raises(StreamError, match="no place in the tail"):
             end(tail(1) + record(kind))
-    assert out.octets == before
+    assert out.raw == before
 
 
 def test_static_records_without_their_end_are_refused() -> None:
     output = Output()
     with pytest.raises(StreamError, match="STATIC_DATA_END"):
         output.stream.begin(CONFIG, STATIC[:-8])
-    assert output.octets == b""
+    assert output.raw == b""

@@ -42,7 +42,7 @@ def test_samples_are_faultless(name: str) -> None:
     report = judge(SAMPLES[name])
     assert report.ok
     assert not report.findings
-    assert report.octets == len(fuzz.join(SAMPLES[name]))
+    assert report.nbytes == len(fuzz.join(SAMPLES[name]))
 
 
 @pytest.mark.parametrize(
@@ -82,13 +82,13 @@ def test_a_checkpointed_stream_may_stop_behind_each_whole_epoch_and_only_there(n
 def test_a_stream_cut_anywhere_within_an_item_is_found_with_its_octet(name: str) -> None:
     parts = SAMPLES[name]
     offset = 0
-    for label, octets in parts:
-        for missing in {1, len(octets) // 2, len(octets) - 1} - {0}:
-            report = verify([fuzz.join(parts)[: offset + len(octets) - missing]])
+    for label, raw in parts:
+        for missing in {1, len(raw) // 2, len(raw) - 1} - {0}:
+            report = verify([fuzz.join(parts)[: offset + len(raw) - missing]])
             finding = report.findings[-1]
             assert finding.position.offset == offset, label
-            assert f"ends at byte {offset + len(octets) - missing}," in finding.what
-        offset += len(octets)
+            assert f"ends at byte {offset + len(raw) - missing}," in finding.what
+        offset += len(raw)
 
 
 # -- one thing wrong -------------------------------------------------------------------------------
@@ -107,13 +107,13 @@ def without(name: str, label: str) -> Parts:
     return edit(name, label, lambda _: None)
 
 
-def body(name: str, label: str, octets: bytes) -> Parts:
+def body(name: str, label: str, raw: bytes) -> Parts:
     """A sample with another body in its first record of that label."""
-    return edit(name, label, lambda old: record(int.from_bytes(old[:4], "little"), octets))
+    return edit(name, label, lambda old: record(int.from_bytes(old[:4], "little"), raw))
 
 
-def poke(name: str, label: str, offset: int, octets: str) -> Parts:
-    new = bytes.fromhex(octets)
+def poke(name: str, label: str, offset: int, raw: str) -> Parts:
+    new = bytes.fromhex(raw)
     return edit(name, label, lambda old: old[:offset] + new + old[offset + len(new) :])
 
 
@@ -131,12 +131,12 @@ def moved(name: str, label: str, target: str) -> Parts:
     return parts
 
 
-def rec(kind: RecordType, octets: bytes = b"") -> tuple[str, bytes]:
-    return kind.name, record(kind, octets)
+def rec(kind: RecordType, raw: bytes = b"") -> tuple[str, bytes]:
+    return kind.name, record(kind, raw)
 
 
-def xl(kind: LibxlType, octets: bytes = b"") -> tuple[str, bytes]:
-    return f"libxl {kind.name}", record(kind, octets)
+def xl(kind: LibxlType, raw: bytes = b"") -> tuple[str, bytes]:
+    return f"libxl {kind.name}", record(kind, raw)
 
 
 def words(*values: int) -> bytes:

@@ -80,11 +80,11 @@ def test_what_does_not_say_how_long_it_is_is_not_decompressed() -> None:
         Codec().body(silent)
 
 
-@given(at=st.integers(0, 200), octet=st.integers(0, 255), cut=st.integers(0, 30))
-def test_no_octets_harm_the_codec(at: int, octet: int, cut: int) -> None:
+@given(at=st.integers(0, 200), byte=st.integers(0, 255), cut=st.integers(0, 30))
+def test_no_octets_harm_the_codec(at: int, byte: int, cut: int) -> None:
     codec = Codec()
     packed = bytearray(codec.compress(bytes(range(256)) * 4))
-    packed[at % len(packed)] = octet
+    packed[at % len(packed)] = byte
     content = bytes(packed[: len(packed) - cut % len(packed)])
     reduced = unpack(payload(flags=CHANGES | ZSTD, body_length=1024, body=content or b"\0"))
     with contextlib.suppress(FrameError):

@@ -110,7 +110,7 @@ def test_what_is_packed_is_unpacked(
 
 
 @pytest.mark.parametrize(
-    ("field", "offset", "octets"),
+    ("field", "offset", "raw"),
     [
         ("magic", 0, b"CHK2"),
         ("version", 4, b"\x06\x00"),
@@ -125,9 +125,9 @@ def test_what_is_packed_is_unpacked(
         ("length", 44, b"\xff\xff\xff\xff"),
     ],
 )
-def test_each_wrong_field_is_named(field: str, offset: int, octets: bytes) -> None:
+def test_each_wrong_field_is_named(field: str, offset: int, raw: bytes) -> None:
     data = bytearray(pack(PAGES))
-    data[offset : offset + len(octets)] = octets
+    data[offset : offset + len(raw)] = raw
     with pytest.raises(FrameError) as caught:
         unpack(bytes(data))
     assert caught.value.field == field
@@ -228,7 +228,7 @@ def test_a_frame_without_payload_has_no_digest() -> None:
 
 @pytest.mark.parametrize("final", [True, False])
 def test_part_end(final: bool) -> None:
-    end = PartEnd(frames=5, final=final, octets=4096)
+    end = PartEnd(frames=5, final=final, nbytes=4096)
     header = Header(Kind.PART_END, 1, 1, 1, 0, 5, length=16)
     assert PartEnd.unpack(header, end.pack()) == end
 
@@ -237,7 +237,7 @@ def test_part_end(final: bool) -> None:
     ("field", "payload"),
     [
         ("frames", PartEnd(4, True, 0).pack()),
-        ("octets", PartEnd(5, True, 5 * BULK_PAYLOAD_MAX + 1).pack()),
+        ("nbytes", PartEnd(5, True, 5 * BULK_PAYLOAD_MAX + 1).pack()),
         ("flags of PART_END", b"\x05\0\0\0\x02\0\0\0" + bytes(8)),
         ("length", b""),
     ],

@@ -355,7 +355,7 @@ static int output_close(void *self, uint64_t *closed)
         return -EIO;
     if (!suspended(client))
         return -EINVAL;
-    *closed = ck_hold_close(&client->control->output);
+    *closed = ck_packet_ring_close_epoch(&client->control->output);
     return 0;
 }
 
@@ -458,18 +458,18 @@ int client_add_fault(struct client *client, const struct fault_rule *rule)
 
 void client_hold(struct client *client)
 {
-    ck_hold_shut(&client->control->output);
+    ck_packet_ring_plug(&client->control->output);
 }
 
 void client_release(struct client *client, uint64_t closed)
 {
-    ck_hold_release(&client->control->output, closed);
+    ck_packet_ring_release(&client->control->output, closed);
     event_signal(client->leaves);
 }
 
 void client_open_output(struct client *client)
 {
-    ck_hold_open(&client->control->output);
+    ck_packet_ring_unplug(&client->control->output);
     event_signal(client->leaves);
 }
 

@@ -49,7 +49,7 @@ struct control {
     uint32_t paused;                /* the operator's pause, beside and beyond any request */
     uint32_t ended;                 /* enum end_reason */
 
-    struct ck_hold_state output;
+    struct ck_packet_ring_state output;
 
     uint64_t step;                  /* the last step done, for onlookers; the guest's own is in its RAM */
     uint8_t context[CONTEXT_MAX];   /* the tail records of the epoch, as of `state` */
@@ -105,7 +105,7 @@ static inline void log_unlock(struct control *c)
 
 /* Numbers of the output and the guest for status; each is read atomically, not all together. */
 struct control_stats {
-    struct ck_hold_state output;
+    struct ck_packet_ring_state output;
     uint64_t step, ram_pages;
     uint32_t paused, ended, log_on;
 };

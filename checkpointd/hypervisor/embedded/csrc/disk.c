@@ -26,7 +26,7 @@
 
 int disk_memory(int fd, uint64_t bytes)
 {
-    return ck_recorder_format(fd, &bytes, 1, RING);
+    return ck_write_log_format(fd, &bytes, 1, RING);
 }
 
 /* ---- the thread ---- */
@@ -96,7 +96,7 @@ static int write_batch(struct disk *disk, const struct disk_order *orders, uint3
         uint64_t offset = orders[i].block * DISK_BLOCK;
 
         fault_pass(disk->faults, FAULT_DISK_STAMP);
-        ck_recorder_put(disk->recorder, 0, offset, DISK_BLOCK, orders[i].data, PATIENCE_NS);
+        ck_write_log_put(disk->recorder, 0, offset, DISK_BLOCK, orders[i].data, PATIENCE_NS);
         fault_pass(disk->faults, FAULT_DISK_RECORDED);
         int rc = write_block(disk, orders[i].data, offset);
         if (rc != 0)
@@ -129,19 +129,19 @@ static void find_region(struct disk *disk)
         bool begun = disk->copied > at && disk->copied < end;
 
         if (left == 0)
-            STORE(ck_recorder_state(disk->recorder)->copy_from, at / CK_REGION_BYTES);
+            STORE(ck_write_log_state(disk->recorder)->copy_from, at / CK_REGION_BYTES);
         if (begun || left == 0)
             next = begun ? disk->copied : at;
         left += end - (begun ? disk->copied : at);
     }
     disk->copied = next;
-    STORE(ck_recorder_state(disk->recorder)->copy_left, left);
+    STORE(ck_write_log_state(disk->recorder)->copy_left, left);
 }
 
 /* A copy leaves a quarter of the ring to the guest's writes. Only this thread takes room, so there is no less later. */
 static bool may_copy(const struct disk *disk)
 {
-    const struct ck_recorder_state *state = ck_recorder_state(disk->recorder);
+    const struct ck_write_log_state *state = ck_write_log_state(disk->recorder);
 
     return state->copy_left > LOAD(state->copy_stop) && state->head - LOAD(state->tail) + 3 * PIECE < RING / 4 * 3;
 }
@@ -159,7 +159,7 @@ static int copy_piece(struct disk *disk)
     fault_pass(disk->faults, FAULT_DISK_COPY);
     ssize_t n = pread(disk->fd, data, bytes, (off_t)at);
     if (n == (ssize_t)bytes)
-        ck_recorder_put(disk->recorder, 0, at, bytes, zero(data, bytes) ? NULL : data, 0);
+        ck_write_log_put(disk->recorder, 0, at, bytes, zero(data, bytes) ? NULL : data, 0);
     else
         rc = n < 0 ? -errno : -EIO;
     pthread_mutex_lock(&disk->lock);
@@ -207,7 +207,7 @@ static int write_queued(struct disk *disk)
 
 static bool copies(const struct disk *disk)
 {
-    return disk->copied < size_of(disk) && !LOAD(ck_recorder_state(disk->recorder)->lost);
+    return disk->copied < size_of(disk) && !LOAD(ck_write_log_state(disk->recorder)->lost);
 }
 
 /* Record some pieces of the copy, as far as they may come now. False: none. The lock is held. */
@@ -255,7 +255,7 @@ int disk_init(struct disk *disk, uint64_t bytes, int fd, int memory, int era_map
     disk->wants = calloc(bytes / CK_REGION_BYTES + 1, sizeof *disk->wants);
     disk->eras = calloc(bytes / CK_REGION_BYTES + 1, sizeof *disk->eras);
     disk->wanted = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    int rc = disk->wants && disk->eras && disk->wanted >= 0 ? ck_recorder_map(memory, disk->wanted, &disk->recorder) : -ENOMEM;
+    int rc = disk->wants && disk->eras && disk->wanted >= 0 ? ck_write_log_map(memory, disk->wanted, &disk->recorder) : -ENOMEM;
     if (rc != 0) {      /* the end of this process, which frees the rest (host.py) */
         disk->wanted = -1;
         return rc;
@@ -304,7 +304,7 @@ void disk_stop(struct disk *disk)
         pthread_mutex_unlock(&disk->lock);
         pthread_join(disk->thread, NULL);
     }
-    ck_recorder_free(disk->recorder);
+    ck_write_log_free(disk->recorder);
     free(disk->wants);
     free(disk->eras);
     close(disk->era_map);
@@ -395,7 +395,7 @@ void disk_detach(struct disk *disk)
 {
     if (!disk->blocks)
         return;
-    ck_recorder_end(disk->recorder);
+    ck_write_log_stop(disk->recorder);
     pthread_mutex_lock(&disk->lock);
     disk->copies++;
     memset(disk->wants, 0, (size_of(disk) / CK_REGION_BYTES + 1) * sizeof *disk->wants);

@@ -27,7 +27,7 @@ struct disk {
     uint32_t *eras;         /* the content of that file; only the thread uses it */
     int wanted;             /* eventfd: the record is half full; owned */
     int kick;               /* the guest thread's eventfd */
-    struct ck_recorder *recorder;
+    struct ck_write_log *recorder;
     struct fault_rules *faults;
     pthread_t thread;
     bool running;

@@ -12,11 +12,11 @@
 /* Bit by bit: entries are small and few, and a table would be one more thing to get wrong. */
 static uint32_t crc32(const void *data, size_t bytes)
 {
-    const uint8_t *octet = data;
+    const uint8_t *byte = data;
     uint32_t crc = ~0u;
 
     for (size_t i = 0; i < bytes; i++) {
-        crc ^= octet[i];
+        crc ^= byte[i];
         for (int bit = 0; bit < 8; bit++)
             crc = crc >> 1 ^ (0xedb88320u & (0u - (crc & 1u)));
     }

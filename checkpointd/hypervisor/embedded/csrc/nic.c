@@ -16,14 +16,14 @@ struct datagram {
 int nic_init(struct nic *nic, int udp, uint64_t limit_bytes, struct control *c, struct fault_rules *faults)
 {
     memset(nic, 0, sizeof *nic);
-    ck_hold_begin(&c->output, limit_bytes);
-    int rc = ck_hold_new(&c->output, sizeof(struct datagram) + DATAGRAM_MAX, &nic->hold);
+    ck_packet_ring_init_state(&c->output, limit_bytes);
+    int rc = ck_packet_ring_new(&c->output, sizeof(struct datagram) + DATAGRAM_MAX, &nic->hold);
     if (rc != 0)
         return rc;
     nic->udp = udp;
     nic->faults = faults;
-    nic->leaves = ck_hold_leaves(nic->hold);
-    nic->waits = ck_hold_waits(nic->hold);
+    nic->leaves = ck_packet_ring_wake_fd(nic->hold);
+    nic->waits = ck_packet_ring_pending_fd(nic->hold);
     return 0;
 }
 
@@ -48,12 +48,12 @@ static void *transmit(void *argument)
     bool stopping;
 
     do {
-        ck_hold_rest(nic->hold);
+        ck_packet_ring_wait(nic->hold);
         stopping = LOAD(nic->stopping);
-        while ((frame = ck_hold_next(nic->hold))) {
+        while ((frame = ck_packet_ring_peek(nic->hold))) {
             fault_pass(nic->faults, FAULT_HOST_RELEASE);
             send_datagram(nic, frame);
-            ck_hold_taken(nic->hold, true);
+            ck_packet_ring_pop(nic->hold, true);
         }
     } while (!stopping);
     return NULL;
@@ -71,21 +71,21 @@ void nic_stop(struct nic *nic)
 {
     if (nic->running) {
         STORE(nic->stopping, true);
-        ck_hold_wake(nic->hold);
+        ck_packet_ring_wake(nic->hold);
         pthread_join(nic->thread, NULL);
         nic->running = false;
     }
-    ck_hold_free(nic->hold);
+    ck_packet_ring_free(nic->hold);
     close(nic->udp);
 }
 
 void nic_send(struct nic *nic, const struct sockaddr_storage *to, socklen_t to_bytes,
               const void *data, uint32_t bytes)
 {
-    struct datagram *datagram = ck_hold_room(nic->hold);
+    struct datagram *datagram = ck_packet_ring_reserve(nic->hold);
 
     datagram->to = *to;
     datagram->to_bytes = to_bytes;
     memcpy(datagram->data, data, bytes);
-    ck_hold_put(nic->hold, (uint32_t)sizeof *datagram + bytes, 0);
+    ck_packet_ring_put(nic->hold, (uint32_t)sizeof *datagram + bytes, 0);
 }

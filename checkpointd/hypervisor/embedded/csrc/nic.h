@@ -20,7 +20,7 @@
 struct nic {
     int udp;                /* owned */
     int leaves, waits;      /* the ring's eventfds; duplicates go to the engine */
-    struct ck_hold *hold;
+    struct ck_packet_ring *hold;
     struct fault_rules *faults;
     bool stopping;
     bool running;

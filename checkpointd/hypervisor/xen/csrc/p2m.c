@@ -25,7 +25,7 @@ struct xen_p2m {
     uint64_t *hole;     /* bitmap: pfns known to have nothing behind them */
     uint64_t *present;  /* bitmap: pfns known to have memory; in neither bitmap: not known */
     struct ck_bitmap taken; /* pfns that a pause took for present without asking Xen */
-    size_t taken_octets;
+    size_t taken_bytes;
     size_t allocated;   /* bytes */
 };
 
@@ -72,7 +72,7 @@ static struct xen_p2m *new(const struct xen_domain *domain, bool deaf)
     p2m->taken.nr_bits = p2m->nr_pfns;
     p2m->taken.words = p2m->present + words;
     p2m->taken.blocks = p2m->taken.words + blocks * CK_BLOCK_WORDS;
-    p2m->taken_octets = taken;
+    p2m->taken_bytes = taken;
     p2m->allocated = size;
     return p2m;
 }
@@ -239,7 +239,7 @@ static int64_t tell_all(struct xen_p2m *p2m, struct ck_bitmap *bitmap)
 {
     memset(p2m->hole, 0, p2m->words * sizeof(uint64_t));
     memset(p2m->present, 0, p2m->words * sizeof(uint64_t));
-    memset(p2m->taken.words, 0, p2m->taken_octets);
+    memset(p2m->taken.words, 0, p2m->taken_bytes);
     ck_bitmap_fill(bitmap);
     return (int64_t)p2m->nr_pfns;
 }

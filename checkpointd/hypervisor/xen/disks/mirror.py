@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from checkpointd.block.dm import Device
     from checkpointd.block.stall import Stall
     from checkpointd.block.tracking.tracker import Tracker
-    from checkpointd.native.write_log import Recorder
+    from checkpointd.native.write_log import WriteLog
     from checkpointd.util.domain import DomainInfo
 
 log = logging.getLogger(__name__)
@@ -87,7 +87,7 @@ class XenDisks:
         self._thread.start()
 
     @property
-    def recorder(self) -> Recorder:
+    def recorder(self) -> WriteLog:
         return self._legs[0].recorder
 
     def watch(self) -> None:
@@ -225,7 +225,7 @@ class XenDisks:
 class _Disk:
     """One disk: carries out the steps of its plan."""
 
-    def __init__(self, recorder: Recorder, number: int, uuid: str, name: str, size: int, second: Device) -> None:
+    def __init__(self, recorder: WriteLog, number: int, uuid: str, name: str, size: int, second: Device) -> None:
         """`number`: the disk's place in the records. `size`: in bytes, as announced to the standby. `second`: the leg's
         device for it. Raises HypervisorError.
         """

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.mirror_detach import free
 from checkpointd.hypervisor.xen.disks.nbd_server import END, READY, SOCKET, is_over
-from checkpointd.native.write_log import Recorder
+from checkpointd.native.write_log import WriteLog
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private, near
@@ -56,7 +56,7 @@ class Leg(Closing):
         self._keeper = keeper
         self.devices = keeper.devices  # major and minor number of each disk's NBD device
         self.wanted = keeper.wanted  # descriptor that is readable once the recorder's memory is half full
-        self.recorder = Recorder(keeper.memory)
+        self.recorder = WriteLog(keeper.memory)
 
     def is_over(self) -> bool:
         """Return whether leg and keeper are gone, so that nobody records any more. A new Leg finds or starts others."""

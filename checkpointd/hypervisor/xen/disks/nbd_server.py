@@ -89,8 +89,8 @@ class Keeper:
         self._devices = devices
         self._memory = _memory(directory, disks)
         self._wanted = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        out = ffi.new("struct ck_recorder **")
-        if status := lib.ck_recorder_map(self._memory, self._wanted, out):
+        out = ffi.new("struct ck_write_log **")
+        if status := lib.ck_write_log_map(self._memory, self._wanted, out):
             raise NativeError(f"the memory of the guest's writes cannot be used: {os.strerror(-status)}")
         self._recorder: CData = out[0]
         self._ends: list[socket.socket] = []  # the leg's ends of the connections, to see whether the kernel hangs up
@@ -210,8 +210,8 @@ class Keeper:
 
 
 def start_leg(recorder: CData, parent: socket.socket) -> int:
-    """Start a leg, and return its pid. See ck_leg_start (csrc/nbd_server.h). Raises HypervisorError."""
-    leg: int = lib.ck_leg_start(recorder, parent.fileno(), MARGIN, round(PATIENCE * 1e9))
+    """Start a leg, and return its pid. See ck_nbd_server_start (csrc/nbd_server.h). Raises HypervisorError."""
+    leg: int = lib.ck_nbd_server_start(recorder, parent.fileno(), MARGIN, round(PATIENCE * 1e9))
     if leg < 0:
         raise HypervisorError(f"no process to record the guest's writes: {os.strerror(-leg)}")
     return leg

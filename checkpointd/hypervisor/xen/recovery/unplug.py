@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.net import state as notes
 from checkpointd.net import tc
-from checkpointd.net.buffer import open_left
+from checkpointd.net.buffer import unplug_orphaned
 from checkpointd.util.proc import is_this_boot
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.hypervisor.xen.recovery.cleanup import DomainOps
-    from checkpointd.net.state import Note
+    from checkpointd.net.state import OutputState
     from checkpointd.util.proc import HostIdentity
 
 OPENED: Final = "opened the guest's output"
@@ -43,7 +43,7 @@ def settle(run_dir: Path, domid: int, ops: DomainOps, *, retired: HostIdentity |
         return ""
     if not (note.may_open or note.engine == retired or _was_opened_by_hand(note)):
         return LEFT_SHUT if note.links else ""
-    open_left(notes.path_of(run_dir, domid))
+    unplug_orphaned(notes.path_of(run_dir, domid))
     return OPENED if note.links else ""
 
 
@@ -56,7 +56,7 @@ def find(run_dir: Path, *, uuid: str | None = None, domid: int | None = None) ->
     return [note.domid for note in notes.read_all(run_dir) if note.uuid == uuid]
 
 
-def left_shut(run_dir: Path) -> list[Note]:
+def left_shut(run_dir: Path) -> list[OutputState]:
     """Return the notes about guests whose engine is dead and has left their output shut."""
     return [
         note
@@ -67,7 +67,7 @@ def left_shut(run_dir: Path) -> list[Note]:
     ]
 
 
-def _was_opened_by_hand(note: Note) -> bool:
+def _was_opened_by_hand(note: OutputState) -> bool:
     """Return whether an operator has removed our filters from all of the guest's interfaces (docs/network.md)."""
     here = [link.index for link in note.links.values() if tc.name_of(link.index) is not None]
     return bool(here) and not any(map(tc.is_held, here))
@@ -79,10 +79,10 @@ def let_out(run_dir: Path, domid: int, uuid: str) -> None:
     """
     with states.DomainLock(run_dir, domid):
         if _note_of(run_dir, domid, uuid) is not None:
-            open_left(notes.path_of(run_dir, domid))
+            unplug_orphaned(notes.path_of(run_dir, domid))
 
 
-def _note_of(run_dir: Path, domid: int, uuid: str | None) -> Note | None:
+def _note_of(run_dir: Path, domid: int, uuid: str | None) -> OutputState | None:
     """Read the note about the output of the guest `uuid`, which has this domid now; None: that domain has ended. A note
     about an earlier domain with this number is removed.
     """

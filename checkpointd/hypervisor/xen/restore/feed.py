@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from checkpointd.hypervisor.base import DomainInfo, Replica
     from checkpointd.hypervisor.xen.restore.orphans import UuidReservation
-    from checkpointd.stream.records import Octets
+    from checkpointd.stream.records import BytesLike
 
 CHUNK_PAGES = 256  # in one record: 1 MiB, which is all the memory that a feed takes in this process
 # How large one epoch may grow, in multiples of the guest's memory. It grows because commits change pages that were sent
@@ -68,7 +68,7 @@ class Feed:
         self._limits = limits
         self._allowed = allowed
         self._last = False  # set by catch_up(): the thread ends once xl has the replica's epoch
-        self._parts: list[Octets] = []
+        self._parts: list[BytesLike] = []
         self._there = native.Bitmap(replica.nr_pfns)  # pages that were sent, for which xl has taken memory
         with ExitStack() as undo:
             self._stop = os.eventfd(0, os.EFD_CLOEXEC)

@@ -38,7 +38,7 @@ from checkpointd.util.proc import identify
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from checkpointd.stream.records import Octets
+    from checkpointd.stream.records import BytesLike
     from checkpointd.util.proc import HostIdentity
 
 log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ def enlarge(pipe: int) -> None:
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_SIZE)
 
 
-def write_whole(pipe: int, data: Octets) -> None:
+def write_whole(pipe: int, data: BytesLike) -> None:
     """Write `data` to an empty pipe in one step. Raises HypervisorError if the pipe is too small, and BrokenPipeError
     if nobody reads it any more; it gets nothing then.
 
@@ -262,7 +262,7 @@ class XlReceiver:
 
     # ------------------------------------------------------------ feed
 
-    def feed(self, data: Octets) -> None:
+    def feed(self, data: BytesLike) -> None:
         """Write a part of an epoch to xl, without the seal that ends the epoch, and return once all of it is in the
         pipe. Raises HypervisorError if xl has died, or has read nothing for as long as `stall`.
         """
@@ -270,7 +270,7 @@ class XlReceiver:
         self._write(memoryview(owed))
         self._write(memoryview(data).cast("B"))
 
-    def seal(self, ending: Octets, context: Octets = b"") -> None:
+    def seal(self, ending: BytesLike, context: BytesLike = b"") -> None:
         """End the epoch, all of which was fed, by the records from CHECKPOINT to CHECKPOINT_END (`ending`). If xl's
         input ends from here on, xl finishes the domain as of this epoch. `context`: the epoch's tail records, by which
         wait_applied() learns that xl has applied the epoch. Raises HypervisorError.
@@ -520,7 +520,7 @@ def hangs(pid: int, limits: XlTimeouts) -> str:
     )
 
 
-def _probe(tail: Octets) -> bytes:
+def _probe(tail: BytesLike) -> bytes:
     """Return a record that may begin any epoch and changes nothing. Its header, written behind a seal, stays in the
     pipe until xl has applied the epoch.
 

@@ -177,7 +177,7 @@ class XlRestorer:
         return {
             "sent_epoch": feed.epoch if feed else None,
             "applied_epoch": feed.applied if feed else None,
-            "sent_octets": feed.sent if feed else 0,
+            "sent_bytes": feed.sent if feed else 0,
             "alarm": self.alarm or None,
             "trouble": self.problem() or None,
         }

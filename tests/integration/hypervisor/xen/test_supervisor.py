@@ -20,7 +20,7 @@ from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery.machine import Released
 from checkpointd.hypervisor.xen.recovery.supervisor import TICK, Watcher
 from checkpointd.net import state as notes
-from checkpointd.net.state import Note
+from checkpointd.net.state import OutputState
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.proc import ProcessWatch, identify
 from checkpointd.wire.messages import End, EngineLost, EngineLostHeard, LeftGuest, Message, Refused, Retire, Retired
@@ -41,7 +41,7 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
 def hold_output(side: Side, engine: subprocess.Popen[str], *, may_open: bool) -> Path:
     """Leave the note of an engine that holds the output of a guest without interfaces. It goes as the output opens."""
     path = notes.path_of(side.run_dir, DOMID)
-    notes.store(path, Note(identify(engine.pid), UUID, "shop", DOMID, may_open=may_open))
+    notes.store(path, OutputState(identify(engine.pid), UUID, "shop", DOMID, may_open=may_open))
     return path
 
 
@@ -237,7 +237,7 @@ def test_a_watcher_that_comes_late_leaves_the_next_engines_work_alone(side: Side
     states.store(side.run_dir, states.EngineState(UUID, DOMID, identify(), SERVER))
     for name in ("suspended", "asked", "log", f"ioreq-{SERVER}"):
         side.domain.set(name)
-    notes.store(notes.path_of(side.run_dir, DOMID), Note(dead, UUID, "shop", DOMID, may_open=True))
+    notes.store(notes.path_of(side.run_dir, DOMID), OutputState(dead, UUID, "shop", DOMID, may_open=True))
     with states.DomainLock(side.run_dir, DOMID):
         assert watcher._release() is None, "it waits for the lock"
         assert watcher._settle_output(retired=True) is None

@@ -25,7 +25,7 @@ from checkpointd.hypervisor.xen.disks.nbd_client import Leg
 from checkpointd.hypervisor.xen.disks.nbd_server import PATIENCE
 from checkpointd.hypervisor.xen.recovery.supervisor import Watcher
 from checkpointd.native import DigestKey
-from checkpointd.native.write_log import REGION_BYTES, RecordsLostError
+from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.primary.disk.resync import RegionCopy
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError, NativeError
@@ -110,7 +110,7 @@ class Guest:
             try:
                 shipped = self.shadow.take(self.disks.recorder, closed)
                 break
-            except RecordsLostError:
+            except WriteLogOverflowError:
                 raise
             except NativeError:  # the leg stands still in the midst of a write: this machine is busy
                 time.sleep(LOOK)
@@ -242,7 +242,7 @@ def test_a_failed_volume_gives_the_guest_its_error_and_ends_protection(
         assert writer.wait(60) != 0
     until(lambda: guest.troubles, "the engine hears of it")
     assert dm.kind(DEVICE) == "linear"
-    with pytest.raises(RecordsLostError):
+    with pytest.raises(WriteLogOverflowError):
         guest.epoch()
     with pytest.raises(HypervisorError, match="has given an error"):
         guest.copy()
@@ -345,7 +345,7 @@ def test_an_engine_ends_if_writes_are_recorded_in_memory_that_it_does_not_have(g
         path.unlink()
     kill_leg()
     until(lambda: guest.troubles, "the engine sees it")
-    with pytest.raises(RecordsLostError):
+    with pytest.raises(WriteLogOverflowError):
         guest.epoch()
 
 

@@ -109,8 +109,8 @@ static uint64_t mix(uint64_t x) { /* a bijection without a pattern (splitmix64) 
 
 static uint64_t next_random(uint64_t *state) { return mix((*state)++); }
 
-static void *take(size_t octets) {
-    void *memory = mmap(NULL, octets, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
+static void *take(size_t nbytes) {
+    void *memory = mmap(NULL, nbytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
     if (memory == MAP_FAILED) {
         perror("work: mmap");
         exit(1);
@@ -228,26 +228,26 @@ static unsigned long memory_kb(const char *what) {
 
 /* Takes pages, fills and checks them, and gives them back, so that they wander between guest and free list. */
 static void *churn(void *argument) {
-    size_t nr_blocks = (size_t)argument, octets = (size_t)CHURN_BLOCK * WORDS * 8;
+    size_t nr_blocks = (size_t)argument, nbytes = (size_t)CHURN_BLOCK * WORDS * 8;
     uint64_t **blocks = calloc(nr_blocks, sizeof(*blocks));
     for (uint64_t round = 0;; round++) {
         size_t taken = 0;
-        while (taken < nr_blocks && memory_kb("MemAvailable") > CHURN_MARGIN_KB + octets / 1024) {
-            uint64_t *block = blocks[taken] = take(octets);
-            for (size_t i = 0; i < octets / 8; i++)
+        while (taken < nr_blocks && memory_kb("MemAvailable") > CHURN_MARGIN_KB + nbytes / 1024) {
+            uint64_t *block = blocks[taken] = take(nbytes);
+            for (size_t i = 0; i < nbytes / 8; i++)
                 block[i] = round << 40 | taken << 20 | i / WORDS;
             taken++;
         }
         sleep_until(now() + SECOND / 5);
         for (size_t b = 0; b < taken; b++) {
             __asm__ volatile("" ::: "memory");
-            for (size_t i = 0; i < octets / 8; i++)
+            for (size_t i = 0; i < nbytes / 8; i++)
                 if (blocks[b][i] != (round << 40 | b << 20 | i / WORDS)) {
                     report_corrupt("pressure round %llu block %zu word %zu: %016llx", (unsigned long long)round, b, i,
                                    (unsigned long long)blocks[b][i]);
                     break;
                 }
-            munmap(blocks[b], octets);
+            munmap(blocks[b], nbytes);
         }
         atomic_fetch_add(&churned, taken * CHURN_BLOCK);
         sleep_until(now() + SECOND / 5);

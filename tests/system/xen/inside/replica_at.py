@@ -78,7 +78,7 @@ def main(domid: int, console: Path, *, logged: bool, booting: bool) -> None:
             time.sleep(BETWEEN)
         if not logged:
             forget_writes(domid)  # until the next pause, which switches the log on again
-            engine.live_round()  # the guest always reads into the same two pages, and these are still in Xen's log
+            engine.precopy()  # the guest always reads into the same two pages, and these are still in Xen's log
             wait_for_reads(console)
         engine.epoch(stay=True)
         sys.stdout.write(f"{len(truth.wrong(engine))}\n")

@@ -244,12 +244,12 @@ def test_a_round_without_dirt_costs_next_to_nothing(attach: Callable[..., Engine
     xl("pause", NAME)  # a paused guest dirties nothing
     try:
         begin = time.monotonic()
-        while engine.live_round().remaining:
+        while engine.precopy().remaining:
             pass
         first = time.monotonic() - begin
         begin = time.monotonic()
         for _ in range(10):
-            assert engine.live_round().pages <= FEW
+            assert engine.precopy().pages <= FEW
         idle = (time.monotonic() - begin) / 10
     finally:
         xl("unpause", NAME)

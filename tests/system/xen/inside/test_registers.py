@@ -65,14 +65,14 @@ class Registers:
         memory = self._xc.xc__hypercall_buffer_alloc_pages(self._ctrl, ctypes.byref(self._buffer), PAGES)
         self._order = Order(domain=domid)
         self._order.memory = memory
-        self.octets = memoryview((ctypes.c_uint8 * (PAGES * 4096)).from_address(memory)).cast("B")
+        self.data = memoryview((ctypes.c_uint8 * (PAGES * 4096)).from_address(memory)).cast("B")
 
     def _call(self, command: int) -> None:
         self._order.command = command
         assert self._xc.xc_domctl(self._ctrl, ctypes.byref(self._order)) == 0, ctypes.get_errno()
 
     def get(self) -> int:
-        """Read the registers into `octets`; their length in bytes."""
+        """Read the registers into `data`; their length in bytes."""
         memory, self._order.memory = self._order.memory, None
         self._order.size = self._order.features = 0
         self._call(GET)  # what there may be
@@ -117,16 +117,16 @@ def test_a_guest_has_its_registers_beyond_sse_after_an_epoch(tmp_path: Path, dom
     size, given = HEADER + PKRU + 8, bytes((1, 2, 3, 4, 0, 0, 0, 0))
     registers.get()
     for place in (0, 8, HEADER + PRESENT):
-        registers.octets[place : place + 8] = X87_SSE_PKRU
-    registers.octets[HEADER + PKRU : size] = given
+        registers.data[place : place + 8] = X87_SSE_PKRU
+    registers.data[HEADER + PKRU : size] = given
     registers.set(size)
 
     domain.pause()  # so that it does not run, and use them
     check(table.resume(table.domain), "resume")
-    registers.octets[:] = bytes(len(registers.octets))
+    registers.data[:] = bytes(len(registers.data))
     assert registers.get() == size
-    assert bytes(registers.octets[HEADER + PRESENT :][:8]) == X87_SSE_PKRU
-    assert bytes(registers.octets[HEADER + PKRU : size]) == given
+    assert bytes(registers.data[HEADER + PRESENT :][:8]) == X87_SSE_PKRU
+    assert bytes(registers.data[HEADER + PKRU : size]) == given
     domain.unpause()
     registers.close()
     domain.close()

@@ -115,16 +115,16 @@ class Recorded:
                 elif isinstance(content, ImageHeader | DomainHeader):
                     self.static += content.pack()
                 elif isinstance(content, Record) and content.layer is Layer.LIBXC:
-                    octets = b"".join(encode(content))
+                    data = b"".join(encode(content))
                     if content.type == RecordType.PAGE_DATA:
-                        made[PAGES].append(octets)
+                        made[PAGES].append(data)
                     elif content.type == RecordType.CHECKPOINT:
                         yield made
                         made = part(made.epoch + 1)
                     elif made.epoch == 1 and not made[PAGES]:
-                        self.static += octets
+                        self.static += data
                     else:
-                        made.content[CONTEXT] = made[CONTEXT] + octets
+                        made.content[CONTEXT] = made[CONTEXT] + data
 
     def _commit(self, made: Part) -> None:
         self.replica.admit(made)

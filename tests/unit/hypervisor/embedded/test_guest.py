@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from checkpointd.hypervisor.embedded.domain_dir import Place
+from checkpointd.hypervisor.embedded.domain_dir import DomainDir
 from checkpointd.hypervisor.embedded.host import bind
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.hypervisor.embedded.records import Context, static_records
@@ -230,13 +230,13 @@ def test_the_stream_of_an_embedded_guest_verifies(tmp_path: Path) -> None:
 
 def test_a_place_is_claimed_by_one(tmp_path: Path) -> None:
     namespace = tmp_path / "embedded" / "primary"
-    place = Place.claim(namespace, 4)
+    place = DomainDir.claim(namespace, 4)
     with pytest.raises(DomainBusyError, match="domain 4"):
-        Place.claim(namespace, 4)
-    following = Place.claim_next(namespace, 4)
+        DomainDir.claim(namespace, 4)
+    following = DomainDir.claim_next(namespace, 4)
     assert following.domid == 5
     place.close()
-    again = Place.claim_next(namespace, 4)
+    again = DomainDir.claim_next(namespace, 4)
     assert again.domid == 4
     again.close()
     following.close()

@@ -15,7 +15,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen import versions
 from checkpointd.hypervisor.xen.lib import end_reason, ffi, lib
 from checkpointd.hypervisor.xen.toolstack import xl
-from checkpointd.net.null import UntouchedOutput
+from checkpointd.net.base import NullOutput
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 from tests.support.fakes.scripts import script
 
@@ -192,7 +192,7 @@ def test_why_a_domain_is_no_more(flags: int, end: EndReason | None) -> None:
 
 
 def test_output_that_is_left_alone_is_not_held() -> None:
-    output = UntouchedOutput()
+    output = NullOutput()
     output.release(1)
     output.open()
     assert not output.stats().shut

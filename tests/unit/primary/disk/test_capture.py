@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.native import DigestKey
-from checkpointd.native.write_log import REGION_BYTES, Recorder, RecordsLostError, Synced
+from checkpointd.native.write_log import REGION_BYTES, Synced, WriteLog, WriteLogOverflowError
 from checkpointd.primary.disk import capture
 from checkpointd.primary.disk.capture import DiskTaker
 from checkpointd.primary.disk.resync import RegionCopy
@@ -243,13 +243,13 @@ class Model(RuleBasedStateMachine):
     @rule(
         disk=st.integers(0, 1),
         block=st.integers(0, REGION_BYTES // BLOCK - 1),
-        octet=st.integers(0, 2),
+        byte=st.integers(0, 2),
         n=st.integers(1, 9),
         late=st.booleans(),
     )
-    def guest_writes(self, disk: int, block: int, octet: int, n: int, late: bool) -> None:
+    def guest_writes(self, disk: int, block: int, byte: int, n: int, late: bool) -> None:
         """Write one of few contents, so that a region becomes again what it was."""
-        data = bytes([octet]) * min(n * BLOCK, REGION_BYTES - block * BLOCK)
+        data = bytes([byte]) * min(n * BLOCK, REGION_BYTES - block * BLOCK)
         self.guest.write(disk, block * BLOCK, data, late=late)
 
     @rule()
@@ -275,7 +275,7 @@ class Model(RuleBasedStateMachine):
     def take(self, arena: int, closed: int | None = None, epoch: int | None = None) -> bool:
         try:
             self.taker.take(arena, KEY, closed, epoch)
-        except RecordsLostError:
+        except WriteLogOverflowError:
             self.copies = True
             return False
         return True
@@ -442,7 +442,7 @@ def interrupted_copy(model: Model) -> None:
 _begin = RegionCopy.begin
 PLANTED = {
     "a resume point counts regions that are only requested": Planted(
-        Recorder, "copy_from", property(lambda _: 3), interrupted_copy
+        WriteLog, "copy_from", property(lambda _: 3), interrupted_copy
     ),
     "a copy that was cut short counts as whole": Planted(
         RegionCopy, "begin", lambda self, _: _begin(self, self._recorder.close_epoch()), writes_of_before

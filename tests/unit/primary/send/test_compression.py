@@ -31,7 +31,7 @@ from checkpointd.primary.send.compression_policy import (
 from checkpointd.primary.send.compressor import Reducer
 from checkpointd.secondary.receive.content import CompressedPages
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
-from checkpointd.wire.frames import Kind, Octets
+from checkpointd.wire.frames import BytesLike, Kind
 from tests.support.fakes.hypervisor import PAGE, page_data
 
 NR_PFNS = 64
@@ -70,17 +70,17 @@ class Pair:
         self.expander = Decompressor()
         self.image = bytearray(NR_PFNS * PAGE)
         self.populated = Bitmap(NR_PFNS)
-        self.octets = 0  # sent by the last part
+        self.nbytes = 0  # sent by the last part
 
     def part(self, *frames: Frame) -> None:
         """Ships a part and lays it in; raises DeltaBaseError."""
         self.reducer.begin(final=True)
-        self.octets = 0
+        self.nbytes = 0
         came: list[CompressedPages] = []
-        records: list[Octets] = []
+        records: list[BytesLike] = []
         for frame in frames:
             reduced = self.reducer.reduce(frame)
-            self.octets += frame.payload.nbytes if reduced is None else len(reduced)
+            self.nbytes += frame.payload.nbytes if reduced is None else len(reduced)
             if reduced is not None:
                 came.append(CompressedPages(reduced))
             elif frame.kind is Kind.PAGES:
@@ -126,21 +126,21 @@ def test_a_few_changed_words_of_a_page_take_next_to_nothing(pair: Pair, words: i
     pair.part(pages_frame(pages))
     pages = {pfn: poked(page, rng, words) for pfn, page in pages.items()}
     pair.part(pages_frame(pages))
-    assert pair.octets * times < 32 * PAGE
+    assert pair.nbytes * times < 32 * PAGE
 
 
 def test_what_cannot_be_reduced_goes_as_it_is(pair: Pair) -> None:
     for start in range(3):
         frame = pages_frame({pfn: noise(1000 * start + pfn) for pfn in range(32)})
         pair.part(frame)
-        assert pair.octets == frame.payload.nbytes
+        assert pair.nbytes == frame.payload.nbytes
 
 
 def test_pages_of_text_are_compressed(pair: Pair) -> None:
     text = b"".join(b"line %d of a log\n" % n for n in range(20_000))
     pages = {pfn: text[pfn * PAGE : (pfn + 1) * PAGE] for pfn in range(32)}
     pair.part(pages_frame(pages))
-    assert pair.octets * 4 < 32 * PAGE
+    assert pair.nbytes * 4 < 32 * PAGE
 
 
 def test_pages_that_became_zero_or_went_are_forgotten(pair: Pair) -> None:
@@ -163,7 +163,7 @@ def test_a_history_that_is_wrong_is_found_and_nothing_is_taken_in(pair: Pair) ->
     pair.reducer.distrust()
     pair.part(pages_frame({3: noise(2)}))
     pair.part(pages_frame({3: poked(noise(2), random.Random(1), 1)}))
-    assert pair.octets < 200
+    assert pair.nbytes < 200
 
 
 def test_changes_of_a_page_that_is_not_there_are_refused(pair: Pair) -> None:
@@ -215,33 +215,33 @@ def test_whatever_is_sent_arrives(seed: int, whims: bool) -> None:
 
 @dataclass
 class Machine:
-    """A link and the processors at its ends, as a part of `octets` meets them."""
+    """A link and the processors at its ends, as a part of `nbytes` meets them."""
 
     wire: float  # ns an octet
     changes_cost: float = 0.4
     changes_left: float = 1.0
     codec_cost: float = 2.5
     codec_left: float = 1.0
-    octets: int = 8 * MIB
+    nbytes: int = 8 * MIB
     frame: int = MIB
 
     def part(self, plan: ReduceWherePaid, *, final: bool = True) -> float:
         """The share of a part that goes out."""
         plan.begin(final=final)
-        left = self.octets / plan.every
+        left = self.nbytes / plan.every
         plan.changed(round(left), round(left * self.changes_left), round(left * self.changes_cost))
-        body = self.octets * (self.changes_left if plan.every == 1 else 1.0)
+        body = self.nbytes * (self.changes_left if plan.every == 1 else 1.0)
         out = 0.0
-        for _ in range(self.octets // self.frame):
-            share = body * self.frame / self.octets
+        for _ in range(self.nbytes // self.frame):
+            share = body * self.frame / self.nbytes
             if plan.compress:
                 plan.compressed(round(share), round(share * self.codec_left), round(share * self.codec_cost))
                 share *= self.codec_left
             out += share
         if plan.as_it_is:
-            out = self.octets
-        plan.sent(self.octets, round(out), max(1, round(out * self.wire)))
-        return out / self.octets
+            out = self.nbytes
+        plan.sent(self.nbytes, round(out), max(1, round(out * self.wire)))
+        return out / self.nbytes
 
 
 def settled(machine: Machine, plan: ReduceWherePaid | None = None, parts: int = 100) -> ReduceWherePaid:
@@ -282,7 +282,7 @@ def test_changes_that_do_not_pay_are_looked_for_less_and_less(machine: Machine) 
 
 def test_a_guest_that_never_writes_much_at_once_teaches_as_well() -> None:
     """Such a guest had little to be copied at first, too."""
-    machine, plan = Machine(ENCRYPTED, octets=MIB // 2, frame=MIB // 2), ReduceWherePaid()
+    machine, plan = Machine(ENCRYPTED, nbytes=MIB // 2, frame=MIB // 2), ReduceWherePaid()
     for _ in range(100):
         machine.part(plan)
     assert plan.every == SPARSEST
@@ -395,7 +395,7 @@ def test_epochs_without_pages_teach_nothing_and_hide_nothing() -> None:
 
 def test_small_epochs_do_not_turn_off_what_bursts_gain_by() -> None:
     """Looking at two pages takes as long as looking at fifty: the thread has to wake up."""
-    small = Machine(ENCRYPTED, changes_cost=10.0, changes_left=0.03, octets=8 << 10, frame=8 << 10)
+    small = Machine(ENCRYPTED, changes_cost=10.0, changes_left=0.03, nbytes=8 << 10, frame=8 << 10)
     burst = Machine(ENCRYPTED, changes_left=0.03)
     plan = settled(burst)
     for _ in range(100):
@@ -429,15 +429,15 @@ def test_a_reducer_whose_part_was_refused_begins_anew(pair: Pair) -> None:
     pair.reducer.refused()
     for _ in range(15):
         pair.part(pages_frame({3: page}))
-        assert pair.octets > PAGE
+        assert pair.nbytes > PAGE
     pair.part(pages_frame({3: page}))
-    assert pair.octets > PAGE  # looked at, and not known yet
+    assert pair.nbytes > PAGE  # looked at, and not known yet
     pair.part(pages_frame({3: page}))
-    assert pair.octets < 200
+    assert pair.nbytes < 200
 
 
 def test_small_epochs_are_not_sent_as_they_are_in_order_to_learn_nothing() -> None:
-    small = Machine(ENCRYPTED, changes_left=0.03, octets=64 << 10, frame=64 << 10)
+    small = Machine(ENCRYPTED, changes_left=0.03, nbytes=64 << 10, frame=64 << 10)
     plan = settled(small)
     outs = [small.part(plan) for _ in range(4 * LEARN_EVERY)]
     assert sum(out == 1 for out in outs) <= 4

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.secondary.disk.files import File
-    from checkpointd.wire.frames import Octets
+    from checkpointd.wire.frames import BytesLike
 
 STORIES = 30  # of ten lives each; a campaign goes on for 20,000 power cuts
 PLANTED = 200  # stories at most until a planted mistake is found; the rarest shows in one of thirty
@@ -175,7 +175,7 @@ def test_the_next_epoch_is_taken_in_while_the_disks_are_written(
 ) -> None:
     lay = files["xvda"].write
 
-    def slowly(offset: int, data: Octets) -> None:
+    def slowly(offset: int, data: BytesLike) -> None:
         if store.committed == (1, 2):
             store.admit([write(SECTOR)])
             store.commit(Epoch(1, 3))

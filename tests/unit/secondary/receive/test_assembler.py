@@ -69,8 +69,8 @@ def a_part(epoch: int = 1, part: int = 0, *, final: bool = True, kinds: int = 3,
         content += [(Kind.DEVICES, PACKED[:16]), (Kind.DEVICES, PACKED[16:])]
         content += [(Kind.AUDIT, words(5) + bytes(16))]
     frames = [frame(kind, payload, epoch, part, sequence) for sequence, (kind, payload) in enumerate(content)]
-    octets = sum(len(payload) for _, payload in frames)
-    end = PartEnd(len(frames), final, octets).pack()
+    nbytes = sum(len(payload) for _, payload in frames)
+    end = PartEnd(len(frames), final, nbytes).pack()
     return [*frames, frame(Kind.PART_END, end, epoch, part, len(frames))]
 
 
@@ -265,22 +265,22 @@ def test_a_bad_frame_is_told_and_not_kept(bench: Bench, name: str) -> None:
     assert isinstance(bench.feed(*a_part())[-1], Part)
 
 
-def ends_badly(*, count: int | None = None, octets: int | None = None) -> list[Frame]:
+def ends_badly(*, count: int | None = None, nbytes: int | None = None) -> list[Frame]:
     frames = a_part()
     end = PartEnd.unpack(*frames[-1])
-    end = replace(end, frames=count or end.frames, octets=octets or end.octets)
+    end = replace(end, frames=count or end.frames, nbytes=nbytes or end.nbytes)
     return [*frames[:-1], frame(Kind.PART_END, end.pack(), sequence=end.frames)]
 
 
 def live_with(kind: Kind, payload: bytes) -> list[Frame]:
     frames = [frame(kind, payload)]
-    end = PartEnd(1, final=False, octets=len(payload)).pack()
+    end = PartEnd(1, final=False, nbytes=len(payload)).pack()
     return [*frames, frame(Kind.PART_END, end, sequence=1)]
 
 
 def final_of(*frames: Frame) -> list[Frame]:
-    octets = sum(len(payload) for _, payload in frames)
-    end = PartEnd(len(frames), final=True, octets=octets).pack()
+    nbytes = sum(len(payload) for _, payload in frames)
+    end = PartEnd(len(frames), final=True, nbytes=nbytes).pack()
     return [*frames, frame(Kind.PART_END, end, sequence=len(frames))]
 
 
@@ -289,7 +289,7 @@ def devices(state: bytes) -> Frame:
 
 
 BAD_ENDS: dict[str, Callable[[], list[Frame]]] = {
-    "octets": lambda: ends_badly(octets=1),
+    "nbytes": lambda: ends_badly(nbytes=1),
     "fewer frames than came": lambda: ends_badly(count=2),
     "context in a live part": lambda: live_with(Kind.CONTEXT, TAIL),
     "audit in a live part": lambda: live_with(Kind.AUDIT, words(1, 0, 0)),
@@ -376,7 +376,7 @@ def test_guests_that_copy_at_once_take_turns_and_do_not_fill_the_link_in_vain(gu
     parts = [a_part(1, part, final=False, kinds=30) for part in range(6)]
     budget = Budget(int(room * sum(len(payload) + FRAME_OVERHEAD for _, payload in parts[0])))
     engines = [Copying(EpochAssembler(INFO, KEY, budget, first_epoch=1), [*parts], [*parts[0]]) for _ in range(guests)]
-    now = octets = 0
+    now = nbytes = 0
     committing: list[tuple[int, Part]] = []
     while unfinished := [engine for engine in engines if engine.parts]:
         now += 1
@@ -385,7 +385,7 @@ def test_guests_that_copy_at_once_take_turns_and_do_not_fill_the_link_in_vain(gu
         if shipping:  # the link carries a frame at a time
             engine = rng.choice(shipping)
             header, payload = engine.rest.pop(0)
-            octets += len(payload)
+            nbytes += len(payload)
             answer = engine.assembler.frame(header, payload)
             if isinstance(answer, Part):
                 committing.append((now + 5, answer))
@@ -403,7 +403,7 @@ def test_guests_that_copy_at_once_take_turns_and_do_not_fill_the_link_in_vain(gu
         part.memory.release()
     assert budget.used == 0
     wanted = guests * sum(len(payload) for part in parts for _, payload in part)
-    assert octets < 1.25 * wanted
+    assert nbytes < 1.25 * wanted
 
 
 def test_a_guest_that_has_a_replica_goes_past_those_that_wait() -> None:
@@ -553,16 +553,16 @@ def test_whatever_a_trusted_peer_sends_ends_in_an_answer_or_a_frame_error(
 # ---------------------------------------------------------------- frames that come reduced
 
 
-def reduced(record: bytes, octets: int = 100, sequence: int = 0) -> Frame:
+def reduced(record: bytes, nbytes: int = 100, sequence: int = 0) -> Frame:
     """A REDUCED frame that stands for a record. Its body has so many bytes, which mean nothing."""
-    body = Reduced(KEY.digest(record), len(record), octets, CHANGES, bytes(octets))
+    body = Reduced(KEY.digest(record), len(record), nbytes, CHANGES, bytes(nbytes))
     return frame(Kind.REDUCED, body.pack(), sequence=sequence)
 
 
-def reduced_part(octets: int = 100, *, final: bool = True) -> list[Frame]:
+def reduced_part(nbytes: int = 100, *, final: bool = True) -> list[Frame]:
     """Two frames of pages, the first of them reduced."""
     first, second = pages(1, 2), pages(3)
-    frames = [reduced(first, octets), frame(Kind.PAGES, second, sequence=1)]
+    frames = [reduced(first, nbytes), frame(Kind.PAGES, second, sequence=1)]
     length = len(first) + len(second)
     if final:
         frames.append(frame(Kind.CONTEXT, TAIL, sequence=2))
@@ -587,7 +587,7 @@ def test_a_malformed_reduced_frame_is_named(bench: Bench) -> None:
 
 def test_a_part_that_fits_as_it_is_fits_reduced() -> None:
     bench = Bench(len(pages(1, 2)) + len(pages(3)) + len(TAIL) + 3 * FRAME_OVERHEAD)
-    assert isinstance(bench.feed(*reduced_part(octets=4000))[-1], Part)
+    assert isinstance(bench.feed(*reduced_part(nbytes=4000))[-1], Part)
     bench.close()
 
 

@@ -177,15 +177,15 @@ class Engine:
     def part(self, epoch: int, number: int) -> Iterator[tuple[Header, bytes]]:
         content = random.Random(f"{epoch} {number}")  # the same each time that it is shipped
         final = content.random() < 0.5
-        sequence = octets = 0
+        sequence = nbytes = 0
         for _ in range(content.randrange(1, 5)):
             kind, payload, length = self.pages(content)
             yield self.sealed(kind, payload, epoch, number, sequence)
-            sequence, octets = sequence + 1, octets + length
+            sequence, nbytes = sequence + 1, nbytes + length
         if final:
             yield self.sealed(Kind.CONTEXT, TAIL, epoch, number, sequence)
-            sequence, octets = sequence + 1, octets + len(TAIL)
-        yield self.sealed(Kind.PART_END, PartEnd(sequence, final, octets).pack(), epoch, number, sequence)
+            sequence, nbytes = sequence + 1, nbytes + len(TAIL)
+        yield self.sealed(Kind.PART_END, PartEnd(sequence, final, nbytes).pack(), epoch, number, sequence)
 
     def pages(self, content: random.Random) -> tuple[Kind, bytes, int]:
         pfns = content.sample(range(NR_PFNS), content.randrange(1, 5))

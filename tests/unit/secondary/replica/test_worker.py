@@ -220,7 +220,7 @@ def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkey
     restorer = EmbeddedRestorer(able)
     nothing: Any = None
     memory = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), image_dir=None, keeper=None)
-    memory.octets = 3 * MIB  # of the guest's 8
+    memory.nbytes = 3 * MIB  # of the guest's 8
     monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 5 * MIB)
     assert memory.look(INFO) == ""
     monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 4 * MIB)

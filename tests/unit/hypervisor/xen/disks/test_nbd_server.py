@@ -184,7 +184,7 @@ def test_the_kernel_gets_no_leg_that_is_not_ready(monkeypatch: pytest.MonkeyPatc
     recorders: list[CData] = []
 
     def start(recorder: CData, parent: socket.socket) -> int:
-        recorders.append(lib.ck_recorder_state(recorder))
+        recorders.append(lib.ck_write_log_state(recorder))
         recorders[-1].busy = 1
         return start_leg(recorder, parent)
 

@@ -14,14 +14,14 @@ from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery import unplug
 from checkpointd.net import state as notes
 from checkpointd.net import tc
-from checkpointd.net.state import Link, Note
+from checkpointd.net.state import OutputState, PluggedInterface
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, identify, machine_boot
 from tests.support.fakes.file_domain import DOMID, UUID, FileDomain
 
 OTHER = "22345678-1234-4234-8234-123456789abc"
 DEAD = HostIdentity(machine_boot(), 2**22 + 1, 1)  # no pid is as high
-NOTE = Note(DEAD, UUID, "shop", DOMID, may_open=False, links={"lo": Link(1, clsact_ours=True)})
+NOTE = OutputState(DEAD, UUID, "shop", DOMID, may_open=False, links={"lo": PluggedInterface(1, clsact_ours=True)})
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
-def leave(run_dir: Path, note: Note = NOTE) -> Path:
+def leave(run_dir: Path, note: OutputState = NOTE) -> Path:
     """Leave a note as an engine does."""
     path = notes.path_of(run_dir, note.domid)
     notes.store(path, note)
@@ -114,7 +114,7 @@ def test_a_replica_that_was_retired_for_one_engine_opens_nothing_of_the_next(
     ids=["another guest", "another boot"],
 )
 def test_a_note_about_an_earlier_domain_with_this_number_opens_nothing(
-    tmp_path: Path, domain: FileDomain, opened: list[int], note: Note
+    tmp_path: Path, domain: FileDomain, opened: list[int], note: OutputState
 ) -> None:
     path = leave(tmp_path, replace(note, may_open=True))
     assert unplug.settle(tmp_path, DOMID, domain, retired=note.engine) == ""
@@ -160,7 +160,7 @@ def test_a_guest_is_left_shut_while_it_is_held_and_has_no_engine(tmp_path: Path)
     leave(tmp_path)
     leave(tmp_path, replace(NOTE, domid=5, may_open=True))
     leave(tmp_path, replace(NOTE, domid=6, engine=identify()))
-    leave(tmp_path, replace(NOTE, domid=7, links={"vif7.0": Link(2**31 - 1, clsact_ours=True)}))
+    leave(tmp_path, replace(NOTE, domid=7, links={"vif7.0": PluggedInterface(2**31 - 1, clsact_ours=True)}))
     assert unplug.left_shut(tmp_path) == [NOTE]
     assert unplug.find(tmp_path, uuid=UUID) == [4, 5, 6, 7]
     assert unplug.find(tmp_path, domid=5) == [5]

@@ -28,28 +28,28 @@ class Recorder:
         self.happen = happen
         self.memory: Pages = {}
         self.seals: list[tuple[bytes, bytes, Pages]] = []  # ending, context, memory
-        self.octets = b""
+        self.raw = b""
 
     def start(self) -> None: ...
     def hold(self) -> None:
-        self.octets = b""  # the headers
+        self.raw = b""  # the headers
 
     def feed(self, data: bytes) -> None:
-        self.octets += bytes(data)
+        self.raw += bytes(data)
         self.happen()
 
     def seal(self, ending: bytes, context: bytes) -> None:
-        octets, self.octets = self.octets, b""
-        assert octets.endswith(context)
+        raw, self.raw = self.raw, b""
+        assert raw.endswith(context)
         at = 0
-        while at < len(octets) - len(context):
-            kind, length, count = struct.unpack_from("<III", octets, at)
+        while at < len(raw) - len(context):
+            kind, length, count = struct.unpack_from("<III", raw, at)
             assert kind == RecordType.PAGE_DATA
-            words = struct.unpack_from(f"<{count}Q", octets, at + 16)
+            words = struct.unpack_from(f"<{count}Q", raw, at + 16)
             page = at + 16 + 8 * count
             for word in words:
                 if word >> 60 == 0:
-                    self.memory[word] = octets[page : page + 4096]
+                    self.memory[word] = raw[page : page + 4096]
                     page += 4096
             at += 8 + length + -length % 8
             assert page <= at
