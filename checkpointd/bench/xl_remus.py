@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.bench.engine import BenchError
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, release
+from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, recover
 from checkpointd.hypervisor.xen.toolstack import migration_detect
 
 if TYPE_CHECKING:
@@ -87,8 +87,8 @@ def _let_go(guest: Guest) -> None:
     """Undo what `xl remus` has left: at least the dirty log, and maybe a suspended guest."""
     ops = XenDomainOps()
     try:
-        release(guest.run_dir, guest.info.domid, ops, force=True)
-        seen = ops.look(guest.info.domid)
+        recover(guest.run_dir, guest.info.domid, ops, force=True)
+        seen = ops.query(guest.info.domid)
         if seen is None or seen.uuid != guest.info.uuid:
             guest.ended = EndReason.DESTROYED
         else:

@@ -55,7 +55,7 @@ class Table(NamedTuple):
     words: str  # its parameters
 
 
-class Mirror(NamedTuple):
+class MirrorStatus(NamedTuple):
     """How the mirror of a volume and a second device is."""
 
     regions: int
@@ -199,7 +199,7 @@ def read(name: str) -> Table | None:
     return _row(name, _TABLE)
 
 
-def mirror(name: str) -> Mirror | None:
+def mirror(name: str) -> MirrorStatus | None:
     """Return how the device's mirror is. None: it has none."""
     row = _row(name, 0)
     if row is None or row.kind != "mirror":
@@ -207,7 +207,7 @@ def mirror(name: str) -> Mirror | None:
     words = row.words.split()  # "2 253:0 43:0 17/64 1 AA ...", the first word counts the devices
     devices = int(words[0])
     in_sync, regions = words[devices + 1].split("/")
-    return Mirror(int(regions), int(in_sync), words[devices + 3])
+    return MirrorStatus(int(regions), int(in_sync), words[devices + 3])
 
 
 def number(name: str) -> Device:
@@ -262,7 +262,7 @@ def device_over(volume: Path, root: Path = geometry.ROOT) -> str | None:
     return top
 
 
-class Events:
+class DeviceEvents:
     """A descriptor that becomes readable when something happens to any device, such as an error of a mirror."""
 
     def __init__(self) -> None:

@@ -13,14 +13,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block import dm
-from checkpointd.block.mirror_machine import ALIVE
+from checkpointd.block.mirror_machine import HEALTHY
 from checkpointd.native.write_log import WriteLog
 from checkpointd.util.errors import HypervisorError, NativeError
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-# Files in the directory of a guest's leg (disks/nbd_server.py): locked while the leg lives · what the recorder shares
+# Files in the directory of a guest's leg (block/nbd_server.py): locked while the leg lives · what the recorder shares
 LOCK: Final = "lock"
 MEMORY: Final = "memory"
 # s; an engine that lives frees a disk in less, and then knows better what to copy.
@@ -62,7 +62,7 @@ def free_if_held(directory: Path) -> list[str]:
 def is_held(directory: Path) -> bool:
     """Return whether a mirror of the guest's disks has had an error, so that the kernel holds writes."""
     mirrors = map(dm.mirror, dm.names(dm.device_name(directory.name, "")))
-    return any(mirror is not None and mirror.devices != ALIVE for mirror in mirrors)
+    return any(mirror is not None and mirror.devices != HEALTHY for mirror in mirrors)
 
 
 def free(directory: Path) -> list[str]:

@@ -30,20 +30,20 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from checkpointd.block.dm import Mirror
+    from checkpointd.block.dm import MirrorStatus
 
-ALIVE: Final = "AA"  # Mirror.devices while neither volume nor leg has given an error
+HEALTHY: Final = "AA"  # Mirror.devices while neither volume nor leg has given an error
 
 
-class State(Enum):
+class MirrorState(Enum):
     LINEAR = "the volume alone: the guest's writes pass unseen"
     COPYING = "volume and leg: the leg sees each write, and the kernel copies to it what the standby lacks"
     MIRRORED = "volume and leg: the leg sees each write"
     FAILED = "the volume alone, which has given an error: the disk is protected no more"
 
 
-class Step(Enum):
-    """One thing that the driver (disks/mirror.py) does. If a step fails, it leaves out the rest, and looks again
+class MirrorStep(Enum):
+    """One thing that the driver (block/mirror.py) does. If a step fails, it leaves out the rest, and looks again
     later.
     """
 
@@ -54,47 +54,51 @@ class Step(Enum):
     COPY_SOME = "exchange the table for a mirror that copies the next few of them"
 
 
-_REACHED: Final = {Step.TO_LINEAR: State.LINEAR, Step.TO_MIRROR: State.MIRRORED, Step.COPY_SOME: State.COPYING}
+_REACHED: Final = {
+    MirrorStep.TO_LINEAR: MirrorState.LINEAR,
+    MirrorStep.TO_MIRROR: MirrorState.MIRRORED,
+    MirrorStep.COPY_SOME: MirrorState.COPYING,
+}
 
 
-class Plan:
+class MirrorMachine:
     """Knows which table one disk has, and says by which steps to change it."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: MirrorState) -> None:
         """`state`: what the device has now."""
         self.state = state
         self._volume_failed = False  # seen, and the table is still a mirror
 
-    def watch(self, mirror: Mirror | None) -> list[Step]:
+    def watch(self, mirror: MirrorStatus | None) -> list[MirrorStep]:
         """Return the steps after which the leg sees each write. The engine has begun to take records, and the leg may
         be a new one. `mirror`: see look().
         """
-        if self.state is State.FAILED:
+        if self.state is MirrorState.FAILED:
             return []
-        return [*[Step.MARK_ALL] * (mirror is None), Step.TO_MIRROR]
+        return [*[MirrorStep.MARK_ALL] * (mirror is None), MirrorStep.TO_MIRROR]
 
-    def look(self, mirror: Mirror | None, *, lacking: bool, may_copy: bool) -> list[Step]:
+    def look(self, mirror: MirrorStatus | None, *, lacking: bool, may_copy: bool) -> list[MirrorStep]:
         """Return the steps that the state of the mirror calls for. `mirror`: what the kernel says of it; None: the
         table is no mirror. `lacking`: the standby lacks regions of which the kernel still does not know. `may_copy`:
         the next of them may be copied now.
         """
-        if self.state in (State.LINEAR, State.FAILED):
+        if self.state in (MirrorState.LINEAR, MirrorState.FAILED):
             return []
         if mirror is None:  # mirror_detach.py was here, because the leg was dead
-            self.state = State.LINEAR
-            return [Step.GIVE_UP]
-        if mirror.devices != ALIVE:
-            self._volume_failed = mirror.devices[0] != ALIVE[0]
-            return [Step.GIVE_UP, Step.TO_LINEAR]
+            self.state = MirrorState.LINEAR
+            return [MirrorStep.GIVE_UP]
+        if mirror.devices != HEALTHY:
+            self._volume_failed = mirror.devices[0] != HEALTHY[0]
+            return [MirrorStep.GIVE_UP, MirrorStep.TO_LINEAR]
         if mirror.in_sync != mirror.regions:
             return []
         if lacking:
-            return [Step.COPY_SOME] if may_copy else []
-        return [Step.TO_MIRROR] if self.state is State.COPYING else []
+            return [MirrorStep.COPY_SOME] if may_copy else []
+        return [MirrorStep.TO_MIRROR] if self.state is MirrorState.COPYING else []
 
-    def done(self, step: Step) -> None:
+    def done(self, step: MirrorStep) -> None:
         """Note that the driver has carried out a step."""
         if step in _REACHED:
             self.state = _REACHED[step]
-        if step is Step.TO_LINEAR and self._volume_failed:
-            self.state = State.FAILED
+        if step is MirrorStep.TO_LINEAR and self._volume_failed:
+            self.state = MirrorState.FAILED

@@ -18,14 +18,14 @@ from checkpointd.util.errors import HypervisorError
 _LOOP_SET_CAPACITY: Final = 0x4C07  # <linux/loop.h>: read the size of the backing file again
 
 
-class Size(NamedTuple):
+class DiskSize(NamedTuple):
     """The sizes of one disk, in bytes."""
 
     disk: int  # what the guest sees
     volume: int  # what it can grow to
 
 
-def sizes(uuid: str) -> dict[str, Size]:
+def sizes(uuid: str) -> dict[str, DiskSize]:
     """Return the sizes of a guest's disks by name, such as xvda. Empty: the guest has none on this host. Raises
     HypervisorError.
     """
@@ -33,7 +33,7 @@ def sizes(uuid: str) -> dict[str, Size]:
     try:
         for name in dm.names(prefix):
             if table := dm.read(name):
-                found[name.removeprefix(prefix)] = Size(
+                found[name.removeprefix(prefix)] = DiskSize(
                     table.sectors * dm.SECTOR, _capacity(dm_era.volume_below(name, table))
                 )
     except OSError as error:
@@ -41,7 +41,7 @@ def sizes(uuid: str) -> dict[str, Size]:
     return found
 
 
-def grow(run_dir: Path, uuid: str) -> dict[str, Size]:
+def grow(run_dir: Path, uuid: str) -> dict[str, DiskSize]:
     """Grow each disk of a guest whose volume is larger, and return the previous sizes of those disks. The guest may be
     running. Write recording stops, so the guest must have no session. Raises HypervisorError.
     """

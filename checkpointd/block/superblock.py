@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 BLOCK: Final = 4096  # bytes; no disk has larger sectors, so whatever begins and ends at a block can be written directly
 SLOTS: Final = 2
 AREAS: Final = SLOTS * BLOCK  # bytes; behind the marks the first area of the journal begins
-_MARK: Final = b"checkpointd volumes 4"  # another one for each format: what has an older one, or none, is no mark
+_MARK: Final = b"checkpointd volumes 5"  # another one for each format: what has an older one, or none, is no mark
 
 
-class Epoch(NamedTuple):
+class EpochId(NamedTuple):
     """An epoch of a guest. Later ones compare as greater, also if the guest has changed sides since."""
 
     term: int
@@ -35,12 +35,14 @@ class DiskState(StrEnum):
     """The state of the volumes, as the mark has it."""
 
     UNKNOWN = "unknown"  # there is no mark, because they never were a replica; or they were modified or replaced
-    COPYING = "copying"  # a copy is in progress or was interrupted: `Undo` records whether it can be rolled back
-    WHOLE = "whole"  # one whole epoch, once all batches that count are written to them
-    HANDED_OVER = "handed-over"  # a guest may have written to them since: no batch counts
+    INCONSISTENT = (
+        "inconsistent"  # a copy is in progress or was interrupted: `UndoState` records whether it can be rolled back
+    )
+    CONSISTENT = "consistent"  # one whole epoch, once all batches that count are written to them
+    IN_USE = "in-use"  # a guest may have written to them since: no batch counts
 
 
-class Undo(StrEnum):
+class UndoState(StrEnum):
     """Whether a copy to the volumes can be rolled back (secondary/disk/undo.py)."""
 
     NONE = "none"  # no copy is in progress, or the volumes held no consistent data before it
@@ -56,17 +58,17 @@ class UndoEnd(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class Superblock:
     """Says what the volumes are."""
 
     number: int
     state: DiskState
-    epoch: Epoch  # the last one that was whole on the volumes; (0, 0): none ever was
+    epoch: EpochId  # the last one that was whole on the volumes; (0, 0): none ever was
     disks: Mapping[str, int]  # the size of each, in bytes
     store: str  # names this journal and what it has seen: 32 random hex digits, made with its first mark
     samples: bytes = b""  # by which the secondary recognizes the volumes (secondary/disk/fingerprint.py)
     time: float = 0.0  # s since 1970; when the guest's disks were last known to equal `epoch`. 0: never
-    undo: Undo = Undo.NONE
+    undo: UndoState = UndoState.NONE
     undo_end: UndoEnd = UndoEnd()  # noqa: RUF009 - immutable
     resume: bytes = b""  # the resume point of the copy (wire/resync_state.py); empty: there is none
 
@@ -90,7 +92,7 @@ class Mark:
         return text.ljust(BLOCK, b"\0")
 
     @classmethod
-    def parse(cls, block: bytes) -> Mark | None:
+    def parse(cls, block: bytes) -> Superblock | None:
         """Return the mark in a slot; None: it has none that is whole."""
         magic, _, text = block.partition(b"\n")
         body, _, check = text.partition(b"\n")
@@ -101,12 +103,12 @@ class Mark:
         return cls(
             fields["number"],
             DiskState(fields["state"]),
-            Epoch(*fields["epoch"]),
+            EpochId(*fields["epoch"]),
             fields["disks"],
             fields["store"],
             b64decode(fields["samples"]),
             fields["time"],
-            Undo(undo),
+            UndoState(undo),
             UndoEnd(length, bytes.fromhex(digest)),
             bytes.fromhex(fields["resume"]),
         )
@@ -117,13 +119,13 @@ def journal_of(state_dir: Path, uuid: str) -> Path:
     return state_dir / "disks" / f"{uuid}.journal"
 
 
-def read_mark(journal: Path) -> Mark | None:
+def read_superblock(journal: Path) -> Superblock | None:
     """Return what the volumes of this journal are, also while the secondary uses it. None: there is no journal, or
     nothing was copied. Raises OSError.
     """
     try:
         with journal.open("rb") as file:
-            marks = [Mark.parse(file.read(BLOCK)) for _ in range(SLOTS)]
+            marks = [Superblock.parse(file.read(BLOCK)) for _ in range(SLOTS)]
     except FileNotFoundError:
         return None
     return max(filter(None, marks), key=lambda mark: mark.number, default=None)

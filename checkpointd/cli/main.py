@@ -26,7 +26,7 @@ COMMANDS = {
     "primary": "protect a guest: send its checkpoints to a secondary",
     "secondary": "stand by: keep replicas of guests, and go on with them when their host is lost",
     "save": "save a running guest to a file",
-    "release": "let a guest go on that a dead engine has left suspended",
+    "recover": "resume a guest that a dead engine left suspended",
     "failover": "start a guest from its replica here, without a fence",
     "standalone": "let a guest continue or boot here without its peer",
     "discard": "resolve a split brain: let this host's copy of a guest be overwritten",

@@ -1,4 +1,4 @@
-"""checkpointd release: let a guest go on that a dead engine has left suspended."""
+"""checkpointd recover: let a guest go on that a dead engine has left suspended."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def run(args: argparse.Namespace) -> int:
     from checkpointd.block import mirror_detach
     from checkpointd.hypervisor.xen.recovery import engine_state as states
     from checkpointd.hypervisor.xen.recovery import unplug
-    from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, release
+    from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, recover
 
     for freed in mirror_detach.free_all(args.run_dir):
         print(freed)
@@ -70,8 +70,8 @@ def run(args: argparse.Namespace) -> int:
     for domid in domids:
         # The engine that worked here was allowed to use this Xen, so undoing its work needs no permission of its own.
         ops = XenDomainOps(untested=args.unsafe_untested_xen or not args.force)
-        done = release(args.run_dir, domid, ops, force=args.force)
+        done = recover(args.run_dir, domid, ops, force=args.force)
         with states.DomainLock(args.run_dir, domid):
-            done += filter(None, [unplug.settle(args.run_dir, domid, ops)])
+            done += filter(None, [unplug.unplug_if_allowed(args.run_dir, domid, ops)])
         print(f"domain {domid}: {', '.join(done) or 'nothing to release'}")
     return 0

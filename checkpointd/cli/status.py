@@ -220,10 +220,10 @@ def of_disks(domain: dict[str, Any]) -> Iterator[str]:
     if copied is not None:
         # The guest writes on meanwhile, and that is copied, too.
         yield f"its disks are being copied: {min(99, 100 * copied // disks['bytes'])}% of {format_size(disks['bytes'])}"
-    if disks.get("state") == "copying":
+    if disks.get("state") == "inconsistent":
         yield from of_undo_log(disks)
     # Volumes that were handed over are the guest's as long as it runs, and stale once it runs elsewhere.
-    kept = ("whole", "handed-over") if domain.get("state") in ("failed", "failover-interrupted") else ("whole",)
+    kept = ("consistent", "in-use") if domain.get("state") in ("failed", "failover-interrupted") else ("consistent",)
     if disks.get("state") in kept and disks["time"] and domain.get("committed_epoch") is None:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(disks["time"]))
         yield f"its disks are here as they were at epoch {disks['epoch']}, about {when} UTC"

@@ -146,7 +146,7 @@ def _copied(guest: Guest, now: float) -> str:
     if whole and copied is not None and copied < whole:
         left = f" {short(disks['to_copy_ns'])}" if disks.get("to_copy_ns") else ""
         return f"{100 * copied // whole}%{left}"
-    return str(disks.get("state") or "whole") if disks else "-"
+    return str(disks.get("state") or "consistent") if disks else "-"
 
 
 def _journal(guest: Guest, now: float) -> str:

@@ -122,7 +122,7 @@ def _held_on_xen(run_dir: Path) -> list[Guest]:
 
     return [
         {"uuid": note.uuid, "domain": note.name, "domid": note.domid, "options": f"--uuid {note.uuid}"}
-        for note in unplug.left_shut(run_dir)
+        for note in unplug.blocked_outputs(run_dir)
     ]
 
 

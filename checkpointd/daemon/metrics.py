@@ -334,7 +334,7 @@ class StandbyMetrics(GuestMetrics):
             self._disks_copied.set(status.get("copied_bytes") or 0)
             self._disks_journal.set(status.get("journal_used") or 0)
             self._undo_bytes.set(status.get("undo_log_bytes") or 0)
-            self._undo_overflowed.set(status.get("undo_log") == "overflowed" and status["state"] != "handed-over")
+            self._undo_overflowed.set(status.get("undo_log") == "overflowed" and status["state"] != "in-use")
 
     def replica_bytes(self, size: int) -> None:
         self._replica.set(size)

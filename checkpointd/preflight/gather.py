@@ -147,7 +147,7 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
 
     libs = lib.open_libs(untested=True)
     left = engine_state.load(run_dir, info.domid)
-    engine = Engine(left.engine.pid, left.engine_lives) if left else None
+    engine = Engine(left.engine.pid, left.engine_running) if left else None
     attached = engine is not None and engine.alive
     described = lib.ffi.new("struct xen_dominfo *")
     status = lib.lib.xen_domain_state(libs, info.domid, described)

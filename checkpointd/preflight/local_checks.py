@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.block.nbd_server import RING_BYTES
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY
 from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH, check_devices
-from checkpointd.hypervisor.xen.disks.nbd_server import RING
 from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M, outdated_driver, reasons
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.preflight.peer_checks import judge_secondary
@@ -139,13 +139,13 @@ def _state(domain: DomainFacts) -> Item:
                 "state",
                 Verdict.WARNING,
                 "suspended, by an engine that is gone",
-                "a new primary lets it go on, and so does `checkpointd release`",
+                "a new primary lets it go on, and so does `checkpointd recover`",
             )
         case "suspended":
             return refused(
                 "state",
                 "suspended, and not by an engine of ours: a save or a migration is under way, or was broken off",
-                f"wait for its end; if none is under way, `checkpointd release --domid {domain.info.domid} --force`",
+                f"wait for its end; if none is under way, `checkpointd recover --domid {domain.info.domid} --force`",
             )
         case state:
             return refused("state", f"{state}: it will not run again", "start it anew")
@@ -167,7 +167,7 @@ def _engine(domain: DomainFacts) -> Item:
         "engine",
         Verdict.WARNING,
         f"{who} protected it and is gone, and its traces are still there",
-        f"a new primary takes over from it; to do without: `checkpointd release --domid {domid}`",
+        f"a new primary takes over from it; to do without: `checkpointd recover --domid {domid}`",
     )
 
 
@@ -292,7 +292,7 @@ def _memory_here(domain: DomainFacts, facts: Facts, here: Capacity) -> Item:
     mappings = mapped if here.ballooned else mapped // 512
     history = min(wanted.delta_history, info.ram_pages * PAGE_SIZE)
     digests = DIGEST_SIZE * info.ram_pages  # for a copy to a secondary that has an image already
-    record = RING if any(device.ours for device in domain.devices) else 0  # of what the guest writes to its disks
+    record = RING_BYTES if any(device.ours for device in domain.devices) else 0  # of what the guest writes to its disks
     need = arenas + mappings + history + digests + record + PER_PFN * info.nr_pfns
     text = (
         f"{mib(need)} of {mib(here.memory_free)}: {mib(arenas)} arenas, {mib(mappings)} mappings, "

@@ -14,7 +14,7 @@ import os
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from checkpointd.block.superblock import DiskState, journal_of, read_mark
+from checkpointd.block.superblock import DiskState, journal_of, read_superblock
 from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, region_count, resized
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.secondary.disk.fingerprint import Samples
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from pathlib import Path
 
-    from checkpointd.block.superblock import Epoch
+    from checkpointd.block.superblock import EpochId
     from checkpointd.secondary.disk.store import DiskStore
     from checkpointd.secondary.disk.writes import Write
 
@@ -40,13 +40,13 @@ class Session(NamedTuple):
     first: int
 
 
-def sync_point(sessions: Iterable[Session], epoch: Epoch) -> SyncPoints | None:
+def sync_point(sessions: Iterable[Session], epoch: EpochId) -> SyncPoints | None:
     """Return the sync point of an epoch; None: its session is unknown. `sessions`: newest first. Pure."""
     session = _session_of(sessions, epoch)
     return SyncPoints(session.identifier, epoch.number, epoch.number) if session else None
 
 
-def with_session(sessions: list[Session], new: Session, stored: Iterable[Epoch]) -> list[Session]:
+def with_session(sessions: list[Session], new: Session, stored: Iterable[EpochId]) -> list[Session]:
     """Return `new`, and those of `sessions` that identify the `stored` epochs. Pure.
 
     A primary whose state directory was restored can repeat epoch numbers. Such numbers then identify no session.
@@ -58,7 +58,7 @@ def with_session(sessions: list[Session], new: Session, stored: Iterable[Epoch])
     return [new, *(old for old in sessions if any(_session_of(sessions, epoch) == old for epoch in epochs))]
 
 
-def _session_of(sessions: Iterable[Session], epoch: Epoch) -> Session | None:
+def _session_of(sessions: Iterable[Session], epoch: EpochId) -> Session | None:
     return next((each for each in sessions if each.term == epoch.term and each.first <= epoch.number), None)
 
 
@@ -76,7 +76,7 @@ class Baselines:
         self._reported: dict[int, Baseline] = {}  # from the change logs as of begin(), by disk number
         self._dirty: dict[str, bytearray] = {}  # the bitmap in each change log that a resync has to maintain
 
-    def begin(self, store: DiskStore, sizes: Mapping[str, int], paths: Mapping[str, Path], first: Epoch) -> None:
+    def begin(self, store: DiskStore, sizes: Mapping[str, int], paths: Mapping[str, Path], first: EpochId) -> None:
         """Start a session, before anything of it is written. `first`: its first epoch. Raises DiskFailedError."""
         self.session, self._sizes, self._reported, self._dirty = os.urandom(16).hex(), sizes, {}, {}
         with self._errors():
@@ -84,7 +84,7 @@ class Baselines:
             atomic.put(self._path.parent, self._path.name, json.dumps([store.name, sessions]).encode())
             self._sessions = sessions
             for number, (disk, size) in enumerate(sizes.items()):
-                if store.state is DiskState.WHOLE or store.exchanged:
+                if store.state is DiskState.CONSISTENT or store.exchanged:
                     self._log(disk).remove()
                 elif baseline := self._log(disk).reopen(paths[disk]):
                     self._reported[number] = baseline._replace(dirty=resized(baseline.dirty, region_count(size)))
@@ -92,7 +92,7 @@ class Baselines:
 
     def current(self, store: DiskStore) -> dict[int, Baseline]:
         """Return the baselines for WELCOME, by disk number."""
-        if store.state is not DiskState.WHOLE:
+        if store.state is not DiskState.CONSISTENT:
             return self._reported
         sessions, synced = self._sessions, store.synced
         point = sync_point(sessions, synced)
@@ -145,7 +145,7 @@ class Baselines:
         it cannot prevent a failover.
         """
         try:
-            point, mark = sync_point(self._load(store), store.synced), read_mark(self._journal)
+            point, mark = sync_point(self._load(store), store.synced), read_superblock(self._journal)
             if point is None or mark is None:
                 return
             samples = Samples.unpack(mark.samples, mark.disks)

@@ -20,7 +20,7 @@ import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block.superblock import BLOCK, Epoch
+from checkpointd.block.superblock import BLOCK, EpochId
 from checkpointd.secondary.disk.fingerprint import PACKED, Samples
 from checkpointd.secondary.disk.writes import RUN, Extent, WriteSet
 from checkpointd.wire.domains import DISKS_MAX
@@ -42,7 +42,7 @@ class Batch:
     """The writes that take all disks from one whole epoch to a later one."""
 
     number: int
-    epoch: Epoch
+    epoch: EpochId
     writes: WriteSet
     samples: Samples  # true before, while and after the writes go to the volumes
     time: float = 0.0  # see Mark.time. A batch without writes only advances this
@@ -78,7 +78,7 @@ class Batch:
                 data = content[at : at + end - start]
                 at += end - start
             writes.add(names[place], Extent(start, end, data))
-        return cls(number, Epoch(term, epoch), writes, Samples.unpack(samples, names), time)
+        return cls(number, EpochId(term, epoch), writes, Samples.unpack(samples, names), time)
 
 
 def room(count: int, size: int) -> int:

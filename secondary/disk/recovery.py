@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-    from checkpointd.block.superblock import Epoch
+    from checkpointd.block.superblock import EpochId
 
 
 class Recovered(NamedTuple):
     """What the volumes contain after recover()."""
 
-    epoch: Epoch  # the last consistent epoch; (0, 0): the volumes are as the guest left them on this host
+    epoch: EpochId  # the last consistent epoch; (0, 0): the volumes are as the guest left them on this host
     time: float | None  # when the data of that epoch was current, in s since 1970; None: unknown
     consistent: bool  # False: the undo log had overflowed, so the volumes are a mixture of `epoch` and later data
 
@@ -47,7 +47,7 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
         }
         undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
         store = DiskStore(journal, volumes, undo_file, untouched=True)
-        consistent = store.state is DiskState.WHOLE or store.roll_back()
+        consistent = store.state is DiskState.CONSISTENT or store.roll_back()
         epoch = store.hand_over()
         if consistent:
             Baselines(state_dir, uuid).handed_over(store, paths)

@@ -16,7 +16,7 @@ from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.block.stall import PendingCalls
-from checkpointd.block.superblock import DiskState, Epoch, journal_of, read_mark
+from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_superblock
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import UndoFile, make_journal, open_exclusively
 from checkpointd.secondary.disk.records import split
@@ -109,7 +109,7 @@ class GuestDisks:
         self._replica: int | None = None  # the committed epoch of the guest's memory that the volumes belong to
         # Set while the volumes still have to get what a guest wrote that has ended in order: how it ended.
         self._owed: EndReason | None = None
-        self._given: Epoch | None = None  # the epoch of the volumes that were handed over, until the next session
+        self._given: EpochId | None = None  # the epoch of the volumes that were handed over, until the next session
 
     # ------------------------------------------------------------ for any thread
 
@@ -124,7 +124,7 @@ class GuestDisks:
             store.sync()
         except DiskFailedError as error:
             self.trouble = str(error)
-            if store.state is not DiskState.WHOLE:
+            if store.state is not DiskState.CONSISTENT:
                 self._broken = str(error)  # a part of the copy is missing, so only a new session helps
             return False
         self.trouble = ""
@@ -136,14 +136,14 @@ class GuestDisks:
     def copy_interrupted(self) -> bool:
         """Whether the volumes were closed during a copy. Call poll_mark() periodically then."""
         left = self._left
-        return self._store is None and left is not None and left.state is DiskState.COPYING
+        return self._store is None and left is not None and left.state is DiskState.INCONSISTENT
 
     def poll_mark(self) -> None:
         """Update status() once a forced failover, which runs in another process, has ended the interrupted copy."""
         left = self._left
         with suppress(OSError):  # the next session reports it
-            mark = read_mark(self._journal)
-            if mark is not None and mark.state is not DiskState.COPYING and self._left is left:
+            mark = read_superblock(self._journal)
+            if mark is not None and mark.state is not DiskState.INCONSISTENT and self._left is left:
                 self._left = Left(mark.state, mark.epoch, mark.time, mark.undo)
 
     def _log_overflow(self, store: DiskStore) -> None:
@@ -232,10 +232,10 @@ class GuestDisks:
         return self._paths if self._store else {}
 
     @property
-    def synced(self) -> Epoch | None:
+    def synced(self) -> EpochId | None:
         """The epoch that the volumes certainly are, also after a power cut; None: they are no whole epoch."""
         store = self._store
-        return store.synced if store and store.state is DiskState.WHOLE else None
+        return store.synced if store and store.state is DiskState.CONSISTENT else None
 
     @property
     def greeting(self) -> SyncedDisks | None:
@@ -258,7 +258,7 @@ class GuestDisks:
         """Return what `checkpointd status` shows of the guest's disks here; None: there are none."""
         store, left = self._store, self._left
         if store is not None:
-            copying = store.state is not DiskState.WHOLE
+            copying = store.state is not DiskState.CONSISTENT
             return {
                 "state": str(store.state),
                 "epoch": store.synced.number or None,
@@ -342,8 +342,8 @@ class GuestDisks:
             self._left = None
             self._store.forget()
             self._fit(self._store)
-            self._from_nothing = self._store.state is not DiskState.WHOLE and self._regions.lacking > 0
-            self._baselines.begin(self._store, info.disks, paths, Epoch(term, first_epoch))
+            self._from_nothing = self._store.state is not DiskState.CONSISTENT and self._regions.lacking > 0
+            self._baselines.begin(self._store, info.disks, paths, EpochId(term, first_epoch))
         self._fits = True
 
     def refuse(self) -> None:
@@ -379,7 +379,7 @@ class GuestDisks:
         try:
             for region in alike:
                 self._regions.alike(*region, clean=self._baselines.is_clean(*region))
-            if store.state is not DiskState.WHOLE:
+            if store.state is not DiskState.CONSISTENT:
                 raise TooLargeError("the volumes are no whole epoch")
             if alone and not final and store.waiting > COPIED and self._undo_limit >= self._area:
                 raise TooLargeError("progress is kept only on the volumes, and the undo log protects the old epoch")
@@ -397,7 +397,7 @@ class GuestDisks:
     def commit(self, epoch: int) -> None:
         """Make all that was admitted a part of the replica. sync() brings it to the volumes."""
         if self._store is not None:
-            self._store.commit(Epoch(self._term, epoch))
+            self._store.commit(EpochId(self._term, epoch))
             self._replica, self._closed = epoch, self._seen
             self._committed_point = self._point
 
@@ -408,10 +408,10 @@ class GuestDisks:
             raise JournalFullError("the memory for epochs (--epoch-memory) is in use")
         try:
             writes = [*self._writes(frames)]
-            if store.state is DiskState.WHOLE:
+            if store.state is DiskState.CONSISTENT:
                 store.sync()
                 self._baselines.will_resync(store, self._paths)
-            if store.state is not DiskState.COPYING:
+            if store.state is not DiskState.INCONSISTENT:
                 store.copy(self._committed_point)
             self._baselines.will_write(writes)
             store.lay(writes, self._point)
@@ -422,7 +422,7 @@ class GuestDisks:
                 size = sum(self._disks.values())
                 raise DiskError(f"a copy of the guest's disks has ended after {self._got} of {size} bytes")
             if final:
-                store.finish(Epoch(self._term, self._epoch))
+                store.finish(EpochId(self._term, self._epoch))
                 self._baselines.resynced()
                 self._from_nothing = False
         except DiskError as error:
@@ -470,7 +470,7 @@ class GuestDisks:
 
     # ------------------------------------------------------------ ends
 
-    def settle(self, epoch: int | None) -> Epoch | None:
+    def settle(self, epoch: int | None) -> EpochId | None:
         """Bring all that is committed to the volumes, before the guest is started from `epoch`. Return the last epoch
         that has changed them, by which take_up() knows them; None: the guest has no disks. Raises StateError.
         """
@@ -480,7 +480,7 @@ class GuestDisks:
             raise StateError(f"its disks here are not of epoch {epoch}, as its memory is: nothing is started")
         return self._store.sync() if self._store else self._given
 
-    def take_up(self, info: DomainInfo, epoch: int, disks: Epoch | None) -> None:
+    def take_up(self, info: DomainInfo, epoch: int, disks: EpochId | None) -> None:
         """Open the volumes for an activation of `epoch` that an earlier process began. Raises StateError unless they
         are what settle() returned there, `disks`.
         """
@@ -490,7 +490,7 @@ class GuestDisks:
         # No guest has run on them, or there would be no activation to finish.
         self._paths = self._find(info)
         store = self._store = self._open(info, self._paths, untouched=True)
-        if store.state is DiskState.WHOLE and store.synced == disks:
+        if store.state is DiskState.CONSISTENT and store.synced == disks:
             self._replica = epoch
             return
         found = store.exchanged or f"{store.state}, epoch {store.synced.number}"
@@ -524,9 +524,9 @@ class GuestDisks:
         if self.verify() and any(volume.is_at_path() is False for volume in self._volumes.values()):
             with suppress(DiskError):  # the next session detects the replacement by its samples
                 store.invalidate(self.changed)
-        last = Epoch(self._term, max(self._epoch, store.committed.number))
-        copied = store.state is DiskState.COPYING and self._is_copied
-        if ended and (store.state is DiskState.WHOLE or copied):
+        last = EpochId(self._term, max(self._epoch, store.committed.number))
+        copied = store.state is DiskState.INCONSISTENT and self._is_copied
+        if ended and (store.state is DiskState.CONSISTENT or copied):
             self._owed = ended
         try:
             if ended and copied:

@@ -13,16 +13,16 @@ from checkpointd.util.errors import StateError
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from checkpointd.block.superblock import DiskState, Epoch, Undo
+    from checkpointd.block.superblock import DiskState, EpochId, UndoState
 
 
 class Left(NamedTuple):
     """The state in which a guest's volumes were closed last."""
 
     state: DiskState
-    epoch: Epoch
+    epoch: EpochId
     time: float  # s since 1970; when the guest's disks were last known to equal that epoch
-    undo: Undo
+    undo: UndoState
     exchanged: str = ""  # why the volumes are not those that were closed (DiskStore.exchanged); "": they are
 
 

@@ -29,7 +29,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from checkpointd.block.superblock import AREAS, BLOCK, SLOTS, DiskState, Epoch, Mark, Undo, UndoEnd
+from checkpointd.block.superblock import AREAS, BLOCK, SLOTS, DiskState, EpochId, Superblock, UndoEnd, UndoState
 from checkpointd.secondary.disk.fingerprint import Samples, Sentinels
 from checkpointd.secondary.disk.journal import Batch, length_of, room
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
@@ -108,13 +108,13 @@ class DiskStore:
         self._memory = threading.Lock()  # guards the next three
         self._admitted = WriteSet()  # of the epoch that is not committed
         self._committed = WriteSet()  # since the last batch was made
-        self.committed = Epoch(0, 0)  # the last epoch that was committed
+        self.committed = EpochId(0, 0)  # the last epoch that was committed
         self._batch: Batch | None = None  # on its way to the volumes; stays after an error
         self._journalled = False  # `_batch` is in the journal for certain, and must not be written there again
         self._laid = 0  # bytes of a copy that wait to be written to the volumes, zeros included
         self._copying = 0  # bytes of data of a copy that are being written to the volumes
         self._log = UndoLog(undo_file, volumes)
-        self.undo = Undo.NONE  # whether the copy in progress can be rolled back
+        self.undo = UndoState.NONE  # whether the copy in progress can be rolled back
         self.undo_lost = ""  # why this store has abandoned the undo log; cleared when a copy completes
         # Resume points of a copy, guarded by `_memory`: the one that holds once all laid writes are on the volumes, and
         # the one that holds without those in `_committed`. None: the primary has to compare all regions.
@@ -185,7 +185,7 @@ class DiskStore:
 
         Raises JournalFullError, TooLargeError, or DiskError if a disk has no such place; and has taken nothing.
         """
-        self._demand(DiskState.WHOLE)
+        self._demand(DiskState.CONSISTENT)
         new = self._merged(writes)
         with self._memory:
             # An extent that falls into the middle of another one makes three of two.
@@ -199,9 +199,9 @@ class DiskStore:
                 raise JournalFullError("the journal is full: sync first")
             self._admitted.update(new)
 
-    def commit(self, epoch: Epoch) -> None:
+    def commit(self, epoch: EpochId) -> None:
         """Make all that was admitted a part of the replica. sync() brings it to stable storage."""
-        self._demand(DiskState.WHOLE)
+        self._demand(DiskState.CONSISTENT)
         with self._memory:
             self._committed.update(self._admitted)
             self._admitted = WriteSet()
@@ -212,17 +212,17 @@ class DiskStore:
         with self._memory:
             self._admitted = WriteSet()
 
-    def sync(self, *, final: bool = False) -> Epoch:
+    def sync(self, *, final: bool = False) -> EpochId:
         """Bring all that was committed to the volumes and to stable storage. In a copy, write what was laid since the
         last call. `final`: record the time of the last commit even if REFRESH has not passed. Raises DiskFailedError.
 
         Returns `synced`, which stays as it is if no disk has changed.
         """
         with self._files:
-            if self.state is DiskState.COPYING:
+            if self.state is DiskState.INCONSISTENT:
                 with self._copy_step():
                     self._write_copied()
-            if self.state is not DiskState.WHOLE:
+            if self.state is not DiskState.CONSISTENT:
                 return self.synced
             self._finish_batch()  # if an error has left one
             with self._memory:
@@ -253,18 +253,18 @@ class DiskStore:
         """Return all writes that are not on the volumes. `_memory` is held."""
         return [self._admitted, self._committed, *([self._batch.writes] if self._batch else [])]
 
-    def hand_over(self) -> Epoch:
+    def hand_over(self) -> EpochId:
         """Sync, and note that a guest may write to the volumes from now on. Then close them, and start the guest.
 
         Returns `synced`, the epoch that the volumes are. Raises DiskFailedError; then call it again, or copy().
         """
-        if self.state is not DiskState.HANDED_OVER:
-            self._demand(DiskState.WHOLE)
+        if self.state is not DiskState.IN_USE:
+            self._demand(DiskState.CONSISTENT)
             self.sync()
         failpoints.point("disk.before-open")
         with self._files:
             self.time = self._committed_time
-            self._put_mark(DiskState.HANDED_OVER, self.synced)
+            self._put_mark(DiskState.IN_USE, self.synced)
         failpoints.point("disk.after-open")
         self.forget()
         return self.synced
@@ -289,10 +289,10 @@ class DiskStore:
             self._finish_batch()
             self.sizes = dict(sizes)
             self._samples = self._samples.within(sizes)
-            if self.state is DiskState.WHOLE:
+            if self.state is DiskState.CONSISTENT:
                 self._samples = self._samples.completed(self._volumes)
-                self._put_mark(DiskState.WHOLE, self.synced)
-            elif self.state is DiskState.COPYING:  # the resume point does not cover the added regions
+                self._put_mark(DiskState.CONSISTENT, self.synced)
+            elif self.state is DiskState.INCONSISTENT:  # the resume point does not cover the added regions
                 self.resume = self._resume_before = None
                 self._mark_copy(None, WriteSet())
 
@@ -305,7 +305,7 @@ class DiskStore:
             if self._closed or self._invalidated:
                 return "" if self._closed else self.exchanged
             problem = inspect() or _shrunk(self.sizes, self._volumes)
-            if not problem and self.state is DiskState.WHOLE and self._batch is None:
+            if not problem and self.state is DiskState.CONSISTENT and self._batch is None:
                 name = self._samples.stranger(self._volumes, WriteSet())
                 problem = _overwritten(name or self._sentinels.check(self._volumes, self._samples))
             if problem:
@@ -320,7 +320,7 @@ class DiskStore:
             self._invalidate(reason)
 
     def _invalidate(self, reason: str) -> None:
-        self.exchanged, self._invalidated, self.undo = reason, True, Undo.NONE
+        self.exchanged, self._invalidated, self.undo = reason, True, UndoState.NONE
         self._put_mark(DiskState.UNKNOWN, self.synced)
 
     # ------------------------------------------------------------ copies
@@ -330,15 +330,15 @@ class DiskStore:
         that roll_back() restores. Whatever was admitted is a part of the copy. `point` holds without those writes.
         Raises DiskFailedError.
         """
-        if self.state is DiskState.WHOLE:
+        if self.state is DiskState.CONSISTENT:
             self.sync(final=True)
         with self._files, self._copy_step():
             if self._invalidated:
                 raise DiskError(self.exchanged)
-            if self.state is DiskState.WHOLE:
-                self.undo = Undo.ACTIVE
-            elif self.state is not DiskState.COPYING:
-                self._forget_content(Undo.NONE)
+            if self.state is DiskState.CONSISTENT:
+                self.undo = UndoState.ACTIVE
+            elif self.state is not DiskState.INCONSISTENT:
+                self._forget_content(UndoState.NONE)
             with self._memory:
                 self._committed.update(self._admitted)
                 self._admitted = WriteSet()
@@ -352,7 +352,7 @@ class DiskStore:
         less time than each of them alone. `point` holds once all earlier pieces are on the volumes. Raises
         JournalFullError: sync first.
         """
-        self._demand(DiskState.COPYING)
+        self._demand(DiskState.INCONSISTENT)
         new = self._merged(writes)
         if not new.count and point is None:
             return  # the previous point still holds
@@ -369,10 +369,10 @@ class DiskStore:
             self._committed.update(new)
             self.resume = point
 
-    def finish(self, epoch: Epoch) -> None:
+    def finish(self, epoch: EpochId) -> None:
         """End the copy: with all that was laid the volumes are this whole epoch. Raises DiskFailedError."""
         with self._files:
-            self._demand(DiskState.COPYING)
+            self._demand(DiskState.INCONSISTENT)
             with self._copy_step():
                 self._write_copied()
                 failpoints.point("disk.copy-complete")
@@ -386,22 +386,22 @@ class DiskStore:
         can be rolled back again.
         """
         with self._files:
-            if self.undo is Undo.NONE and not self.exchanged:
+            if self.undo is UndoState.NONE and not self.exchanged:
                 raise DiskError(
                     "the first copy of the guest's disks to this host did not complete, so the guest cannot start from "
                     "them. Start it on the host that has its disks"
                 )
-            self._demand(DiskState.COPYING)
+            self._demand(DiskState.INCONSISTENT)
             with self._memory:
                 self._committed, self._laid, self.resume = WriteSet(), 0, None
             with self._copy_step():
-                if self.undo is Undo.ACTIVE:
+                if self.undo is UndoState.ACTIVE:
                     self._apply_undo_log()
-                if self.undo is Undo.ACTIVE:
+                if self.undo is UndoState.ACTIVE:
                     self._end_copy(self.synced, self.time)
                     return True
                 self._samples = self._samples.completed(self._volumes)
-                self._put_mark(DiskState.HANDED_OVER, self.synced)
+                self._put_mark(DiskState.IN_USE, self.synced)
                 return False
 
     @contextmanager
@@ -432,7 +432,7 @@ class DiskStore:
 
     def _save_previous(self, writes: WriteSet) -> None:
         """Put what `writes` will overwrite into the undo log, or abandon the log if that is impossible."""
-        if self.undo is Undo.ACTIVE:
+        if self.undo is UndoState.ACTIVE:
             with self._using_undo_log():
                 self._log.save(writes)
             failpoints.point("disk.undo-logged")
@@ -450,7 +450,7 @@ class DiskStore:
             with _errors_of(self._log.file):
                 yield
         except UndoLostError as error:
-            self.undo_lost, self.undo = str(error), Undo.OVERFLOWED
+            self.undo_lost, self.undo = str(error), UndoState.OVERFLOWED
 
     def _overwrite(self, writes: WriteSet, point: ResumePoint | None) -> None:
         """Write to the volumes without the journal, and sync them. `point` holds whichever of the writes complete."""
@@ -464,27 +464,27 @@ class DiskStore:
         """Store the state of the copy, in a form that stays true while `writes` go to the volumes."""
         self._samples = self._samples.during(writes, self._volumes)
         self._resume_stored = point
-        self._put_mark(DiskState.COPYING, self.synced)
+        self._put_mark(DiskState.INCONSISTENT, self.synced)
 
-    def _end_copy(self, epoch: Epoch, when: float) -> None:
+    def _end_copy(self, epoch: EpochId, when: float) -> None:
         """Mark the volumes, which are synced, as this epoch. `when`: see Mark.time."""
         self._samples = self._samples.completed(self._volumes)
-        self.undo, self.undo_lost = Undo.NONE, ""
+        self.undo, self.undo_lost = UndoState.NONE, ""
         self.resume = self._resume_before = self._resume_stored = None
-        self._put_mark(DiskState.WHOLE, epoch, when)
+        self._put_mark(DiskState.CONSISTENT, epoch, when)
         self.synced = self.committed = epoch
         self.time = self._committed_time = when
 
-    def _forget_content(self, undo: Undo) -> None:
+    def _forget_content(self, undo: UndoState) -> None:
         """Forget all that is known about the content of the volumes, before the first mark of a copy."""
         self.undo, self._log.end = undo, UndoEnd()
-        self.synced = self.committed = Epoch(0, 0)
+        self.synced = self.committed = EpochId(0, 0)
         self.time = self._committed_time = 0.0
         self._samples = Samples(dict.fromkeys(self._volumes, ()))
 
     # ------------------------------------------------------------ marks
 
-    def _read_mark(self, *, untouched: bool) -> Mark:
+    def _read_mark(self, *, untouched: bool) -> Superblock:
         """Return the last mark that is whole. Raises StateError if it is of other disks, though these are said to be
         `untouched`.
         """
@@ -494,7 +494,7 @@ class DiskStore:
         slots = _marks(self._journal)
         there = [mark for mark in slots if mark is not None]
         if not there:
-            return Mark(0, DiskState.UNKNOWN, Epoch(0, 0), _sizes_of(self._volumes), os.urandom(16).hex())
+            return Superblock(0, DiskState.UNKNOWN, EpochId(0, 0), _sizes_of(self._volumes), os.urandom(16).hex())
         last = max(there, key=lambda mark: mark.number)
         self._slot = slots.index(last)
         if last.disks.keys() != self._volumes.keys() and untouched:
@@ -504,19 +504,21 @@ class DiskStore:
             )
         return last
 
-    def _put_mark(self, state: DiskState, epoch: Epoch, when: float | None = None) -> None:
+    def _put_mark(self, state: DiskState, epoch: EpochId, when: float | None = None) -> None:
         """Say on stable storage what the volumes are. The mark before stays, in the other slot. `when`: see Mark.time;
         None: `epoch` is `synced`.
         """
         # After an error either of the two marks may count. A guest may be given the volumes in either case.
         if state is not self.state:
-            self.state = state if state is DiskState.HANDED_OVER else DiskState.UNKNOWN
+            self.state = state if state is DiskState.IN_USE else DiskState.UNKNOWN
         slot = 1 - self._slot
         when = self.time if when is None else when
-        mark = Mark(self._next_number(), state, epoch, self.sizes, self.name, self._samples.pack(), when, self.undo)
-        if self.undo is Undo.ACTIVE:
+        mark = Superblock(
+            self._next_number(), state, epoch, self.sizes, self.name, self._samples.pack(), when, self.undo
+        )
+        if self.undo is UndoState.ACTIVE:
             mark = replace(mark, undo_end=self._log.end)
-        if state is DiskState.COPYING and self._resume_stored:
+        if state is DiskState.INCONSISTENT and self._resume_stored:
             mark = replace(mark, resume=self._resume_stored.pack())
         with _errors_of(self._journal):
             self._journal.write(slot * BLOCK, mark.render())
@@ -525,7 +527,7 @@ class DiskStore:
         self.state = state
         self._free_undo_log(mark)
 
-    def _free_undo_log(self, mark: Mark) -> None:
+    def _free_undo_log(self, mark: Superblock) -> None:
         """Free the space of the undo log unless this mark, which is on stable storage, depends on it."""
         if not mark.undo_end.length:
             with suppress(OSError):  # only space is at stake
@@ -537,13 +539,13 @@ class DiskStore:
 
     # ------------------------------------------------------------ batches
 
-    def _take_up(self, mark: Mark, *, untouched: bool, booted: bool) -> None:
+    def _take_up(self, mark: Superblock, *, untouched: bool, booted: bool) -> None:
         """Make volumes that were whole so again, or note that they are not. This decides whether they are trusted."""
-        last = _last_batch(self._journal, mark) if mark.state is DiskState.WHOLE else None
+        last = _last_batch(self._journal, mark) if mark.state is DiskState.CONSISTENT else None
         if last is not None:
             self._number = last.number
         if not untouched:
-            self._forget_content(Undo.ACTIVE if booted else Undo.NONE)
+            self._forget_content(UndoState.ACTIVE if booted else UndoState.NONE)
             self._sync_volumes()  # the guest's last writes are part of the state that a rollback restores
             self._mark_copy(None, WriteSet())
             return
@@ -552,15 +554,15 @@ class DiskStore:
         self.exchanged = _exchanged(mark, last, self._volumes)
         if self.exchanged:
             self.state = DiskState.UNKNOWN
-        elif mark.state is DiskState.COPYING or mark.undo is Undo.OVERFLOWED:
+        elif mark.state is DiskState.INCONSISTENT or mark.undo is UndoState.OVERFLOWED:
             self._take_up_copy(mark)
-        elif mark.state is DiskState.HANDED_OVER:
-            self._put_mark(DiskState.WHOLE, mark.epoch)
+        elif mark.state is DiskState.IN_USE:
+            self._put_mark(DiskState.CONSISTENT, mark.epoch)
         elif last is not None:  # the batch before it is on the volumes for certain
             self._batch, self._journalled = last, True
             self._finish_batch()
 
-    def _take_up_copy(self, mark: Mark) -> None:
+    def _take_up_copy(self, mark: Superblock) -> None:
         """Continue an interrupted copy, with its undo log and its resume point."""
         self.undo, self._log.end = mark.undo, mark.undo_end
         self.resume = self._resume_before = ResumePoint.unpack(mark.resume)
@@ -637,10 +639,10 @@ class Found(NamedTuple):
     """The state that the volumes of a journal have once a DiskStore has taken them up."""
 
     state: DiskState
-    epoch: Epoch
+    epoch: EpochId
     exchanged: str  # see DiskStore
     time: float  # see Mark.time
-    undo: Undo
+    undo: UndoState
 
 
 def what_is_left(journal: File, volumes: Mapping[str, File]) -> Found | None:
@@ -651,21 +653,21 @@ def what_is_left(journal: File, volumes: Mapping[str, File]) -> Found | None:
     if not marks:
         return None
     mark = max(marks, key=lambda mark: mark.number)
-    last = _last_batch(journal, mark) if mark.state is DiskState.WHOLE else None
+    last = _last_batch(journal, mark) if mark.state is DiskState.CONSISTENT else None
     exchanged = _invalidated(mark) or _exchanged(mark, last, volumes)
     newest = last or mark
-    state, undo = (DiskState.UNKNOWN, Undo.NONE) if exchanged else (mark.state, mark.undo)
+    state, undo = (DiskState.UNKNOWN, UndoState.NONE) if exchanged else (mark.state, mark.undo)
     return Found(state, newest.epoch, exchanged, newest.time, undo)
 
 
-def _samples_of(mark: Mark, last: Batch | None) -> Samples:
+def _samples_of(mark: Superblock, last: Batch | None) -> Samples:
     """Return the samples that the volumes have, whether or not the last batch is on them."""
     return last.samples if last else Samples.unpack(mark.samples, mark.disks)
 
 
-def _exchanged(mark: Mark, last: Batch | None, volumes: Mapping[str, File]) -> str:
+def _exchanged(mark: Superblock, last: Batch | None, volumes: Mapping[str, File]) -> str:
     """Say which volume is not the one that the journal with this mark and batch belongs to; "": all are."""
-    writes = None if mark.state is DiskState.COPYING else last.writes if last else WriteSet()
+    writes = None if mark.state is DiskState.INCONSISTENT else last.writes if last else WriteSet()
     return _shrunk(mark.disks, volumes) or _overwritten(_samples_of(mark, last).stranger(volumes, writes))
 
 
@@ -681,7 +683,7 @@ def _shrunk(sizes: Mapping[str, int], volumes: Mapping[str, File]) -> str:
     return ""
 
 
-def _invalidated(mark: Mark) -> str:
+def _invalidated(mark: Superblock) -> str:
     """Return a message if DiskStore.invalidate() wrote this mark; otherwise ""."""
     invalid = mark.state is DiskState.UNKNOWN and mark.number > 0
     return "a volume was replaced, shrunk or modified by another program while the secondary used it" if invalid else ""
@@ -699,13 +701,13 @@ def _area_of(journal: File) -> int:
     return (journal.size - AREAS) // 2 // BLOCK * BLOCK
 
 
-def _marks(journal: File) -> list[Mark | None]:
+def _marks(journal: File) -> list[Superblock | None]:
     """Return the mark in each slot; None: it has none that is whole."""
     with _errors_of(journal):
-        return [Mark.parse(journal.read(slot * BLOCK, BLOCK)) for slot in range(SLOTS)]
+        return [Superblock.parse(journal.read(slot * BLOCK, BLOCK)) for slot in range(SLOTS)]
 
 
-def _last_batch(journal: File, mark: Mark) -> Batch | None:
+def _last_batch(journal: File, mark: Superblock) -> Batch | None:
     """Return the last batch that counts beside this mark; None: there is none."""
     area = _area_of(journal)
     found: list[Batch | None] = []

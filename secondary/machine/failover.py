@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 FENCE_WITHHELD = (
     "the guest has no engine and does not run. Its host is not fenced, because other protected guests run there. "
-    "Run `checkpointd release --domid N --force` on that host, and start the guest's primary"
+    "Run `checkpointd recover --domid N --force` on that host, and start the guest's primary"
 )
 
 

@@ -14,7 +14,7 @@ import zlib
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Self
 
-from checkpointd.block.superblock import Epoch
+from checkpointd.block.superblock import EpochId
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.util.proc import HostIdentity, boot_id, is_this_boot
 
@@ -32,7 +32,7 @@ class ImageManifest:
     context: bytes
     devices: bytes
     populated: bytes  # a bitmap, as native.Bitmap has it
-    disks: Epoch | None = None  # the last epoch that has changed the guest's disks; None: it has none
+    disks: EpochId | None = None  # the last epoch that has changed the guest's disks; None: it has none
 
     @staticmethod
     def most(nr_pfns: int) -> int:
@@ -73,7 +73,7 @@ class ImageManifest:
                 _bytes(fields["context"]),
                 _bytes(fields["devices"]) if "devices" in fields else b"",  # absent: of a release without them
                 _bytes(fields["populated"]),
-                Epoch(*fields["disks"]) if fields.get("disks") else None,  # absent: of a release without disks
+                EpochId(*fields["disks"]) if fields.get("disks") else None,  # absent: of a release without disks
             )
         except (OSError, ValueError, KeyError, TypeError, zlib.error):
             return None

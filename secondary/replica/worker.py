@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from checkpointd.block.superblock import Epoch
+    from checkpointd.block.superblock import EpochId
     from checkpointd.ha.failover_log import Activations
     from checkpointd.ha.ownership import Activation
     from checkpointd.hypervisor.base import DomainInfo, EndReason, Restorer
@@ -309,7 +309,7 @@ class ReplicaWorker:
         if self._image_dir is not None:
             ImageFiles(self._image_dir, self._uuid).remove()
 
-    def _write_manifest(self, disks: Epoch | None) -> None:
+    def _write_manifest(self, disks: EpochId | None) -> None:
         """Note what makes an epoch of the image file, for the next process if this one dies in the activation."""
         replica, description = self._replica, self._committed
         if replica is None or replica.files is None or description is None or replica.epoch is None:

@@ -20,7 +20,7 @@ from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
 from checkpointd.bench.lib import lib as bench
 from checkpointd.bench.scenarios import Size
 from checkpointd.block.nbd_device import MARGIN
-from checkpointd.hypervisor.xen.disks.nbd_server import start_leg
+from checkpointd.block.nbd_server import start_leg
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
 

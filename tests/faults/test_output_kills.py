@@ -106,7 +106,7 @@ class Place:
     def shut_since(self, last: int) -> None:
         """No frame after `last` has arrived, or arrives until an operator opens the output."""
         before = self.traffic.is_alive()
-        unplug.let_out(self.side.run_dir, DOMID, UUID)
+        unplug.force_unplug(self.side.run_dir, DOMID, UUID)
         self.traffic.flows()
         early = [number for number in self.traffic.seen if last < number <= before]
         assert early == []
@@ -225,5 +225,5 @@ def test_what_a_watcher_dies_of_is_finished_by_release(place: Place) -> None:
     place.watcher_ends()
     assert len(notes.read_all(place.side.run_dir)) == 1
     with states.DomainLock(place.side.run_dir, DOMID):
-        assert unplug.settle(place.side.run_dir, DOMID, place.side.domain) == unplug.OPENED
+        assert unplug.unplug_if_allowed(place.side.run_dir, DOMID, place.side.domain) == unplug.OPENED
     place.opened()

@@ -159,7 +159,7 @@ def test_a_guest_that_starts_from_disks_that_are_being_copied(
         )
 
     def are_copied() -> bool:
-        return (disks.status() or {}).get("state") != "whole"
+        return (disks.status() or {}).get("state") != "consistent"
 
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.recorder

@@ -160,8 +160,8 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
         overflowed = value_of(standby.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid)
         return (disks.get("state"), overflowed) == (state, alert)
 
-    until(lambda: reports("copying", alert=overflow), "the state that the previous process has left")
+    until(lambda: reports("inconsistent", alert=overflow), "the state that the previous process has left")
     with recover(host_dir, guest.info.uuid, {DISK: volume}) as recovered:
         restored = volume.read_bytes() == before
     assert recovered.consistent == restored == (not overflow)
-    until(lambda: reports("handed-over", alert=False), "the end of the warning")
+    until(lambda: reports("in-use", alert=False), "the end of the warning")

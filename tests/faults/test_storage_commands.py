@@ -80,7 +80,7 @@ def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_sessi
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The kernel's part is in tests/system/uml/inside/test_storage.py."""
-    monkeypatch.setattr(resize, "sizes", lambda _: {"disk": resize.Size(2 * MIB, 4 * MIB)})
+    monkeypatch.setattr(resize, "sizes", lambda _: {"disk": resize.DiskSize(2 * MIB, 4 * MIB)})
     monkeypatch.setattr(storage, "CAPACITY_TIMEOUT", 0)
     since = site.status()["since"]
     assert site.disk("resize") == VolumeSizeError.exit_code

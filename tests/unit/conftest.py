@@ -69,7 +69,7 @@ def only_dom0(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dom0]:
 def dom0(only_dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> Dom0:
     """A dom0 with a new guest."""
     only_dom0.reset()
-    monkeypatch.setattr(domains, "WatcherHandle", FakeWatcher)
+    monkeypatch.setattr(domains, "SupervisorHandle", FakeWatcher)
     return only_dom0
 
 

@@ -29,7 +29,7 @@ from checkpointd.block.superblock import journal_of
 from checkpointd.block.tracking import baseline as bitmaps
 from checkpointd.block.tracking import era_map, evidence
 from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
-from checkpointd.block.tracking.era_map import Format
+from checkpointd.block.tracking.era_map import EraMapFormat
 from checkpointd.block.tracking.evidence import SAMPLE_BYTES, Sample, Stamp
 from checkpointd.block.volume import identity
 from checkpointd.util import atomic
@@ -46,7 +46,7 @@ SESSIONS_MAX: Final = 8  # ranges of sync points in a record; a session that sta
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class ChangeRecord:
     """The content of a `.changes` file."""
 
     volume: str  # path
@@ -56,7 +56,7 @@ class Record:
     points: tuple[SyncPoints, ...] = ()
     dirty: bytes = b""  # bitmap; regions beyond its end are dirty, such as those by which the volume has grown
     map_name: str = ""  # file name of the era map; "": no guest has run since `dirty` was stored
-    map_format: Format = Format.FLAT
+    map_format: EraMapFormat = EraMapFormat.FLAT
     era: int = 1  # the first era of the map that counts as dirty
     samples: tuple[Sample, ...] = ()  # newest first; each is valid while its region is clean
     fingerprint: tuple[Sample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
@@ -77,7 +77,7 @@ def modified_offline(host_dir: Path, uuid: str, disk: str, volume: Path) -> bool
             return False
         if record.closed and record.fingerprint:
             return not evidence.matches(volume, record.fingerprint)
-        if not record.closed and record.map_format is not Format.FLAT and record.stamp.boot == machine_boot():
+        if not record.closed and record.map_format is not EraMapFormat.FLAT and record.stamp.boot == machine_boot():
             return False  # the guest reboots, and dm-era still has the map open
         if not record.closed and change_log.written_since(record, volume):
             return True
@@ -105,7 +105,7 @@ class ChangeLog:
 
     # ------------------------------------------------------------ while the guest runs on this host
 
-    def start(self, volume: Path, size: int, kind: Format) -> Path:
+    def start(self, volume: Path, size: int, kind: EraMapFormat) -> Path:
         """Start a run of the guest on a volume of `size` bytes, and return its empty era map. Every write must be
         entered there before it reaches the volume. If that cannot be arranged, call remove().
         """
@@ -125,7 +125,7 @@ class ChangeLog:
     def stop(self, era_file: Path) -> None:
         """Store the fingerprint of the volume, because the run with this era map has ended cleanly."""
 
-        def closed(record: Record) -> Record:
+        def closed(record: ChangeRecord) -> ChangeRecord:
             volume, eras = Path(record.volume), era_map.read(era_file, record.map_format)
             recent = heapq.nlargest(FINGERPRINT_REGIONS, filter(eras.__getitem__, range(len(eras))), eras.__getitem__)
             offsets = [region * REGION_BYTES for region in recent] + [each.offset for each in record.fingerprint]
@@ -151,7 +151,7 @@ class ChangeLog:
         last epoch changes.
         """
 
-        def extended(record: Record) -> Record:
+        def extended(record: ChangeRecord) -> ChangeRecord:
             first = next((known.first for known in record.points if known.session == points.session), points.first)
             others = [known for known in record.points if known.session != points.session]
             return replace(record, points=(*others[1 - SESSIONS_MAX :], points._replace(first=first)))
@@ -209,7 +209,7 @@ class ChangeLog:
 
     # ------------------------------------------------------------ files
 
-    def load(self) -> Record | None:
+    def load(self) -> ChangeRecord | None:
         """Return the record; None: there is none. Raises ValueError if it is damaged, or is a copy."""
         try:
             with self._path.open("rb") as file:
@@ -226,27 +226,27 @@ class ChangeLog:
             stamp=Stamp(*fields["stamp"]),
             points=tuple(SyncPoints(*each) for each in fields["points"]),
             dirty=bitmaps.decompress(base64.b64decode(fields["dirty"])),
-            map_format=Format(fields["map_format"]),
+            map_format=EraMapFormat(fields["map_format"]),
             samples=tuple(Sample(*each) for each in fields["samples"]),
             fingerprint=tuple(Sample(*each) for each in fields["fingerprint"]),
         )
-        return Record(**fields)
+        return ChangeRecord(**fields)
 
-    def dirty_regions(self, record: Record) -> bytes:
+    def dirty_regions(self, record: ChangeRecord) -> bytes:
         """Return the bitmap of a record together with its era map, which is not in use. Raises ValueError."""
         if not record.map_name:
             return record.dirty
         return _merged(record, era_map.read(self._directory / record.map_name, record.map_format))
 
-    def written_since(self, record: Record, volume: Path) -> bool:
+    def written_since(self, record: ChangeRecord, volume: Path) -> bool:
         """Return whether the kernel shows changes to a volume after the last write that a record has tracked."""
-        if record.closed or not record.map_name or record.map_format is not Format.FLAT:
+        if record.closed or not record.map_name or record.map_format is not EraMapFormat.FLAT:
             return evidence.written_since(volume, record.stamp, closed=record.closed)
         # A power failure may have lost the map's latest modification time, but the crash came before this boot.
         last_write_ns = max((self._directory / record.map_name).stat().st_mtime_ns, evidence.booted_ns())
         return volume.stat().st_ctime_ns > last_write_ns
 
-    def _verified(self, volume: Path) -> Record | None:
+    def _verified(self, volume: Path) -> ChangeRecord | None:
         """Return the record with its era map merged into it, if it still describes this volume, which is not in use."""
         with self._ignoring_damage():
             record = self.load()
@@ -264,14 +264,14 @@ class ChangeLog:
             )
         return None
 
-    def _update(self, era_file: Path | None, change: Callable[[Record], Record]) -> None:
+    def _update(self, era_file: Path | None, change: Callable[[ChangeRecord], ChangeRecord]) -> None:
         """Change the record if it belongs to this era map, and not to a later run."""
         with self._locked(), self._ignoring_damage():
             record = self.load()
             if record is not None and record.map_name == (era_file.name if era_file else ""):
                 self._store(change(record))
 
-    def _store(self, record: Record) -> None:
+    def _store(self, record: ChangeRecord) -> None:
         """Replace the record atomically, and delete the era maps of earlier runs. The record names its own file, so
         that a copy from a backup is recognized.
         """
@@ -312,8 +312,8 @@ class ChangeLog:
             log.warning("%s is invalid: %s. The next resync compares the entire disk", self._path, error)
 
 
-def _new(volume: Path) -> Record:
-    return Record(str(volume), identity(volume), evidence.stamp(volume))
+def _new(volume: Path) -> ChangeRecord:
+    return ChangeRecord(str(volume), identity(volume), evidence.stamp(volume))
 
 
 def _clean(size: int) -> bytes:
@@ -323,13 +323,13 @@ def _clean(size: int) -> bytes:
     return bytes(size // REGION_BYTES)
 
 
-def _merged(record: Record, eras: Sequence[int]) -> bytes:
+def _merged(record: ChangeRecord, eras: Sequence[int]) -> bytes:
     """Return the bitmap of a record together with its era map."""
     written = bytes(era >= record.era for era in eras)
     return bitmaps.union(bitmaps.resized(record.dirty, len(written)), written)
 
 
-def _clean_samples(record: Record, dirty: bytes) -> tuple[Sample, ...]:
+def _clean_samples(record: ChangeRecord, dirty: bytes) -> tuple[Sample, ...]:
     """Return the samples of a record that are still valid, because their regions are clean in this bitmap."""
     return tuple(each for each in record.samples if dirty[each.offset // REGION_BYTES :][:1] == b"\0")
 

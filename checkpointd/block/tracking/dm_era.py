@@ -23,7 +23,7 @@ from checkpointd.block import dm, dm_log
 from checkpointd.block.tracking import era_map
 from checkpointd.block.tracking.baseline import REGION_BYTES, region_count
 from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.block.tracking.era_map import Format
+from checkpointd.block.tracking.era_map import EraMapFormat
 from checkpointd.block.tracking.tracker import Tracker
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def create(
     """
     try:
         size = size or dm.size_of(volume)
-        with change_log.start(path, size, Format.DM_ERA).open("r+b") as file, loops:
+        with change_log.start(path, size, EraMapFormat.DM_ERA).open("r+b") as file, loops:
             metadata = dm_log.attach(file.fileno())
         try:
             words = "{}:{} {}:{} {}".format(
@@ -140,7 +140,7 @@ def _read(name: str, era_file: Path) -> Sequence[int]:
             dm.message(name, "drop_metadata_snap")
         dm.message(name, "take_metadata_snap")
         try:
-            return era_map.read(era_file, Format.DM_ERA, int(dm.status(name)[3]))
+            return era_map.read(era_file, EraMapFormat.DM_ERA, int(dm.status(name)[3]))
         finally:
             dm.message(name, "drop_metadata_snap")
 

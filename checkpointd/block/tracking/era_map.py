@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-class Format(StrEnum):
+class EraMapFormat(StrEnum):
     FLAT = "flat"
     DM_ERA = "dm-era"
 
@@ -38,11 +38,11 @@ _MAGIC, _VERSION, _INTERNAL_NODE, _NO_ROOT = 2126579579, 1, 1, 0
 _SUPERBLOCK_XOR, _NODE_XOR, _ARRAY_XOR = 146538381, 121107, 595846735  # each kind of block has its own checksum
 
 
-def size_of(kind: Format, regions: int) -> int:
+def size_of(kind: EraMapFormat, regions: int) -> int:
     """Return how many bytes to allocate for a new map."""
     # dm-era fails the guest's writes if its metadata is full. It needs up to three copies of 4 bytes for each region;
     # the rest is a margin, which also lets the disk grow.
-    return 4 * regions if kind is Format.FLAT else -(-((8 << 20) + 64 * regions) // _BLOCK) * _BLOCK
+    return 4 * regions if kind is EraMapFormat.FLAT else -(-((8 << 20) + 64 * regions) // _BLOCK) * _BLOCK
 
 
 def capacity(path: Path) -> int:
@@ -50,13 +50,13 @@ def capacity(path: Path) -> int:
     return (path.stat().st_size - (1 << 20)) // 16
 
 
-def read(path: Path, kind: Format, superblock: int = 0) -> array[int]:
+def read(path: Path, kind: EraMapFormat, superblock: int = 0) -> array[int]:
     """Return the era of each region. Raises OSError, and ValueError if the map is damaged.
 
     A DM_ERA map that the kernel is using can only be read through a metadata snapshot: pass its block as `superblock`.
     """
     with path.open("rb") as file:
-        return array("I", file.read()) if kind is Format.FLAT else _read_dm_era(file, superblock)
+        return array("I", file.read()) if kind is EraMapFormat.FLAT else _read_dm_era(file, superblock)
 
 
 def _read_dm_era(file: BinaryIO, superblock: int) -> array[int]:

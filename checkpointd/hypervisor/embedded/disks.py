@@ -36,7 +36,7 @@ def tracker_of(info: DomainInfo, era_file: Path) -> Tracker:
         era_file,
         info.disks[NAME],
         ERA,
-        lambda: era_map.read(era_file, era_map.Format.FLAT),
+        lambda: era_map.read(era_file, era_map.EraMapFormat.FLAT),
         lambda: toolstack.next_era(info),
     )
 

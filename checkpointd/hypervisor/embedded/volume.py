@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.block import geometry
 from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.block.tracking.era_map import Format
+from checkpointd.block.tracking.era_map import EraMapFormat
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded.lib import check, lib
 from checkpointd.util.errors import DomainBusyError, HypervisorError
@@ -89,7 +89,7 @@ class Volume:
         try:
             _lock(self._fds[0], path)
             self._fds.append(self._make_memory(size))
-            self.era_file = self._change_log.start(path, size, Format.FLAT)
+            self.era_file = self._change_log.start(path, size, EraMapFormat.FLAT)
             self._fds.append(os.open(self.era_file, os.O_RDWR | os.O_CLOEXEC))
         except OSError as error:
             self.close()

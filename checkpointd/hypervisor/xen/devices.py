@@ -19,7 +19,7 @@ import shlex
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
-from checkpointd.hypervisor.xen.disks.config import SCRIPT, is_ours
+from checkpointd.hypervisor.xen.disks.config import SCRIPT, is_replicated
 from checkpointd.net.checks import Obstacle
 from checkpointd.util.errors import UnfitError
 
@@ -129,7 +129,7 @@ def _read(store: StoreReader, domid: int, kind: str, ident: str) -> Device:
             at(backend, "dev") or f"disk {ident}",
             f"{driver}:{image}" if image else "empty",
             writable=at(backend, "mode") != "r",
-            ours=is_ours(script := at(backend, "script")),
+            ours=is_replicated(script := at(backend, "script")),
             script=os.path.basename(script),
             backend=backend,
             # Pages stay mapped only if both ends say so (Linux, xen-blkback). They agree on it when they connect.

@@ -12,13 +12,13 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from checkpointd.block.mirror import MirroredDisks
 from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, UnsafeOptions
 from checkpointd.hypervisor.xen.devices import device_changes, devices_of, require_supported, unbufferable
-from checkpointd.hypervisor.xen.disks.mirror import XenDisks
 from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M
 from checkpointd.hypervisor.xen.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.recovery import engine_state as states
-from checkpointd.hypervisor.xen.recovery.supervisor_handle import WatcherHandle
+from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.hypervisor.xen.toolstack import migration_detect
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
 from checkpointd.hypervisor.xen.vifs import GuestNetwork, obstacles_for
@@ -105,7 +105,7 @@ class XenDomain:
         self._output_limit = output_limit
         self._network: GuestNetwork | None = None  # None: this engine leaves the guest's output as it is
         self._untouched = NullOutput()
-        self._disks: XenDisks | None = None  # None: the guest has none in its epochs, or this engine only saves it
+        self._disks: MirroredDisks | None = None  # None: the guest has none in its epochs, or this engine only saves it
         self._ended: EndReason | None = None
         self._problem: str | None = None
         self._blind: HypervisorError | None = None  # the error that ended the onlooker's thread
@@ -113,11 +113,11 @@ class XenDomain:
         self._closed = False
         self._late = late
         self._domain: Any = None  # struct xen_domain *, None once closed
-        self._asked: states.Asked | None = None
+        self._asked: states.SuspendMarker | None = None
         self._asked_ns: Any = None  # the memory of _asked, to which the native half writes
         self._state = states.EngineState(info.uuid, info.domid, identify())
         self._state_lock = threading.Lock()  # the watcher's thread writes the state, too
-        self._watcher = WatcherHandle(
+        self._watcher = SupervisorHandle(
             info.domid, info.uuid, run_dir, lock, untested=allow.untested, on_start=self._watched_by
         )
         self._store = Xenstore(libs)
@@ -159,7 +159,7 @@ class XenDomain:
             )
         self._refuse_unsavable()
         self._write_state()
-        self._asked = states.Asked(self._run_dir, domid, self._late)
+        self._asked = states.SuspendMarker(self._run_dir, domid, self._late)
         self._asked_ns = ffi.from_buffer(self._asked.memory)
         lib.xen_domain_keep(self._domain, ffi.cast("uint64_t *", self._asked_ns))
         if self._late:  # the guest may have stopped just now, and the first epoch is far away
@@ -176,7 +176,7 @@ class XenDomain:
         if self._output_limit is not None:
             self._hold(self._output_limit, unbufferable(self._devices, self._obstacles or {}))
             if self._info.disks:
-                self._disks = XenDisks(self._info, self._run_dir, self._fail)
+                self._disks = MirroredDisks(self._info, self._run_dir, self._fail)
         self._onlooker.start()
 
     def _refuse_unsavable(self) -> None:
@@ -212,7 +212,7 @@ class XenDomain:
         self._network = GuestNetwork(self._info, self._run_dir, limit, self._devices, left_alone)
 
     def _watched_by(self, pid: int) -> None:
-        self._write_state(watcher_pid=pid, watcher_started=start_time(pid))
+        self._write_state(supervisor_pid=pid, supervisor_started=start_time(pid))
 
     def _write_state(self, **news: Any) -> None:
         with self._state_lock:
@@ -234,7 +234,7 @@ class XenDomain:
         return self._network.output if self._network is not None else self._untouched
 
     @property
-    def disks(self) -> XenDisks | None:
+    def disks(self) -> MirroredDisks | None:
         return self._disks
 
     @property
@@ -246,7 +246,7 @@ class XenDomain:
         return frozenset(int(lib.xen_domain_param(domain, index)) for index in (lib.XEN_STORE_PFN, lib.XEN_CONSOLE_PFN))
 
     @property
-    def supervisor(self) -> WatcherHandle:
+    def supervisor(self) -> SupervisorHandle:
         return self._watcher
 
     def configuration(self) -> SavedConfig:
@@ -271,7 +271,7 @@ class XenDomain:
         if rc == -errno.EINVAL:
             raise HypervisorError(
                 f"the dirty log of domain {self._info.domid} is in use, by this engine or by a save or a migration. If "
-                f"none is under way, one has died: `checkpointd release --domid {self._info.domid} --force` ends it"
+                f"none is under way, one has died: `checkpointd recover --domid {self._info.domid} --force` ends it"
             )
         check(rc, f"the dirty log of domain {self._info.domid} cannot begin")
         self._log_on = True

@@ -118,7 +118,7 @@ class XenHypervisor:
             raise
 
     def unblock_output(self, info: DomainInfo) -> None:
-        unplug.let_out(self._run_dir, info.domid, info.uuid)
+        unplug.force_unplug(self._run_dir, info.domid, info.uuid)
 
     def ended(self, uuid: str) -> tuple[DomainInfo, EndReason] | None:
         store = Xenstore(self._libs)
@@ -152,7 +152,7 @@ class XenHypervisor:
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         theirs = specs.parse(str(info.config.get(VOLUMES, "{}")))
-        return specs.find_here(str(info.config["xl"]), theirs) if theirs else {}
+        return specs.find_replica_volumes(str(info.config["xl"]), theirs) if theirs else {}
 
     def check_can_announce(self, config: str) -> str:
         missing = lacking() if requirements.has_network(config) else None
@@ -228,9 +228,9 @@ class XenHypervisor:
             return 0.0
         ops = releases.XenDomainOps(untested=self._allow.untested)
         try:
-            late = releases.undo(self._run_dir, left, ops).late
-            wait = 0.0 if left.watcher_lives else min(late, releases.LATE_SUSPEND)
-            came = releases.await_late(lambda: releases.resume_late(left, ops), wait)
+            late = releases.clean_up(self._run_dir, left, ops).late
+            wait = 0.0 if left.supervisor_running else min(late, releases.LATE_SUSPEND)
+            came = releases.await_late_suspend(lambda: releases.resume_late_suspend(left, ops), wait)
             if came:
                 states.remove(self._run_dir, domid)
             return 0.0 if came else late
@@ -257,7 +257,7 @@ class XenHypervisor:
         elif self._is_suspended(info.domid) and not late:
             why = (
                 "it is suspended, and not by an engine of ours: a save or a migration is under way, or was broken off. "
-                f"If none is, `checkpointd release --domid {info.domid} --force` lets it run on"
+                f"If none is, `checkpointd recover --domid {info.domid} --force` lets it run on"
             )
         if why:
             raise HypervisorError(f"domain {info.domid} ({info.name}) cannot be protected: {why}")

@@ -225,7 +225,7 @@ def _log_trouble(xen: _Xen, domid: int) -> str:
         if xen.ctrl.xc_shadow_control(xen.handle, domid, _LOG_OFF, None, 0) < 0:
             raise HypervisorError(
                 f"the dirty log of domain {domid} was tried and cannot be ended again: {_reason()}; "
-                f"`checkpointd release --domid {domid} --force` does it"
+                f"`checkpointd recover --domid {domid} --force` does it"
             )
         return ""
     match ctypes.get_errno():

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from checkpointd.block.superblock import AREAS, BLOCK, DiskState, Epoch, Undo
+from checkpointd.block.superblock import AREAS, BLOCK, DiskState, EpochId, UndoState
 from checkpointd.secondary.disk import DirectFile, DiskFailedError, DiskStore, JournalFullError, TooLargeError, Write
 from checkpointd.wire.resync_state import ResumePoint, Span
 
@@ -188,7 +188,7 @@ class Promise(NamedTuple):
 
     at: int  # actions before it
     states: frozenset[DiskState]
-    least: Epoch  # if WHOLE, or after a rollback: this epoch or a later one
+    least: EpochId  # if WHOLE, or after a rollback: this epoch or a later one
     bootable: bool = False  # if COPYING: there is an undo log, or the store reports that it has overflowed
 
 
@@ -217,12 +217,12 @@ class PowerCutScenario:
         self.exchanges = exchanges
         self.errors, self.deaf, self._make = errors, deaf, files
         self.disks = {disk: bytearray(self.chance.randbytes(size)) for disk, size in DISKS.items()}  # the guest's own
-        self.was: dict[Epoch, dict[str, bytes]] = {}  # what they were at each epoch
-        self.epoch = Epoch(1, 0)
+        self.was: dict[EpochId, dict[str, bytes]] = {}  # what they were at each epoch
+        self.epoch = EpochId(1, 0)
         self.cuts = 0  # of the power
         # How often the store took up disks in each state, and whether no guest had written to them.
         self.seen: Counter[tuple[DiskState, bool]] = Counter()
-        self.undone: Counter[Undo] = Counter()  # how often it took up a copy with each state of the undo log
+        self.undone: Counter[UndoState] = Counter()  # how often it took up a copy with each state of the undo log
         self.resumed = 0  # copies that continued at a resume point
         self._stamp = 0
         self._written = dict.fromkeys(REGIONS, 1)  # the recorder: the last of its epochs that wrote to each region
@@ -233,7 +233,7 @@ class PowerCutScenario:
         """Play some lives. Each ends with a power cut, or with the store's process alone. Raises WrongDisksError."""
         contents = {name: bytearray(size) for name, size in SIZES.items()}  # as the last power cut has left them
         self.log = Log(self.chance, deaf=self.deaf)  # since then
-        promise = Promise(0, frozenset({DiskState.UNKNOWN}), Epoch(0, 0))
+        promise = Promise(0, frozenset({DiskState.UNKNOWN}), EpochId(0, 0))
         untouched = True  # whether no guest has written to volumes that it was given
         for _ in range(lives):
             if self.exchanges and self.chance.random() < self.exchanges:
@@ -276,16 +276,16 @@ class PowerCutScenario:
         self._resynced = False  # the store has got what it lost by the end of the last life
         self.log.errors = 0.0
         if not untouched:  # this host is the former primary now
-            self.was[Epoch(0, 0)] = self._contents(self.volumes)
-            promise = promise._replace(least=Epoch(0, 0))
+            self.was[EpochId(0, 0)] = self._contents(self.volumes)
+            promise = promise._replace(least=EpochId(0, 0))
         self.store = DiskStore(files[JOURNAL], self.volumes, files[UNDO], untouched=untouched, booted=True)
         self._check(promise, untouched=untouched)
-        if self.store.state is DiskState.COPYING:
+        if self.store.state is DiskState.INCONSISTENT:
             self._check_copy(files, promise)
         self._first_write: int | None = None  # actions before a guest wrote to its volumes; None: none did
         self._given = False  # the volumes were handed over in this life
         if not untouched:  # the store may have stored its first mark, which makes any later start an ordinary one
-            promise = promise._replace(states=promise.states | {DiskState.COPYING})
+            promise = promise._replace(states=promise.states | {DiskState.INCONSISTENT})
         taken_up = self._promise(self.store.state)
         if self.store.exchanged:  # the mark stays, and the next exchange may bring an equal volume back
             taken_up = taken_up._replace(states=taken_up.states | promise.states)
@@ -300,7 +300,7 @@ class PowerCutScenario:
         """Compare what the store took up with what it may be."""
         store = self.store
         self.seen[store.state, untouched] += 1
-        left = {DiskState.HANDED_OVER: DiskState.WHOLE if untouched else DiskState.COPYING}
+        left = {DiskState.IN_USE: DiskState.CONSISTENT if untouched else DiskState.INCONSISTENT}
         if store.exchanged and not self.exchanges:
             raise WrongDisksError("taken for exchanged")
         if not store.exchanged and store.state not in {left.get(state, state) for state in promise.states}:
@@ -308,9 +308,9 @@ class PowerCutScenario:
         written = {action.file for action in self.log.actions[promise.at :] if action.data}
         if (store.exchanged or not untouched) and written & DISKS.keys():
             raise WrongDisksError("written to, though they are another's, or a guest has run on them")
-        if store.state is DiskState.WHOLE and store.synced < promise.least:
+        if store.state is DiskState.CONSISTENT and store.synced < promise.least:
             raise WrongDisksError(f"{store.synced}, and {promise.least} was synced")
-        if store.state is DiskState.WHOLE and self._contents(self.volumes) != self.was[store.synced]:
+        if store.state is DiskState.CONSISTENT and self._contents(self.volumes) != self.was[store.synced]:
             raise WrongDisksError(f"not epoch {store.synced}")
 
     def _check_copy(self, files: Mapping[str, File], promise: Promise) -> None:
@@ -321,9 +321,9 @@ class PowerCutScenario:
         for disk, at in REGIONS:
             if (disk, at) not in missing and self.volumes[disk].read(at, SECTOR) != self.disks[disk][at : at + SECTOR]:
                 raise WrongDisksError(f"the resume point omits byte {at} of {disk}, which differs")
-        if store.undo is Undo.NONE and promise.bootable and not self.exchanges:
+        if store.undo is UndoState.NONE and promise.bootable and not self.exchanges:
             raise WrongDisksError("the consistent state was overwritten without an undo log")
-        if store.undo is Undo.ACTIVE:
+        if store.undo is UndoState.ACTIVE:
             clone = in_memory({name: bytearray(content) for name, content in self._contents(files).items()})
             volumes = {disk: clone[disk] for disk in DISKS}
             undo = LoggedFile(UNDO, clone[UNDO], Log(self.chance))
@@ -340,15 +340,15 @@ class PowerCutScenario:
 
     def _step(self) -> None:
         state = self.store.state
-        if state is DiskState.WHOLE:
+        if state is DiskState.CONSISTENT:
             self.chance.choices((self._commit, self._sync, self._hand_over, self._copy), (12, 8, 1, 1))[0]()
         elif self._given:
             if self.chance.random() < 0.5:
                 self._first_write = len(self.log.actions) if self._first_write is None else self._first_write
                 self.volumes["xvda"].write(0, self.chance.randbytes(SECTOR))
-        elif state is DiskState.HANDED_OVER:
+        elif state is DiskState.IN_USE:
             self._hand_over()
-        elif self.store.undo is not Undo.NONE and state is DiskState.COPYING and self.chance.random() < 0.25:
+        elif self.store.undo is not UndoState.NONE and state is DiskState.INCONSISTENT and self.chance.random() < 0.25:
             self._roll_back()
         else:
             self._copy()
@@ -378,16 +378,16 @@ class PowerCutScenario:
                 self.store.commit(self.epoch)
 
     def _sync(self) -> None:
-        self._call(self.store.sync, DiskState.WHOLE)
+        self._call(self.store.sync, DiskState.CONSISTENT)
 
     def _hand_over(self) -> None:
-        self._call(self.store.hand_over, DiskState.HANDED_OVER)
+        self._call(self.store.hand_over, DiskState.IN_USE)
         self._given = True
 
     def _roll_back(self) -> None:
         """Recover the volumes as a forced failover does."""
-        consistent = self.store.undo is Undo.ACTIVE
-        self._call(self.store.roll_back, DiskState.WHOLE if consistent else DiskState.HANDED_OVER)
+        consistent = self.store.undo is UndoState.ACTIVE
+        self._call(self.store.roll_back, DiskState.CONSISTENT if consistent else DiskState.IN_USE)
         self._resynced = False
         if consistent and self._contents(self.volumes) != self.was[self.store.synced]:
             raise WrongDisksError(f"rolled back, and not epoch {self.store.synced}")
@@ -395,14 +395,14 @@ class PowerCutScenario:
 
     def _copy(self) -> None:
         """Copy what the store's resume point does not cover, while the guest writes. Some copies are interrupted."""
-        self.epoch = Epoch(self.epoch.term + self.chance.randrange(2), self.epoch.number + 1)
+        self.epoch = EpochId(self.epoch.term + self.chance.randrange(2), self.epoch.number + 1)
         self.store.forget()
         self._session += 1
         there = self.store.resume
         self.resumed += bool(there and there.known)
         point = ResumePoint(self._session, there.spans if there else (Span(len(REGIONS), 0),))
         missing = self._to_send(point)
-        if self.store.state is not DiskState.COPYING:
+        if self.store.state is not DiskState.INCONSISTENT:
             self._begin_copy(point)
         while missing:
             count = self.chance.randint(1, len(REGIONS))
@@ -429,7 +429,7 @@ class PowerCutScenario:
 
     def _begin_copy(self, point: ResumePoint | None) -> None:
         try:
-            self._call(lambda: self.store.copy(point), DiskState.COPYING)
+            self._call(lambda: self.store.copy(point), DiskState.INCONSISTENT)
         except DiskFailedError as error:
             raise SessionFailedError from error
 
@@ -445,7 +445,7 @@ class PowerCutScenario:
     def _finish(self) -> None:
         self._remember()
         self._resynced = True
-        self._call(lambda: self.store.finish(self.epoch), DiskState.WHOLE)
+        self._call(lambda: self.store.finish(self.epoch), DiskState.CONSISTENT)
 
     def _remember(self) -> None:
         self.was[self.epoch] = {disk: bytes(content) for disk, content in self.disks.items()}
@@ -461,10 +461,10 @@ class PowerCutScenario:
 
     def _promise(self, state: DiskState, *, bootable: bool = False) -> Promise:
         """Return what holds now that the store is in `state`."""
-        bootable = bootable or state is DiskState.WHOLE or self.store.undo is not Undo.NONE
+        bootable = bootable or state is DiskState.CONSISTENT or self.store.undo is not UndoState.NONE
         states = {state}
-        if state is DiskState.HANDED_OVER and self.store.undo is Undo.OVERFLOWED:
-            states = {DiskState.COPYING}  # a mixture must never be taken up as an epoch
+        if state is DiskState.IN_USE and self.store.undo is UndoState.OVERFLOWED:
+            states = {DiskState.INCONSISTENT}  # a mixture must never be taken up as an epoch
         return Promise(len(self.log.actions), frozenset(states), self.store.synced, bootable)
 
     def _missing(self) -> Iterator[Write]:

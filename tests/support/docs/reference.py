@@ -141,7 +141,7 @@ DISKS_HERE = {
     "had `differences` and was sent again, and what of that is `damaged` once more or `unreadable`; null before that",
 }
 DISKS_THERE = {
-    "state": "`whole`, `copying`, `handed-over` to a guest, or `unknown`",
+    "state": "`consistent`, `inconsistent`, `in-use` by a guest, or `unknown`",
     "epoch": "the epoch that is on stable storage",
     "time": "when that epoch came",
     "bytes": "the size of all disks",

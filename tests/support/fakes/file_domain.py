@@ -24,8 +24,8 @@ from typing import Any
 from checkpointd.hypervisor.base import EndReason, PeerEndpoint
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery import supervisor
-from checkpointd.hypervisor.xen.recovery.cleanup import Seen
-from checkpointd.hypervisor.xen.recovery.supervisor_handle import WatcherHandle
+from checkpointd.hypervisor.xen.recovery.cleanup import DomainState
+from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.native.library import lib
 from checkpointd.net import state
 from checkpointd.net.buffer import NetworkOutput
@@ -66,14 +66,14 @@ class FileDomain:
         (self.place / name).unlink(missing_ok=True)
         return there
 
-    def look(self, domid: int) -> Seen | None:
+    def query(self, domid: int) -> DomainState | None:
         assert domid == DOMID
         if self.has("gone"):
             return None
         ended = None
         if self.has("ended"):
             ended = EndReason((self.place / "ended").read_text(encoding="ascii"))
-        return Seen(UUID, self.has("suspended"), ended)
+        return DomainState(UUID, self.has("suspended"), ended)
 
     def destroy_ioreq_server(self, domid: int, server: int) -> bool:
         return self.drop(f"ioreq-{server}")
@@ -85,7 +85,7 @@ class FileDomain:
         assert self.has("suspended"), "resumed a domain that was not suspended"
         self.drop("suspended")
 
-    def tell_store(self, domid: int) -> None:
+    def notify_xenstored(self, domid: int) -> None:
         self.set("store-told")
 
     def stop_log(self, domid: int) -> bool:
@@ -96,10 +96,10 @@ class FileDomain:
             raise HypervisorError("it cannot be paused")
         self.set("paused")
 
-    def saved_by_others(self, domid: int) -> str:
+    def foreign_saver(self, domid: int) -> str:
         return "xl save" if self.has("saver") else ""
 
-    def others_ask(self, domid: int) -> bool:
+    def foreign_suspend_requested(self, domid: int) -> bool:
         return self.has("others")
 
 
@@ -112,7 +112,9 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup it is ignored, by all whom it starts
     ops = FileDomain(place)
     with states.DomainLock(run_dir, DOMID) as lock:
-        handle = WatcherHandle(DOMID, UUID, run_dir, lock, limit=limit, command=(sys.executable, __file__, str(place)))
+        handle = SupervisorHandle(
+            DOMID, UUID, run_dir, lock, limit=limit, command=(sys.executable, __file__, str(place))
+        )
         pid = handle.start()
         states.store(run_dir, states.EngineState(UUID, DOMID, identify(), SERVER, pid, start_time(pid)))
         for name in (f"ioreq-{SERVER}", "log", "suspended"):

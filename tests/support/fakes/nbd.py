@@ -1,7 +1,7 @@
 """Stands in for the kernel's NBD devices: requests, replies, and what Linux does when a server dies or stands still.
 
 A test makes a Kernel. The process that wants NBD devices connects to it by Remote. As a program, this module is a
-keeper (checkpointd/hypervisor/xen/disks/nbd_server.py) with such devices:
+keeper (checkpointd/block/nbd_server.py) with such devices:
 
     python nbd.py KERNEL --directory DIR --name NAME --disk DISK=BYTES...
 """
@@ -18,8 +18,8 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from checkpointd.block import nbd_server
 from checkpointd.block.nbd_device import DEAD_TIMEOUT, MARGIN, TIMEOUT
-from checkpointd.hypervisor.xen.disks import nbd_server
 
 if TYPE_CHECKING:
     from pathlib import Path

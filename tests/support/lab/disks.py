@@ -51,7 +51,7 @@ def found(console: Console, after: float) -> Found:
 
 
 class Recorders(NamedTuple):
-    """The processes that record what the guest writes (hypervisor/xen/disks/nbd_server.py)."""
+    """The processes that record what the guest writes (block/nbd_server.py)."""
 
     parent: int
     keeper: int

@@ -284,7 +284,7 @@ _ASK = (
     "import socket; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(60);"
     f"s.connect(('{ADDRESS}', {ECHO_PORT})); s.send(b'hello'); print(s.recv(2000).decode())"
 )
-_WATCHER = 'python3 -c \'import json; print(json.load(open("/run/checkpointd/xen/{domid}.json"))["watcher_pid"])\''
+_WATCHER = 'python3 -c \'import json; print(json.load(open("/run/checkpointd/xen/{domid}.json"))["supervisor_pid"])\''
 # An order to suspend is written to the node, or the guest that obeys it takes it away; the first word is of the watch
 # itself. The watcher puts the engine's state away once the guest runs, and will not suspend for it any more.
 _KILL_IN_A_PAUSE = """
@@ -302,7 +302,7 @@ while words < 2:
     words += len(store.fired())
 os.kill({pid}, signal.SIGKILL)
 last, still = time.monotonic(), 0.0
-while (suspended := ops.look({domid}).suspended) or state.exists():
+while (suspended := ops.query({domid}).suspended) or state.exists():
     time.sleep(0.01)
     now = time.monotonic()
     still += suspended * (now - last)

@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
-from checkpointd.block.superblock import DiskState, Undo, journal_of, read_mark
+from checkpointd.block.superblock import DiskState, UndoState, journal_of, read_superblock
 from checkpointd.demo.proof import Verdict, input_logs, prove_guest, prove_image
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
@@ -173,8 +173,8 @@ class Installation:
         """
         assert self.info is not None
         journal, volume = journal_of(self.records("secondary").host_dir, self.info.uuid), self.volume("secondary")
-        mark = read_mark(journal)
-        if mark is None or not (mark.state is DiskState.WHOLE or mark.undo is Undo.ACTIVE):
+        mark = read_superblock(journal)
+        if mark is None or not (mark.state is DiskState.CONSISTENT or mark.undo is UndoState.ACTIVE):
             return []
         with (
             closing(DirectFile(journal)) as first,
@@ -182,7 +182,7 @@ class Installation:
             closing(UndoFile(journal, 0)) as undo_file,
         ):
             store = DiskStore(first, {DISK: second}, undo_file, untouched=True)  # finishes what was under way
-            if store.state is DiskState.COPYING and not store.roll_back():
+            if store.state is DiskState.INCONSISTENT and not store.roll_back():
                 return [f"the standby's disk cannot be rolled back: {store.undo_lost}"]
         step = moment(self.logs()[:1], volume)
         with replay(self.logs()[:1], step) as memory:

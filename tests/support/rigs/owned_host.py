@@ -7,7 +7,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from checkpointd.admin import overrides
-from checkpointd.block.superblock import Epoch, journal_of
+from checkpointd.block.superblock import EpochId, journal_of
 from checkpointd.block.volume import identity
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Content, Ownership, PeerAddress, Source, Volume
@@ -66,5 +66,5 @@ class OwnedHost:
             store = DiskStore(log, {"xvda": volume}, MemoryLog(), untouched=False)
             store.copy()
             store.lay(writes)
-            store.finish(Epoch(1, 1))
+            store.finish(EpochId(1, 1))
             yield store

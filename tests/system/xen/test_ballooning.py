@@ -128,7 +128,7 @@ def test_a_killed_engine_does_not_stop_a_guest_that_balloons(rig: Rig) -> None:
 
 
 def test_released_by_hand(rig: Rig) -> None:
-    """Engine and watcher killed together: `checkpointd release` frees the guest, and does no harm when repeated."""
+    """Engine and watcher killed together: `checkpointd recover` frees the guest, and does no harm when repeated."""
     living = rig.create(PRESSED)
     secondary = rig.secondary()
     primary = rig.primary(living, *ARENA)
@@ -136,10 +136,10 @@ def test_released_by_hand(rig: Rig) -> None:
     secondary.kill()  # it would hear nobody any more, and fence this host
     rig.a.ssh(
         f'pid=$(python3 -c \'import json; print(json.load(open("/run/checkpointd/xen/{living.domid}.json"))'
-        f'["watcher_pid"])\'); kill -KILL $pid {primary.pid}'
+        f'["supervisor_pid"])\'); kill -KILL $pid {primary.pid}'
     )
-    rig.a.ssh(f"checkpointd release --domid {living.domid}")
-    rig.a.ssh(f"checkpointd release --domid {living.domid}")
+    rig.a.ssh(f"checkpointd recover --domid {living.domid}")
+    rig.a.ssh(f"checkpointd recover --domid {living.domid}")
     began = time.monotonic()
     mem_set(rig, living, SMALL)
     living.console.wait_ticks(5, after=began)

@@ -85,7 +85,7 @@ from checkpointd.bench.downtime import Stops
 stops, told = Stops(int(sys.argv[1])), 0
 print("looking", flush=True)
 while True:
-    stops.look()
+    stops.query()
     if stops.so_far() > told:
         print(stops.mean(told, 1), flush=True)
         told += 1
@@ -206,7 +206,7 @@ def taken(rig: Rig, living: Living, way: str, interval: int) -> Iterator[None]:
         signal = "KILL" if way == "xl remus" else "TERM"
         host.ssh(
             f"pkill -{signal} -s $(cat /root/beside.pid); while pgrep -s $(cat /root/beside.pid); do sleep 0.2; done;"
-            f" checkpointd release --domid {living.domid} --force"
+            f" checkpointd recover --domid {living.domid} --force"
         )
         living.console.wait_ticks(3, after=time.monotonic())
 

@@ -93,7 +93,7 @@ def processes(rig: Rig, living: Living, primary: Daemon, secondary: Daemon) -> d
     }
     found = {
         "primary": Process(rig.a, primary.pid),
-        "its watcher": Process(rig.a, note["watcher_pid"]),
+        "its watcher": Process(rig.a, note["supervisor_pid"]),
         "secondary": Process(rig.b, secondary.pid),
         "its xl": Process(rig.b, xl),
         "xl's helper": Process(rig.b, helper),

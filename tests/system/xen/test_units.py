@@ -141,7 +141,7 @@ def test_a_guest_is_given_up_as_the_document_says(
     rig.b.ssh(f"systemctl restart {SECONDARY}", timeout=float(START_LIMIT) + 60)  # it no longer refuses to exit
     (daemon,) = daemons.status(rig.b)["daemons"]
     assert daemon["domains"] == []
-    rig.a.ssh(f"checkpointd release --domid {living.domid}")
+    rig.a.ssh(f"checkpointd recover --domid {living.domid}")
     rig.runs_on_a(living)
 
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.admin import overrides
-from checkpointd.block.superblock import Epoch
+from checkpointd.block.superblock import EpochId
 from checkpointd.ha import start_gate
 from checkpointd.ha.arbiter import Reason, Refusal
 from checkpointd.ha.ownership import LATER, Content, Ownership, Side
@@ -169,7 +169,7 @@ def test_promote_disks_replays_the_journal_before_the_guest_may_boot(
         overrides.promote_disks(host.guest)  # no copy was ever completed
     with host.replica() as store:
         store.admit([WRITE])
-        store.commit(Epoch(1, 2))
+        store.commit(EpochId(1, 2))
         store.sync()
     with host.image.open("r+b") as file:  # a power cut: the volume has lost what the journal has
         file.seek(4096)

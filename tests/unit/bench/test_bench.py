@@ -24,7 +24,7 @@ from checkpointd.bench.machine import this_machine
 from checkpointd.bench.null_domain import Standin
 from checkpointd.bench.scenarios import NAMES
 from checkpointd.cli.main import main
-from checkpointd.hypervisor.xen.recovery.cleanup import Seen, XenDomainOps
+from checkpointd.hypervisor.xen.recovery.cleanup import DomainState, XenDomainOps
 from checkpointd.util.errors import UsageError
 from tests.support.rigs import device_model
 from tests.support.rigs.network import lacking
@@ -139,10 +139,10 @@ def test_a_guest_is_let_go_however_xl_remus_ends(
     xl.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     ops = Mock(spec=XenDomainOps)
-    ops.look.return_value = Seen(UUID, suspended=False, ended=None)
+    ops.query.return_value = DomainState(UUID, suspended=False, ended=None)
     let_go: list[int] = []
     monkeypatch.setattr(xl_remus, "XenDomainOps", lambda: ops)
-    monkeypatch.setattr(xl_remus, "release", lambda _, domid, *__, **___: let_go.append(domid))
+    monkeypatch.setattr(xl_remus, "recover", lambda _, domid, *__, **___: let_go.append(domid))
     guest = Mock(spec=["info", "run_dir", "ended"], info=Mock(domid=4, uuid=UUID), run_dir=tmp_path)
     with ExitStack() as stack:
         if by_itself:

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.superblock import Epoch
+from checkpointd.block.superblock import EpochId
 from checkpointd.block.tracking import era_map, evidence
 from checkpointd.block.tracking.baseline import REGION_BYTES, REGIONS_MAX, Baseline, SyncPoints, decompress, difference
 from checkpointd.block.tracking.change_log import ChangeLog, modified_offline
-from checkpointd.block.tracking.era_map import Format
+from checkpointd.block.tracking.era_map import EraMapFormat
 from checkpointd.block.tracking.tracker import Tracker
 from checkpointd.native import write_log
 from checkpointd.primary.disk.tracking import HORIZON, ChangeTracking
@@ -50,7 +50,7 @@ class Host:
         self.write(5)
 
     def start(self) -> None:
-        self.era, self.era_file = 1, self.log.start(self.volume, self.volume.stat().st_size, Format.FLAT)
+        self.era, self.era_file = 1, self.log.start(self.volume, self.volume.stat().st_size, EraMapFormat.FLAT)
 
     def next_era(self) -> int:
         self.era += 1
@@ -68,7 +68,7 @@ class Host:
 
     def tracker(self) -> Tracker:
         return Tracker(
-            self.log, self.era_file, SIZE, 1.0, lambda: era_map.read(self.era_file, Format.FLAT), self.next_era
+            self.log, self.era_file, SIZE, 1.0, lambda: era_map.read(self.era_file, EraMapFormat.FLAT), self.next_era
         )
 
     def baseline(self) -> Baseline | None:
@@ -114,14 +114,14 @@ def test_decompress_of_a_hostile_bitmap_raises(data: bytes) -> None:
 
 
 def test_sync_point_after_a_new_session_names_the_session_of_each_epoch() -> None:
-    sessions = with_session([Session(A, 1, 1), Session("old", 0, 1)], Session(B, 1, 100), [Epoch(1, 7)])
+    sessions = with_session([Session(A, 1, 1), Session("old", 0, 1)], Session(B, 1, 100), [EpochId(1, 7)])
     assert len(sessions) == 2
-    assert [sync_point(sessions, Epoch(1, number)) for number in (7, 100)] == [(A, 7, 7), (B, 100, 100)]
+    assert [sync_point(sessions, EpochId(1, number)) for number in (7, 100)] == [(A, 7, 7), (B, 100, 100)]
 
 
 def test_sync_point_of_a_repeated_epoch_number_is_unknown() -> None:
-    sessions = with_session([Session(A, 1, 1)], Session(B, 1, 5), [Epoch(1, 7), Epoch(1, 8)])
-    assert [sync_point(sessions, Epoch(1, number)) for number in (4, 7, 8, 9)] == [None, None, None, (B, 9, 9)]
+    sessions = with_session([Session(A, 1, 1)], Session(B, 1, 5), [EpochId(1, 7), EpochId(1, 8)])
+    assert [sync_point(sessions, EpochId(1, number)) for number in (4, 7, 8, 9)] == [None, None, None, (B, 9, 9)]
 
 
 @pytest.mark.parametrize("clean", [False, True], ids=["crash", "shutdown"])

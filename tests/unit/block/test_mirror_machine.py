@@ -11,8 +11,8 @@ from random import Random
 
 import pytest
 
-from checkpointd.block.dm import Mirror
-from checkpointd.block.mirror_machine import Plan, State, Step
+from checkpointd.block.dm import MirrorStatus
+from checkpointd.block.mirror_machine import MirrorMachine, MirrorState, MirrorStep
 
 REGIONS = 3
 FIRST = 2  # the recorder's first epoch; regions begin as written in the one before
@@ -48,7 +48,7 @@ class World:
         # Regions of which the kernel is still to be told, and those of which it was told last.
         self.lacking: set[int] = set()
         self.given: set[int] = set()
-        self.plan: Plan | None = Plan(State.LINEAR)  # None: no engine is there
+        self.plan: MirrorMachine | None = MirrorMachine(MirrorState.LINEAR)  # None: no engine is there
         self.copied = False  # this engine has begun a session
         self.session_begins(refused=None)
         while self.lacking or self.table.differing:
@@ -127,18 +127,18 @@ class World:
         """Somebody finds the leg dead, and does not know whether an engine lives."""
         if not self.leg_lives:
             self.lost = True
-            self.exchange(Step.TO_LINEAR)
+            self.exchange(MirrorStep.TO_LINEAR)
 
     # ------------------------------------------------------------ the engine
 
-    def perform(self, steps: list[Step], refused: int | None) -> bool:
+    def perform(self, steps: list[MirrorStep], refused: int | None) -> bool:
         """Do as disks.py does. `refused`: the kernel refuses an exchange at this step. Returns whether all was done."""
         assert self.plan is not None
         for number, step in enumerate(steps):
             match step:
-                case Step.GIVE_UP:
+                case MirrorStep.GIVE_UP:
                     self.lost = True
-                case Step.MARK_ALL:
+                case MirrorStep.MARK_ALL:
                     self.written = [self.epoch] * REGIONS
                 case _ if number == refused:
                     return False
@@ -147,29 +147,39 @@ class World:
             self.plan.done(step)
         return bool(steps)
 
-    def exchange(self, step: Step) -> None:
+    def exchange(self, step: MirrorStep) -> None:
         held = self.table.held
-        assert step is not Step.TO_LINEAR or self.lost, "the record has a gap that the engine does not know of"
-        some = set(sorted(self.lacking)[:2]) if step is Step.COPY_SOME else set()
+        assert step is not MirrorStep.TO_LINEAR or self.lost, "the record has a gap that the engine does not know of"
+        some = set(sorted(self.lacking)[:2]) if step is MirrorStep.COPY_SOME else set()
         if some:
             self.given, self.lacking = set(some), self.lacking - some
             for region in some:
                 self.written[region] = self.epoch
-        self.table = Table(step is not Step.TO_LINEAR, some)
+        self.table = Table(step is not MirrorStep.TO_LINEAR, some)
         for region in held:
             self.put(region)
 
     def refusal(self) -> int | None:
         return self.random.choice([None, None, None, 0, 1])
 
-    def seen(self) -> Mirror | None:
+    def seen(self) -> MirrorStatus | None:
         """Return what the kernel says of the mirror."""
-        return Mirror(REGIONS, REGIONS - len(self.table.differing), self.table.devices) if self.table.mirror else None
+        return (
+            MirrorStatus(REGIONS, REGIONS - len(self.table.differing), self.table.devices)
+            if self.table.mirror
+            else None
+        )
 
     def engine_dies_or_attaches(self) -> None:
         """The plan begins with the kernel's table, as disks.py reads it."""
-        found = State.LINEAR if not self.table.mirror else State.COPYING if self.table.differing else State.MIRRORED
-        self.plan = None if self.plan else Plan(found)
+        found = (
+            MirrorState.LINEAR
+            if not self.table.mirror
+            else MirrorState.COPYING
+            if self.table.differing
+            else MirrorState.MIRRORED
+        )
+        self.plan = None if self.plan else MirrorMachine(found)
         self.copied, self.lacking, self.given = False, set(), set()
         self.since = self.synced
 
@@ -183,7 +193,7 @@ class World:
         mirror = self.seen()
         if mirror is None:
             self.lacking = set()
-        elif self.plan.state is State.COPYING:
+        elif self.plan.state is MirrorState.COPYING:
             self.lacking |= self.given
         self.given = set()
         self.copied = self.perform(self.plan.watch(mirror), known.get("refused", self.refusal()))
@@ -198,7 +208,7 @@ class World:
         self.perform(self.plan.look(self.seen(), lacking=bool(self.lacking), may_copy=may_copy), refused)
         if refused is None and before.mirror and before.devices != "AA":
             assert not self.table.mirror, "the guest's writes wait for a table that does not come"
-            assert (self.plan.state is State.FAILED) == (before.devices[0] != "A")
+            assert (self.plan.state is MirrorState.FAILED) == (before.devices[0] != "A")
 
     def part_is_taken(self) -> None:
         """The engine ships all that was recorded up to now, also in the midst of a copy."""

@@ -24,7 +24,7 @@ DAEMON_OPTIONS: dict[str, Any] = {
     "exporter": ExporterOptions,
 }
 LINES = ["primary --domid 4", "check --domid 4", "secondary", "exporter", "status", "top", "history", "diagnose"]
-LINES += ["disk list", "disk add backend/vbd/4/51712", "keys show", "release --domid 4"]
+LINES += ["disk list", "disk add backend/vbd/4/51712", "keys show", "recover --domid 4"]
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_default_file_gives_role_options_unless_another_is_named(file: Path) -> 
     assert options_of("check --domid 4").secondary.host == "127.0.0.1"
     file.write_text('[primary]\nsecondary = "beta"\nstate-dir = "/srv/state"\nunsafe-untested-xen = true\n')
     assert options_of("check --domid 4").secondary.host == "beta"
-    assert options_of("release --domid 4").unsafe_untested_xen
+    assert options_of("recover --domid 4").unsafe_untested_xen
     other = options_of("check --domid 4 --config /dev/null")
     assert (other.secondary.host, other.state_dir) == ("127.0.0.1", paths.default_state_dir())
 

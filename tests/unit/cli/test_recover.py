@@ -1,4 +1,4 @@
-"""`checkpointd release`: what it says where there is nothing to do, and what it does on a domain made of files."""
+"""`checkpointd recover`: what it says where there is nothing to do, and what it does on a domain made of files."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def domain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FileDomain:
 
 
 def run(tmp_path: Path, *words: str) -> int:
-    return main.main(["release", "--run-dir", str(tmp_path), *words])
+    return main.main(["recover", "--run-dir", str(tmp_path), *words])
 
 
 def test_an_embedded_guest_needs_none(

@@ -26,7 +26,7 @@ WEB = {
 MAIL = {**WEB, "uuid": "3f1e", "domain": "mail", "state": "syncing", "not_ready": "its disks are being copied"}
 MAIL["disks"] = {"bytes": 10 << 30, "to_copy_bytes": 4 << 30, "copied_per_s": 1 << 27, "to_copy_ns": 32_000 * MS}
 DB = {**WEB, "uuid": "4f1e", "domain": "db", "state": "standby", "peer": "192.0.2.3"}
-DB["disks"] = {"state": "whole", "epoch": 7, "journal_used": 0.25}
+DB["disks"] = {"state": "consistent", "epoch": 7, "journal_used": 0.25}
 
 
 def daemon(role: str, *domains: dict[str, Any], trouble: str | None = None) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.block.nbd_server import RING_BYTES
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.ha.ownership import Content, Source, Volume
@@ -16,7 +17,6 @@ from checkpointd.hypervisor.capacity import Capacity, mapping_limit
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.xen.devices import Device
-from checkpointd.hypervisor.xen.disks.nbd_server import RING
 from checkpointd.hypervisor.xen.eligibility import BuildInfo
 from checkpointd.hypervisor.xen.restore import feed
 from checkpointd.net.checks import Obstacle
@@ -153,7 +153,7 @@ def test_a_suspended_guest_is_released_by_force_unless_an_engine_left_it_so() ->
     """A suspension without an engine's note may belong to somebody's migration, so it is not undone unless --force is
     given.
     """
-    force = "checkpointd release --domid 4 --force"
+    force = "checkpointd recover --domid 4 --force"
     assert force in the(with_guest(state="suspended"), "state").hint
     left = with_guest(state="suspended", engine=Engine(4711, alive=False))
     assert the(left, "state").verdict is Verdict.WARNING  # `primary` resumes it, and begins
@@ -168,7 +168,7 @@ def test_another_engine_has_the_guest() -> None:
 def test_what_a_dead_engine_left_is_in_nobodys_way_and_told() -> None:
     facts = with_guest(engine=Engine(4711, alive=False))
     assert the(facts, "engine").verdict is Verdict.WARNING
-    assert "checkpointd release --domid 4" in the(facts, "engine").hint
+    assert "checkpointd recover --domid 4" in the(facts, "engine").hint
     assert exit_code(judge(facts)) == 0
 
 
@@ -381,8 +381,8 @@ def test_memory_here_counts_all_that_an_engine_may_come_to_take() -> None:
     assert exit_code(judge(replace(GOOD, here=replace(ballooned, memory_free=need)))) == 0
     is_refused(replace(GOOD, here=replace(ballooned, memory_free=need - 1)), "memory here")
     with_disk = replace(GOOD, domain=replace(GUEST, devices=(disk(ours=True),)))
-    is_refused(replace(with_disk, here=replace(ballooned, memory_free=need + RING - 1)), "memory here")
-    assert exit_code(judge(replace(with_disk, here=replace(ballooned, memory_free=need + RING)))) == 0
+    is_refused(replace(with_disk, here=replace(ballooned, memory_free=need + RING_BYTES - 1)), "memory here")
+    assert exit_code(judge(replace(with_disk, here=replace(ballooned, memory_free=need + RING_BYTES)))) == 0
 
 
 def test_a_history_is_no_larger_than_it_may_be_nor_there_where_nothing_is_reduced() -> None:

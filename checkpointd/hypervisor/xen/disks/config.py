@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 SCRIPT: Final = "block-checkpointd"
 
 
-class Volume(NamedTuple):
+class VolumeInfo(NamedTuple):
     """The volume that one host has for a disk of a guest."""
 
     size: int  # bytes
@@ -29,7 +29,7 @@ class Volume(NamedTuple):
     storage: str  # names the storage on the network that it is on; "": it is on this host
 
 
-def is_ours(script: str | None) -> bool:
+def is_replicated(script: str | None) -> bool:
     """Return whether a disk is served by us, by the script that its configuration or its backend names."""
     return os.path.basename(script or "") == SCRIPT
 
@@ -39,15 +39,15 @@ def paths_of(config: str) -> dict[str, Path]:
     (JSON, as `xl list -l` has it).
     """
     disks = json.loads(config).get("disks", ())
-    return {str(disk["vdev"]): Path(disk["pdev_path"]) for disk in disks if is_ours(disk.get("script"))}
+    return {str(disk["vdev"]): Path(disk["pdev_path"]) for disk in disks if is_replicated(disk.get("script"))}
 
 
-def measure(path: Path, root: Path = Path("/")) -> Volume:
+def measure(path: Path, root: Path = Path("/")) -> VolumeInfo:
     """Look at a volume. Raises OSError. `root` has the folders sys and proc."""
-    return Volume(*geometry.measure(path, root), network_name(path, root))
+    return VolumeInfo(*geometry.measure(path, root), network_name(path, root))
 
 
-def measure_all(config: str) -> dict[str, Volume]:
+def measure_all(config: str) -> dict[str, VolumeInfo]:
     """Measure the disks of a guest that runs here, as the guest sees them: a volume may have grown below its disk.
     Raises HypervisorError.
     """
@@ -56,22 +56,23 @@ def measure_all(config: str) -> dict[str, Volume]:
         try:
             device = dm.device_over(path)
             seen = geometry.of_device(*dm.number(device)) if device else geometry.measure(path)
-            found[disk] = Volume(*seen, network_name(path, geometry.ROOT))
+            found[disk] = VolumeInfo(*seen, network_name(path, geometry.ROOT))
         except OSError as error:
             raise HypervisorError(f"{path}, the guest's disk {disk}, cannot be looked at: {error.strerror}") from error
     return found
 
 
-def render(volumes: Mapping[str, Volume]) -> str:
+def render(volumes: Mapping[str, VolumeInfo]) -> str:
     """Return a text by which the other host can compare(): it travels in DomainInfo.config."""
     return json.dumps({disk: tuple(volume) for disk, volume in volumes.items()}, separators=(",", ":"))
 
 
-def parse(text: str) -> dict[str, Volume]:
+def parse(text: str) -> dict[str, VolumeInfo]:
     """Read what render() has written on the other host. Raises HypervisorError."""
     try:
         return {
-            str(disk): Volume(int(size), int(sector), str(on)) for disk, (size, sector, on) in json.loads(text).items()
+            str(disk): VolumeInfo(int(size), int(sector), str(on))
+            for disk, (size, sector, on) in json.loads(text).items()
         }
     except (ValueError, TypeError, AttributeError) as error:
         raise HypervisorError(
@@ -79,7 +80,7 @@ def parse(text: str) -> dict[str, Volume]:
         ) from error
 
 
-def find_here(config: str, theirs: Mapping[str, Volume], root: Path = Path("/")) -> dict[str, Path]:
+def find_replica_volumes(config: str, theirs: Mapping[str, VolumeInfo], root: Path = Path("/")) -> dict[str, Path]:
     """Return this host's volume for each disk of a guest that runs on another host. Raises HypervisorError, with every
     fault, if one is missing or does not fit; VolumeSizeError if growing them is enough. A volume may be larger.
     """
@@ -91,7 +92,7 @@ def find_here(config: str, theirs: Mapping[str, Volume], root: Path = Path("/"))
     return {disk: paths[disk] for disk in theirs}
 
 
-def _fault(disk: str, theirs: Volume, path: Path | None, root: Path) -> str | VolumeSizeError:
+def _fault(disk: str, theirs: VolumeInfo, path: Path | None, root: Path) -> str | VolumeSizeError:
     """Say why `path` cannot hold a replica of a disk, and what to do; "": it can."""
     if path is None:
         return f"the configuration that came has no disk {disk}"

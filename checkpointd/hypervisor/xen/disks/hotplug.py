@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block import dm, geometry, resize
-from checkpointd.block.superblock import journal_of, read_mark
+from checkpointd.block.superblock import journal_of, read_superblock
 from checkpointd.block.tracking import dm_era
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate
@@ -68,7 +68,7 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         if stays:
             _grow(uuid, run_dir)
         elif name.endswith(_INCOMING):  # keep the size that the guest had: this host's volume may be larger
-            mark = read_mark(journal_of(state_dir, uuid))
+            mark = read_superblock(journal_of(state_dir, uuid))
             _make(device, target, root, change_log, mark.disks.get(disk) if mark else None)
         else:
             _make(device, target, root, change_log)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.mirror_detach import free
-from checkpointd.hypervisor.xen.disks.nbd_server import END, READY, SOCKET, is_over
+from checkpointd.block.nbd_server import END, READY, SOCKET, is_over
 from checkpointd.native.write_log import WriteLog
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import HypervisorError
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-PROGRAM: Final = run_module("checkpointd.hypervisor.xen.disks.nbd_server")
+PROGRAM: Final = run_module("checkpointd.block.nbd_server")
 
 START_TIMEOUT: Final = 120.0  # s; a Python starts in half a second, and in half a minute on a machine in trouble
 ANSWER_TIMEOUT: Final = 30.0  # s; the keeper answers at once, except while it replaces a leg

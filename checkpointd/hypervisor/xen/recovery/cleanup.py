@@ -42,15 +42,15 @@ MAX_ATTEMPTS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """What DomainOps.look() has found out about a domain."""
+class DomainState:
+    """What DomainOps.query() has found out about a domain."""
 
     uuid: str
     suspended: bool
     ended: EndReason | None
 
 
-class FrozenError(HypervisorError):
+class IoreqServerError(HypervisorError):
     """The dead engine's ioreq server could not be destroyed: the guest stands still, or will at its next change of the
     p2m.
     """
@@ -59,7 +59,7 @@ class FrozenError(HypervisorError):
 class DomainOps(Protocol):
     """Acts on a domain without being attached to it. Each call raises HypervisorError if it fails."""
 
-    def look(self, domid: int) -> Seen | None:
+    def query(self, domid: int) -> DomainState | None:
         """Look at a domain. None: there is no such domain."""
         ...
 
@@ -75,7 +75,7 @@ class DomainOps(Protocol):
         """Let a suspended domain run on, and its device model before it."""
         ...
 
-    def tell_store(self, domid: int) -> None:
+    def notify_xenstored(self, domid: int) -> None:
         """Tell xenstored that the domain runs. Otherwise xenstored takes it for shut down, and reports no further
         suspend.
         """
@@ -87,13 +87,13 @@ class DomainOps(Protocol):
 
     def pause(self, domid: int) -> None: ...
 
-    def saved_by_others(self, domid: int) -> str:
+    def foreign_saver(self, domid: int) -> str:
         """Say who else saves or migrates the domain, whose suspend and dirty log are then theirs. "": nobody is seen
         to.
         """
         ...
 
-    def others_ask(self, domid: int) -> bool:
+    def foreign_suspend_requested(self, domid: int) -> bool:
         """Tell whether somebody else has asked the domain to suspend since withdraw_suspend(), or since the first call
         of this method.
         """
@@ -113,13 +113,13 @@ class XenDomainOps:
         self._emulator_timeout = emulator_timeout
         self._end_of = xen.end_reason
         self._watched: int | None = None  # the domain whose control/shutdown is watched
-        self._writes = 0  # watch events that look() has read and _written() has not counted yet
-        self._others = False  # others_ask() has seen somebody else ask that domain to suspend
+        self._writes = 0  # watch events that query() has read and _written() has not counted yet
+        self._others = False  # foreign_suspend_requested() has seen somebody else ask that domain to suspend
         self._monitor = xen.ffi.new("struct xen_qmp *", {"fd": -1})  # of a device model that has to run on
         self._libs: Any = xen.open_libs(untested=untested)
         self._store = xen.Xenstore(self._libs)
 
-    def look(self, domid: int) -> Seen | None:
+    def query(self, domid: int) -> DomainState | None:
         # libxenstore queues watch events until they are read, and the guest can write the watched node without end.
         self._writes += len(self._store.fired())
         lib, info = self._xen.lib, self._xen.ffi.new("struct xen_dominfo *")
@@ -127,7 +127,7 @@ class XenDomainOps:
         if rc == -errno.ESRCH:
             return None
         self._xen.check(rc, f"Xen does not describe domain {domid}")
-        return Seen(
+        return DomainState(
             str(uuid.UUID(bytes=bytes(info.handle))), bool(lib.xen_is_suspended(info)), self._end_of(info.flags)
         )
 
@@ -159,12 +159,12 @@ class XenDomainOps:
         rc = self._xen.lib.xen_emulator_release(self._libs, domid, self._xen.EMULATORS, self._monitor, timeout_ns)
         self._xen.check(rc, f"the device model of domain {domid} does not run on, and the guest has to wait for it")
         rc = self._xen.lib.xen_resume(self._libs, self._store.handle, domid)
-        seen = self.look(domid) if rc else None
+        seen = self.query(domid) if rc else None
         if seen is not None and not seen.suspended:
             raise HypervisorError(f"domain {domid} runs again, and xenstored does not hear of it")
         self._xen.check(rc, f"domain {domid} cannot be resumed")
 
-    def tell_store(self, domid: int) -> None:
+    def notify_xenstored(self, domid: int) -> None:
         if not self._libs.xs_resume_domain(self._store.handle, domid):
             raise HypervisorError(f"xenstored does not hear that domain {domid} runs")
 
@@ -179,7 +179,7 @@ class XenDomainOps:
         rc = self._xen.lib.xen_pause(self._libs, domid)
         self._xen.check(rc, f"domain {domid} cannot be paused")
 
-    def saved_by_others(self, domid: int) -> str:
+    def foreign_saver(self, domid: int) -> str:
         helper = migration_detect.helper_of(domid)
         if helper is not None:
             return f"a save or a migration by others (process {helper})"
@@ -189,7 +189,7 @@ class XenDomainOps:
             return ""  # without xenstored nobody migrates anything, and a suspended guest has to run
         return "`xl migrate`, whose copy may run" if name.endswith(migration_detect.AWAY) else ""
 
-    def others_ask(self, domid: int) -> bool:
+    def foreign_suspend_requested(self, domid: int) -> bool:
         if self._watch(domid):
             self._written(domid)
         word, writes = self._written(domid)
@@ -227,25 +227,26 @@ def _node(domid: int) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Undone:
-    """What undo() has done, and whether the guest may still suspend."""
+class CleanupResult:
+    """What clean_up() has done, and whether the guest may still suspend."""
 
     done: list[str]  # for a person
     late: float = 0.0  # s; the guest may still suspend for the dead engine within this time. 0: it will not
 
 
-def undo(run_dir: Path, state: states.EngineState, ops: DomainOps, *, force: bool = False) -> Undone:
+def clean_up(run_dir: Path, state: states.EngineState, ops: DomainOps, *, force: bool = False) -> CleanupResult:
     """Undo what the engine that left `state` has done to its domain, and then remove the state. Idempotent.
 
     The caller holds the domain's lock. Each step is tried even if one before it fails. If any fails, the state stays
-    and a HypervisorError tells of all failures (a FrozenError if the ioreq server is among them): call again. A suspend
-    or a log of somebody else is left alone. `force`: let the guest run even if nobody can tell whose its suspend is.
+    and a HypervisorError tells of all failures (a IoreqServerError if the ioreq server is among them): call again. A
+    suspend or a log of somebody else is left alone. `force`: let the guest run even if nobody can tell whose its
+    suspend is.
     """
     domid = state.domid
-    seen = ops.look(domid)
+    seen = ops.query(domid)
     if seen is None or seen.uuid != state.uuid or seen.ended:
         states.remove(run_dir, domid)
-        return Undone([])
+        return CleanupResult([])
     done: list[str] = []
     faults: list[HypervisorError] = []
     late = 0.0
@@ -264,38 +265,38 @@ def undo(run_dir: Path, state: states.EngineState, ops: DomainOps, *, force: boo
     server = state.ioreq_server
     if server is not None:
         step(f"destroyed ioreq server {server}", lambda: _destroy(server, domid, ops))
-    asked = states.asked(run_dir, domid)
-    saver = ops.saved_by_others(domid)
+    asked = states.pending_suspend(run_dir, domid)
+    saver = ops.foreign_saver(domid)
     if saver:
         step(f"left the rest to {saver}", lambda: _leave_to(saver, run_dir, state, asked, ops))
     else:
         if asked != 0.0 and state.contested and not force and _is_suspended(domid, ops):
             done.append(
                 "left it suspended, for nobody can tell whether somebody else's save is over: if it is, "
-                f"`checkpointd release --domid {domid} --force` lets it run on"
+                f"`checkpointd recover --domid {domid} --force` lets it run on"
             )
         elif asked != 0.0 or force:  # else a suspend is somebody else's
             step("withdrew the request to suspend", lambda: ops.withdraw_suspend(domid))
             obeyed = step("resumed the guest", lambda: resume_if_suspended(domid, ops))
-            late = 0.0 if obeyed else lateness(asked)  # also for a guest that took an earlier request
+            late = 0.0 if obeyed else late_suspend_window(asked)  # also for a guest that took an earlier request
         # Somebody may have begun to save the guest since the first look.
-        step("ended the dirty log", lambda: not ops.saved_by_others(domid) and ops.stop_log(domid))
+        step("ended the dirty log", lambda: not ops.foreign_saver(domid) and ops.stop_log(domid))
     if faults:
         raise type(faults[0])("; ".join(map(str, faults)))  # the ioreq server's comes first
-    if not late:  # else a new engine has to know, until over() removes the state
+    if not late:  # else a new engine has to know, until remove_stale_state() removes the state
         states.remove(run_dir, domid)
-    return Undone(done, late)
+    return CleanupResult(done, late)
 
 
 def _destroy(server: int, domid: int, ops: DomainOps) -> bool:
-    """Destroy the dead engine's ioreq server. Raises FrozenError if that fails."""
+    """Destroy the dead engine's ioreq server. Raises IoreqServerError if that fails."""
     try:
         return ops.destroy_ioreq_server(domid, server)
     except HypervisorError as error:
-        raise FrozenError(str(error)) from error
+        raise IoreqServerError(str(error)) from error
 
 
-def over(run_dir: Path, state: states.EngineState) -> None:
+def remove_stale_state(run_dir: Path, state: states.EngineState) -> None:
     """Remove the state of a dead engine, because no late suspend is expected any more. The state of a new engine
     stays.
     """
@@ -305,9 +306,9 @@ def over(run_dir: Path, state: states.EngineState) -> None:
             states.remove(run_dir, state.domid)
 
 
-def lateness(asked: float | None) -> float:
-    """Return for how many seconds a guest may still suspend for its dead engine. `asked`: what states.asked() said once
-    that engine was dead.
+def late_suspend_window(asked: float | None) -> float:
+    """Return for how many seconds a guest may still suspend for its dead engine. `asked`: what states.pending_suspend()
+    said once that engine was dead.
     """
     return 0.0 if asked == 0.0 else max(asked or 0.0, LATE_SUSPEND)
 
@@ -329,7 +330,7 @@ def _leave_to(saver: str, run_dir: Path, state: states.EngineState, asked: float
 
 
 def _is_suspended(domid: int, ops: DomainOps) -> bool:
-    seen = ops.look(domid)
+    seen = ops.query(domid)
     return seen is not None and seen.suspended
 
 
@@ -338,16 +339,18 @@ def resume_if_suspended(domid: int, ops: DomainOps) -> bool:
     was interrupted before xenstored knew of it. Returns whether the guest was resumed.
     """
     if not _is_suspended(domid, ops):
-        ops.tell_store(domid)
+        ops.notify_xenstored(domid)
         return False
     with suppress(HypervisorError):  # without xenstored nobody saves anything, and a suspended guest has to run
-        if ops.others_ask(domid):  # in this order: whoever the guest has obeyed had asked before the look
+        if ops.foreign_suspend_requested(
+            domid
+        ):  # in this order: whoever the guest has obeyed had asked before the look
             return False
     ops.resume(domid)
     return True
 
 
-def release(
+def recover(
     run_dir: Path,
     domid: int,
     ops: DomainOps,
@@ -365,7 +368,7 @@ def release(
     """
     done = []
     state = states.load(run_dir, domid)
-    if state is not None and state.engine_lives:
+    if state is not None and state.engine_running:
         pid = state.engine.pid
         if not force:
             raise DomainBusyError(
@@ -380,18 +383,18 @@ def release(
             state = _as_if(domid, ops)
         if state is None:
             return done
-        undone = undo(run_dir, state, ops, force=force)
+        undone = clean_up(run_dir, state, ops, force=force)
     done += undone.done
-    late = min(undone.late, 0 if state.watcher_lives else patience)
+    late = min(undone.late, 0 if state.supervisor_running else patience)
     if late > LATE_SUSPEND:
         log.warning("waiting for %g s at most: the guest has taken a request to suspend", late)
 
-    def look() -> list[str] | None:
-        return look_for_late(run_dir, state, ops)
+    def query() -> list[str] | None:
+        return poll_late_suspend(run_dir, state, ops)
 
-    done += await_late(look, late, clock, sleep)
+    done += await_late_suspend(query, late, clock, sleep)
     if late == undone.late:
-        over(run_dir, state)
+        remove_stale_state(run_dir, state)
     return done
 
 
@@ -401,7 +404,7 @@ def _lock(run_dir: Path, domid: int, *, force: bool) -> states.DomainLock:
         return states.DomainLock(run_dir, domid)
     except DomainBusyError:
         state = states.load(run_dir, domid)
-        if not force or state is None or state.engine_lives or state.watcher is None:
+        if not force or state is None or state.engine_running or state.watcher is None:
             raise
         _kill(state.watcher)
         return states.DomainLock(run_dir, domid)
@@ -411,48 +414,48 @@ def _as_if(domid: int, ops: DomainOps) -> states.EngineState | None:
     """Make the state that an engine would have left of this domain, for a release by force. None: there is no such
     domain.
     """
-    seen = ops.look(domid)
+    seen = ops.query(domid)
     return None if seen is None else states.EngineState(seen.uuid, domid, identify())
 
 
-def await_late(
-    look: Callable[[], list[str] | None],
+def await_late_suspend(
+    query: Callable[[], list[str] | None],
     seconds: float,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[str]:
-    """Call `look` again and again until it returns what it has done, or `seconds` have passed."""
+    """Call `query` again and again until it returns what it has done, or `seconds` have passed."""
     deadline = clock() + seconds
     while clock() < deadline:
-        done = look()
+        done = query()
         if done is not None:
             return done
         sleep(LATE_LOOK)
     return []
 
 
-def look_for_late(run_dir: Path, state: states.EngineState, ops: DomainOps) -> list[str] | None:
+def poll_late_suspend(run_dir: Path, state: states.EngineState, ops: DomainOps) -> list[str] | None:
     """Look once at a guest that may still suspend for a dead engine, and resume it if it has. Returns what was done, or
     None if the guest may still suspend.
     """
     try:
         with states.DomainLock(run_dir, state.domid, timeout=0):
-            return resume_late(state, ops)
+            return resume_late_suspend(state, ops)
     except DomainBusyError:
         return None  # a new engine has the lock and resumes the guest itself, unless it fails before it begins
 
 
-def resume_late(state: states.EngineState, ops: DomainOps) -> list[str] | None:
-    """Do what look_for_late() does, for a caller that holds the domain's lock."""
-    seen = ops.look(state.domid)
+def resume_late_suspend(state: states.EngineState, ops: DomainOps) -> list[str] | None:
+    """Do what poll_late_suspend() does, for a caller that holds the domain's lock."""
+    seen = ops.query(state.domid)
     if seen is None or seen.uuid != state.uuid or seen.ended:
         return []
     # In this order: whoever the guest has obeyed had asked before the look.
-    if ops.others_ask(state.domid):
+    if ops.foreign_suspend_requested(state.domid):
         return ["left its next suspend to somebody else, who has asked for it"]
     if not seen.suspended:
         return None
-    saver = ops.saved_by_others(state.domid)
+    saver = ops.foreign_saver(state.domid)
     if saver:
         return [f"left it suspended to {saver}"]
     ops.resume(state.domid)

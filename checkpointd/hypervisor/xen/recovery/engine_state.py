@@ -39,8 +39,10 @@ class EngineState:
     domid: int
     engine: HostIdentity  # the engine's process
     ioreq_server: int | None = None  # id of the engine's ioreq server in Xen, while there is one
-    watcher_pid: int | None = None
-    watcher_started: int | None = None  # its start time, as in HostIdentity: any user's process may get the pid later
+    supervisor_pid: int | None = None
+    supervisor_started: int | None = (
+        None  # its start time, as in HostIdentity: any user's process may get the pid later
+    )
     # The engine died with a request to suspend under way, while somebody else was saving the guest. If the guest is
     # found suspended once that save has ended, nobody can tell for whom.
     contested: bool = False
@@ -48,20 +50,20 @@ class EngineState:
     @property
     def watcher(self) -> HostIdentity | None:
         """The watcher's process; None if none was started."""
-        if self.watcher_pid is None or self.watcher_started is None:
+        if self.supervisor_pid is None or self.supervisor_started is None:
             return None
-        return HostIdentity(self.engine.boot_id, self.watcher_pid, self.watcher_started)
+        return HostIdentity(self.engine.boot_id, self.supervisor_pid, self.supervisor_started)
 
     @property
-    def watcher_lives(self) -> bool:
+    def supervisor_running(self) -> bool:
         return self.watcher is not None and start_time(self.watcher.pid) == self.watcher.start_time
 
     @property
-    def engine_lives(self) -> bool:
-        return lives(self.engine)
+    def engine_running(self) -> bool:
+        return is_running(self.engine)
 
 
-def lives(engine: HostIdentity) -> bool:
+def is_running(engine: HostIdentity) -> bool:
     """Return whether an engine lives. One in another container cannot be seen from here, and counts as living."""
     if engine.boot_id != boot_id():
         return is_this_boot(engine.boot_id)
@@ -130,7 +132,7 @@ def _asked_path(run_dir: Path, domid: int) -> Path:
     return path_of(run_dir, domid).with_suffix(".asked")
 
 
-def asked(run_dir: Path, domid: int) -> float | None:
+def pending_suspend(run_dir: Path, domid: int) -> float | None:
     """Return within how many seconds the guest should suspend, because an engine has asked it to. 0.0: no request is
     under way, and the guest is not suspended for an engine. None: nobody knows.
     """
@@ -140,9 +142,9 @@ def asked(run_dir: Path, domid: int) -> float | None:
         return None
 
 
-class Asked:
-    """Maps the file that asked() reads into memory, for the engine's native half (xen_domain_keep). The engine writes
-    to it twice an epoch, without a system call, and the file outlives the engine.
+class SuspendMarker:
+    """Maps the file that pending_suspend() reads into memory, for the engine's native half (xen_domain_keep). The
+    engine writes to it twice an epoch, without a system call, and the file outlives the engine.
     """
 
     def __init__(self, run_dir: Path, domid: int, late: float = 0.0) -> None:
@@ -191,7 +193,7 @@ class DomainLock(Closing):
                 if holder.isdecimal() and start_time(int(holder)) is None:
                     raise DomainBusyError(
                         f"engine {holder} is dead, and its watcher, which hangs, does not let domain {domid} go: "
-                        f"`checkpointd release --domid {domid} --force` ends it"
+                        f"`checkpointd recover --domid {domid} --force` ends it"
                     )
                 raise DomainBusyError(
                     f"an engine (pid {holder or 'unknown'}) protects domain {domid} already: stop that one first"

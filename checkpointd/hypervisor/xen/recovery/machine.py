@@ -45,10 +45,10 @@ END_FOR: Final = 5.0  # s; how long to say that the guest has ended, which an en
 # a person.
 LAST_WORD_FOR: Final = 600.0
 LAST_WORD_EVERY: Final = 1.0  # s
-SELF_SUSPENDED: Final = "the guest is suspended, but not by the engine (`checkpointd release --force` resumes it)"
+SELF_SUSPENDED: Final = "the guest is suspended, but not by the engine (`checkpointd recover --force` resumes it)"
 
 
-class State(Enum):
+class SupervisorState(Enum):
     WATCHING = "the engine lives, as far as can be seen"
     ENDING = "the engine has fallen silent and may still do something, so nothing is undone"
     RELEASING = "the engine is dead: its work is undone, and the secondary hears of it"
@@ -229,7 +229,7 @@ class Log:
 Instruction = Kill | Release | LookForLate | Forget | SettleOutput | Look | Say | PauseGuest | Log
 
 
-class Machine:
+class SupervisorMachine:
     """The watcher's state machine. It is told events, and answers with instructions.
 
     Once an engine is dead, the secondary hears of it first, and then the guest is released. The secondary comes first
@@ -241,7 +241,7 @@ class Machine:
         """Watch engine `pid`, which is killed if it neither beats nor works for `ticks` ticks. A tick takes `tick` s.
         `worked`: s of processor time that the engine has had until now.
         """
-        self.state = State.WATCHING
+        self.state = SupervisorState.WATCHING
         self._pid = pid
         self._uuid = uuid
         self._ticks = ticks
@@ -265,20 +265,20 @@ class Machine:
     @property
     def every(self) -> float:
         """Seconds from one Round to the next."""
-        return LAST_WORD_EVERY if self.state in (State.LAST_WORD, State.OPENING) else TELL_EVERY
+        return LAST_WORD_EVERY if self.state in (SupervisorState.LAST_WORD, SupervisorState.OPENING) else TELL_EVERY
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
         """Return what to do now that this event has come, in order. `now`: s of a monotonic clock."""
         match self.state:
-            case State.WATCHING:
+            case SupervisorState.WATCHING:
                 return self._watching(event, now)
-            case State.ENDING:
+            case SupervisorState.ENDING:
                 return self._ending(event, now)
-            case State.RELEASING:
+            case SupervisorState.RELEASING:
                 return self._releasing(event, now)
-            case State.LAST_WORD:
+            case SupervisorState.LAST_WORD:
                 return self._saying(event, now)
-            case State.OPENING:
+            case SupervisorState.OPENING:
                 return self._opening(event)
         return []
 
@@ -291,10 +291,10 @@ class Machine:
             case Met():
                 self._met = True
             case Bye(word):
-                self.state = State.LAST_WORD if word else State.OVER
+                self.state = SupervisorState.LAST_WORD if word else SupervisorState.OVER
                 self._word, self._until = word, now + LAST_WORD_FOR
             case PipeClosed():
-                self.state = State.ENDING
+                self.state = SupervisorState.ENDING
                 self._why = f"engine {self._pid} died"
                 self._kill_at = now + GONE
             case EngineOver():
@@ -305,7 +305,7 @@ class Machine:
                 self._idle += worked - self._worked <= WORKS * self._tick
                 self._worked = worked
                 if self._idle >= self._ticks or self._silent >= self._ticks * PATIENCE:
-                    self.state = State.ENDING
+                    self.state = SupervisorState.ENDING
                     self._why = f"engine {self._pid} was silent for {self._silent * self._tick:g} s and was killed"
                     self._kill_at = now + GONE
                     return [self._stranded(), Kill()]
@@ -331,14 +331,14 @@ class Machine:
     # ------------------------------------------------------------ after its death
 
     def _begin_release(self, now: float) -> list[Instruction]:
-        self.state = State.RELEASING
+        self.state = SupervisorState.RELEASING
         self._answered = now
         return [Log(logging.ERROR, self._why), self._stranded()]
 
     def _releasing(self, event: Event, now: float) -> list[Instruction]:
         match event:
             case Stopped():
-                self.state = State.OVER
+                self.state = SupervisorState.OVER
             case Round(replaced):
                 self._replaced = replaced
                 return self._release(now)
@@ -361,7 +361,7 @@ class Machine:
                 self._answered = now
                 return self._answer(message)
             case Yielded():
-                self.state = State.OVER
+                self.state = SupervisorState.OVER
         return []
 
     def _release(self, now: float) -> list[Instruction]:
@@ -373,7 +373,7 @@ class Machine:
             or (self._replaced and now - self._answered >= UNANSWERED)
             or (self._released and self._settled and self._late_until is None and not self._met)
         ):
-            self.state = State.OVER
+            self.state = SupervisorState.OVER
             return []
         out: list[Instruction] = []
         if not self._released and not self._replaced:
@@ -406,11 +406,11 @@ class Machine:
     def _answer(self, message: Message) -> list[Instruction]:
         """End once the secondary knows that the guest has ended. Pause the guest if the secondary's host runs it."""
         if isinstance(message, Retired) and self._ended:
-            self.state = State.OVER
+            self.state = SupervisorState.OVER
         if isinstance(message, Refused):
             if not self._replaced:
                 return [PauseGuest(message.text)]
-            self.state = State.OVER  # the new engine hears it, too, and pauses the guest itself
+            self.state = SupervisorState.OVER  # the new engine hears it, too, and pauses the guest itself
         return []
 
     # ------------------------------------------------------------ after its end in order
@@ -424,18 +424,18 @@ class Machine:
             case Round(replaced=False) if now < self._until:
                 return [Say(self._word)]
             case Round() | Stopped():
-                self.state = State.OVER
+                self.state = SupervisorState.OVER
                 return [Log(logging.ERROR, "the secondary does not know that protection ended"), SettleOutput()]
             case Answer(Retired()):
-                self.state = State.OPENING
+                self.state = SupervisorState.OPENING
                 return [Log(logging.INFO, "the secondary has retired its replica"), SettleOutput(retired=True)]
             case Answer(Refused() as refused):
                 if isinstance(self._word, Retire):
                     return [PauseGuest(refused.text)]
-                self.state = State.OVER
+                self.state = SupervisorState.OVER
                 return [taken_over(refused.text)]  # what has ended here cannot be paused
             case Yielded():
-                self.state = State.OVER
+                self.state = SupervisorState.OVER
         return []
 
     def _opening(self, event: Event) -> list[Instruction]:
@@ -444,7 +444,7 @@ class Machine:
             case Round(replaced=False):
                 return [SettleOutput(retired=True)]
             case Round() | Stopped() | OutputSettled():
-                self.state = State.OVER
+                self.state = SupervisorState.OVER
         return []
 
 

@@ -66,7 +66,7 @@ SESSIONS_KEPT: Final = 2  # the secondary may not have heard of the latest one y
 STACK: Final = 256 << 10  # bytes for each thread; all of them are locked into memory, so the stack is small
 
 
-class Watcher:
+class Supervisor:
     """Reads the engine's pipe, looks at the domain and talks to the secondary, as the state machine of machine.py
     decides.
     """
@@ -102,22 +102,24 @@ class Watcher:
         for descriptor in (source, self._pidfd):
             if descriptor is not None:
                 self._poll.register(descriptor, select.POLLIN)
-        self._machine = m.Machine(engine.pid, uuid, ticks=max(1, round(limit / tick)), tick=tick, worked=self._worked())
+        self._machine = m.SupervisorMachine(
+            engine.pid, uuid, ticks=max(1, round(limit / tick)), tick=tick, worked=self._worked()
+        )
         self._contacts: list[Notices] = []
         self._buffer = b""  # the beginning of a line whose end has not come yet
         self._trouble = ""  # the last error that _complain() was given
-        self._asked: float | None = None  # what states.asked() said when the engine was found dead
+        self._asked: float | None = None  # what states.pending_suspend() said when the engine was found dead
         self.stop = False  # set by SIGTERM: this host goes down
 
     def run(self) -> None:
         """Watch the engine until it says "bye". If it dies instead, do all that its death calls for."""
         try:
-            while self._machine.state is not m.State.OVER:
+            while self._machine.state is not m.SupervisorState.OVER:
                 match self._machine.state:
-                    case m.State.WATCHING:
+                    case m.SupervisorState.WATCHING:
                         self._watch()
                         self.stop = False  # a signal that came while the engine lived was not for us
-                    case m.State.ENDING:
+                    case m.SupervisorState.ENDING:
                         self._await_end()
                         self.stop = False
                     case _:
@@ -150,7 +152,7 @@ class Watcher:
             case m.LookForLate():
                 return self._look_for_late()
             case m.Forget():
-                releases.over(self._run_dir, self._state)
+                releases.remove_stale_state(self._run_dir, self._state)
             case m.SettleOutput(retired):
                 return self._settle_output(retired=retired)
             case m.PauseGuest(why):
@@ -211,7 +213,7 @@ class Watcher:
 
     def _find_dead(self) -> None:
         """Tell the state machine that the engine is dead, and note what the engine had asked of the guest."""
-        self._asked = states.asked(self._run_dir, self._domid)
+        self._asked = states.pending_suspend(self._run_dir, self._domid)
         self._tell(m.EngineOver())
 
     def _worked(self) -> float:
@@ -226,11 +228,11 @@ class Watcher:
         domain: the engine has followed a reboot.
         """
         with contextlib.suppress(HypervisorError):
-            if self._machine.state is m.State.LAST_WORD:
+            if self._machine.state is m.SupervisorState.LAST_WORD:
                 found = [states.load(self._run_dir, n) for n in states.find(self._run_dir, uuid=self._uuid)]
-                return any(state is not None and state.engine_lives for state in found)
+                return any(state is not None and state.engine_running for state in found)
             state = states.load(self._run_dir, self._domid)
-            return state is not None and state.engine != self._engine and state.engine_lives
+            return state is not None and state.engine != self._engine and state.engine_running
         return False
 
     # ------------------------------------------------------------ the domain
@@ -247,20 +249,20 @@ class Watcher:
                 state = states.load(self._run_dir, self._domid)
                 if state is None or state.engine != self._engine:
                     # Whoever was here before us may have ended since.
-                    return m.Released([], releases.lateness(self._asked))
-                undone = releases.undo(self._run_dir, state, self._ops)
+                    return m.Released([], releases.late_suspend_window(self._asked))
+                undone = releases.clean_up(self._run_dir, state, self._ops)
         except DomainBusyError:
             return None
         except HypervisorError as error:
             self._complain(f"domain {self._domid} is not released yet: {error}")
-            return m.NotReleased(frozen=isinstance(error, releases.FrozenError))
+            return m.NotReleased(frozen=isinstance(error, releases.IoreqServerError))
         log.warning("domain %d: %s", self._domid, ", ".join(undone.done) or "nothing to undo")
         return m.Released(undone.done, undone.late)
 
     def _look_for_late(self) -> m.LateOver | None:
         """Resume the guest if it has suspended late for the dead engine. None: it may still do so."""
         try:
-            came = releases.look_for_late(self._run_dir, self._state, self._ops)
+            came = releases.poll_late_suspend(self._run_dir, self._state, self._ops)
         except HypervisorError as error:
             self._complain(f"domain {self._domid} may have suspended late: {error}")
             return None
@@ -272,7 +274,9 @@ class Watcher:
         """Open the guest's output if that is permitted. None: the domain's lock is taken, or this failed; try again."""
         try:
             with states.DomainLock(self._run_dir, self._domid, timeout=0, shared=self._lock):
-                done = unplug.settle(self._run_dir, self._domid, self._ops, retired=self._engine if retired else None)
+                done = unplug.unplug_if_allowed(
+                    self._run_dir, self._domid, self._ops, retired=self._engine if retired else None
+                )
         except DomainBusyError:
             return None
         except HypervisorError as error:
@@ -286,7 +290,7 @@ class Watcher:
         """Look whether the guest has ended, or stands still though nobody saves it."""
         self._free_disks()
         try:
-            seen = self._ops.look(self._domid)
+            seen = self._ops.query(self._domid)
         except HypervisorError as error:
             self._complain(f"domain {self._domid} cannot be looked at: {error}")
             return m.Looked(None, stands=not self._is_saved())
@@ -306,7 +310,7 @@ class Watcher:
     def _is_saved(self) -> bool:
         """Whether somebody else saves or migrates the guest, and so has suspended it."""
         with contextlib.suppress(HypervisorError):
-            return bool(self._ops.saved_by_others(self._domid))
+            return bool(self._ops.foreign_saver(self._domid))
         return False
 
     def _pause(self, why: str) -> m.Yielded | None:
@@ -345,7 +349,7 @@ class Watcher:
         poll = select.poll()
         for contact in self._contacts:
             poll.register(contact.fileno(), select.POLLIN)
-        while self._machine.state is not m.State.OVER:
+        while self._machine.state is not m.SupervisorState.OVER:
             # Read before the poll, because zmq's descriptors tell only of changes.
             for contact in self._contacts:
                 for message in contact.heard():
@@ -399,7 +403,7 @@ def _watch(args: argparse.Namespace, ops: DomainOps | None) -> int:
     try:
         ops = ops or releases.XenDomainOps(untested=args.untested, emulator_timeout=EMULATOR_TIMEOUT)
         engine = HostIdentity(boot_id(), args.engine, args.started)
-        watcher = Watcher(
+        watcher = Supervisor(
             engine, args.domid, args.uuid, args.run_dir, args.lock, ops, limit=args.limit, dial=dial(context)
         )
 
@@ -407,7 +411,7 @@ def _watch(args: argparse.Namespace, ops: DomainOps | None) -> int:
             watcher.stop = True
 
         signal.signal(signal.SIGTERM, stop)
-        ops.look(args.domid)  # once, so that all of the way is in memory
+        ops.query(args.domid)  # once, so that all of the way is in memory
         stay_in_memory()
         with contextlib.suppress(BrokenPipeError):  # the engine has died meanwhile: seen below
             os.write(sys.stdout.fileno(), READY)

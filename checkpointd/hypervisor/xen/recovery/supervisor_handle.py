@@ -38,7 +38,7 @@ REASON_MAX: Final = 500  # characters, of six bytes each at most: the whole line
 BYE_TIMEOUT: Final = 5.0  # s; the watcher only has to read one line and exit
 
 
-class WatcherHandle:
+class SupervisorHandle:
     """Starts, informs and replaces the watcher of one attached domain, as the engine's Guard.
 
     A thread of its own sends the beats, so they say only that the process lives. Whether the epoch loop makes progress

@@ -30,14 +30,14 @@ LEFT_SHUT: Final = (
 )
 
 
-def settle(run_dir: Path, domid: int, ops: DomainOps, *, retired: HostIdentity | None = None) -> str:
+def unplug_if_allowed(run_dir: Path, domid: int, ops: DomainOps, *, retired: HostIdentity | None = None) -> str:
     """Open what a dead engine has left held, if its note permits that. Returns what was done, for a person; "": no
     output is held.
 
     The caller holds the domain's lock. `retired`: the engine for whose last word the secondary has just dropped its
     replica. It permits the opening only of what that same engine has held. Raises HypervisorError: call again.
     """
-    seen = ops.look(domid)
+    seen = ops.query(domid)
     note = _note_of(run_dir, domid, seen.uuid if seen and not seen.ended else None)
     if note is None:
         return ""
@@ -56,13 +56,13 @@ def find(run_dir: Path, *, uuid: str | None = None, domid: int | None = None) ->
     return [note.domid for note in notes.read_all(run_dir) if note.uuid == uuid]
 
 
-def left_shut(run_dir: Path) -> list[OutputState]:
+def blocked_outputs(run_dir: Path) -> list[OutputState]:
     """Return the notes about guests whose engine is dead and has left their output shut."""
     return [
         note
         for note in notes.read_all(run_dir)
         if not note.may_open
-        and not states.lives(note.engine)
+        and not states.is_running(note.engine)
         and any(tc.is_held(link.index) for link in note.links.values())  # none is, once the guest has ended
     ]
 
@@ -73,7 +73,7 @@ def _was_opened_by_hand(note: OutputState) -> bool:
     return bool(here) and not any(map(tc.is_held, here))
 
 
-def let_out(run_dir: Path, domid: int, uuid: str) -> None:
+def force_unplug(run_dir: Path, domid: int, uuid: str) -> None:
     """Open what a dead engine has left held, because the caller knows that no standby will start the guest. Raises
     DomainBusyError if an engine lives, and HypervisorError.
     """

@@ -17,7 +17,7 @@ import re
 import shlex
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.hypervisor.xen.disks.config import is_ours
+from checkpointd.hypervisor.xen.disks.config import is_replicated
 from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
@@ -114,7 +114,9 @@ def privileged_settings(config: str, replicated: Collection[str] | None = None) 
     disks = document.get("disks", ())
     vdevs = [disk.get("vdev") for disk in disks]
     for disk, vdev in zip(disks, vdevs, strict=True):
-        accepted = is_ours(disk.get("script")) and vdevs.count(vdev) == 1 and (replicated is None or vdev in replicated)
+        accepted = (
+            is_replicated(disk.get("script")) and vdevs.count(vdev) == 1 and (replicated is None or vdev in replicated)
+        )
         if disk.get("readwrite") and not accepted:  # after a failover the guest writes to this path
             yield f"disk={disk.get('pdev_path', '')}"
 

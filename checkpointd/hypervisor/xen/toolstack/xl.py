@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.disks.config import is_ours
+from checkpointd.hypervisor.xen.disks.config import is_replicated
 from checkpointd.hypervisor.xen.eligibility import BuildInfo, unsupported
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 
@@ -78,7 +78,11 @@ def _bypasses_start_gate(config: dict[str, Any]) -> bool:
     """Return whether a guest has a network, but no device whose hotplug script calls the start gate."""
     vif_scripts = [os.path.basename(nic.get("script") or "vif-bridge") for nic in config.get("nics", ())]
     gated = any(script in _CALL_HOOKS or "checkpointd" in script for script in vif_scripts)
-    return bool(vif_scripts) and not gated and not any(is_ours(disk.get("script")) for disk in config.get("disks", ()))
+    return (
+        bool(vif_scripts)
+        and not gated
+        and not any(is_replicated(disk.get("script")) for disk in config.get("disks", ()))
+    )
 
 
 def _is_on(value: object) -> bool:

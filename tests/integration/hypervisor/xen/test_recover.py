@@ -1,4 +1,4 @@
-"""`checkpointd release`: what a dead engine has left on a domain made of files (file_domain.py) is undone by hand."""
+"""`checkpointd recover`: what a dead engine has left on a domain made of files (file_domain.py) is undone by hand."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 
 from checkpointd.hypervisor.xen.recovery import engine_state as states
-from checkpointd.hypervisor.xen.recovery.cleanup import Seen, release, undo
+from checkpointd.hypervisor.xen.recovery.cleanup import DomainState, clean_up, recover
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 from checkpointd.util.proc import identify
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID, FileDomain
@@ -34,13 +34,13 @@ def dead(side: Side) -> states.EngineState:
 
 
 def test_release_does_what_the_watcher_would_and_then_nothing(side: Side, dead: states.EngineState) -> None:
-    assert release(side.run_dir, DOMID, side.domain, patience=0) == [
+    assert recover(side.run_dir, DOMID, side.domain, patience=0) == [
         f"destroyed ioreq server {SERVER}",
         "withdrew the request to suspend",
         "ended the dirty log",
     ]
     assert side.domain.has("store-told")
-    assert release(side.run_dir, DOMID, side.domain, patience=0) == []
+    assert recover(side.run_dir, DOMID, side.domain, patience=0) == []
 
 
 def test_release_waits_for_a_guest_that_suspends_late(side: Side, dead: states.EngineState) -> None:
@@ -51,13 +51,13 @@ def test_release_waits_for_a_guest_that_suspends_late(side: Side, dead: states.E
         if len(slept) == 3:
             side.domain.set("suspended")
 
-    done = release(side.run_dir, DOMID, side.domain, patience=1, clock=lambda: 0.0, sleep=sleep)
+    done = recover(side.run_dir, DOMID, side.domain, patience=1, clock=lambda: 0.0, sleep=sleep)
     assert done[-1] == "resumed the guest, which had suspended late"
     assert not side.domain.has("suspended")
 
 
 def test_release_waits_as_long_as_the_engine_would_have(side: Side, dead: states.EngineState) -> None:
-    states.Asked(side.run_dir, DOMID, late=600.0).close()
+    states.SuspendMarker(side.run_dir, DOMID, late=600.0).close()
     now = 0.0
 
     def sleep(seconds: float) -> None:
@@ -66,7 +66,7 @@ def test_release_waits_as_long_as_the_engine_would_have(side: Side, dead: states
         if now == 500.0:
             side.domain.set("suspended")
 
-    done = release(side.run_dir, DOMID, side.domain, clock=lambda: now, sleep=sleep)
+    done = recover(side.run_dir, DOMID, side.domain, clock=lambda: now, sleep=sleep)
     assert done[-1] == "resumed the guest, which had suspended late"
 
 
@@ -77,7 +77,7 @@ def test_a_suspend_that_somebody_else_asked_for_meanwhile_is_his(side: Side, dea
         side.domain.set("others")
         side.domain.set("suspended")
 
-    done = release(side.run_dir, DOMID, side.domain, clock=lambda: 0.0, sleep=sleep)
+    done = recover(side.run_dir, DOMID, side.domain, clock=lambda: 0.0, sleep=sleep)
     assert done[-1] == "left its next suspend to somebody else, who has asked for it"
     assert side.domain.has("suspended")
 
@@ -97,7 +97,7 @@ def test_a_guest_that_somebody_begins_to_save_meanwhile_is_not_resumed_under_his
         return asked
 
     monkeypatch.setattr(FileDomain, "withdraw_suspend", then_he_asks)
-    done = release(side.run_dir, DOMID, side.domain)
+    done = recover(side.run_dir, DOMID, side.domain)
     assert done[-1] == "left its next suspend to somebody else, who has asked for it"
     assert side.domain.has("suspended")
     assert side.domain.has("log"), "it is his"
@@ -107,15 +107,15 @@ def test_where_nothing_was_asked_a_suspend_and_a_request_are_somebody_elses(
     side: Side, dead: states.EngineState
 ) -> None:
     """The engine was connecting or holding, and xl save came."""
-    states.Asked(side.run_dir, DOMID).close()
+    states.SuspendMarker(side.run_dir, DOMID).close()
     side.domain.set("suspended")
-    done = release(side.run_dir, DOMID, side.domain)
+    done = recover(side.run_dir, DOMID, side.domain)
     assert done == [f"destroyed ioreq server {SERVER}", "ended the dirty log"]
     assert side.domain.has("suspended")
     assert side.domain.has("asked")
     states.store(side.run_dir, dead)
-    states.Asked(side.run_dir, DOMID).close()
-    release(side.run_dir, DOMID, side.domain, force=True)  # he that did it has died, too
+    states.SuspendMarker(side.run_dir, DOMID).close()
+    recover(side.run_dir, DOMID, side.domain, force=True)  # he that did it has died, too
     assert not side.domain.has("suspended")
 
 
@@ -123,10 +123,10 @@ def test_where_nothing_was_asked_a_suspend_and_a_request_are_somebody_elses(
 def test_what_is_saved_by_others_is_left_but_for_the_ioreq_server(
     side: Side, dead: states.EngineState, asked: float
 ) -> None:
-    states.Asked(side.run_dir, DOMID, asked).close()
+    states.SuspendMarker(side.run_dir, DOMID, asked).close()
     for name in ("saver", "suspended"):
         side.domain.set(name)
-    done = release(side.run_dir, DOMID, side.domain)
+    done = recover(side.run_dir, DOMID, side.domain)
     assert done == [f"destroyed ioreq server {SERVER}", "left the rest to xl save"]
     assert side.domain.has("suspended")
     assert side.domain.has("log")
@@ -143,14 +143,14 @@ def test_a_suspend_that_may_be_anybodys_is_left_and_that_is_said(
     for name in ("saver", "suspended"):
         side.domain.set(name)
     with pytest.raises(HypervisorError, match="there is xl save, while a suspend for the dead"):
-        release(side.run_dir, DOMID, side.domain)
+        recover(side.run_dir, DOMID, side.domain)
     side.domain.drop("saver")  # it has ended, well or not
     if not suspended:
         side.domain.drop("suspended")
-    done = release(side.run_dir, DOMID, side.domain, patience=0)
+    done = recover(side.run_dir, DOMID, side.domain, patience=0)
     assert any("--force" in what for what in done) == suspended
     assert side.domain.has("suspended") == suspended
-    release(side.run_dir, DOMID, side.domain, force=True, patience=0)
+    recover(side.run_dir, DOMID, side.domain, force=True, patience=0)
     assert not side.domain.has("suspended")
 
 
@@ -160,9 +160,9 @@ def test_release_refuses_while_an_engine_lives_and_kills_it_only_if_forced(side:
     assert side.says(engine) == "resting"
     os.kill(side.watchers[0], signal.SIGKILL)  # it would be faster
     with pytest.raises(DomainBusyError, match=f"engine {engine.pid} protects domain {DOMID}"):
-        release(side.run_dir, DOMID, side.domain)
+        recover(side.run_dir, DOMID, side.domain)
     assert side.domain.has("suspended")
-    done = release(side.run_dir, DOMID, side.domain, force=True)
+    done = recover(side.run_dir, DOMID, side.domain, force=True)
     assert done[0] == f"killed engine {engine.pid}"
     assert "resumed the guest" in done
     assert engine.wait(TIMEOUT) == -signal.SIGKILL
@@ -174,16 +174,16 @@ def test_a_watcher_that_keeps_a_domain_is_named(side: Side) -> None:
     engine.kill()
     engine.wait(TIMEOUT)
     with pytest.raises(DomainBusyError, match=r"watcher, which hangs, .* --force` ends it"):
-        release(side.run_dir, DOMID, side.domain)
-    assert "resumed the guest" in release(side.run_dir, DOMID, side.domain, force=True)
+        recover(side.run_dir, DOMID, side.domain)
+    assert "resumed the guest" in recover(side.run_dir, DOMID, side.domain, force=True)
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
 
 
 def test_release_touches_no_guest_that_no_engine_has_left(side: Side) -> None:
     side.domain.set("suspended")  # by xl save, say
-    assert release(side.run_dir, DOMID, side.domain) == []
+    assert recover(side.run_dir, DOMID, side.domain) == []
     assert side.domain.has("suspended")
-    assert release(side.run_dir, DOMID, side.domain, force=True) == ["resumed the guest"]
+    assert recover(side.run_dir, DOMID, side.domain, force=True) == ["resumed the guest"]
 
 
 @pytest.mark.parametrize("fate", ["gone", "another", "ended"])
@@ -192,10 +192,10 @@ def test_release_of_a_domain_that_is_no_more_only_forgets_it(
 ) -> None:
     side.domain.set("suspended")
     if fate == "another":  # its domid was given to another guest
-        monkeypatch.setattr(FileDomain, "look", lambda *_: Seen("other", True, None))
+        monkeypatch.setattr(FileDomain, "query", lambda *_: DomainState("other", True, None))
     else:
         side.domain.set(fate, "crash")
-    assert release(side.run_dir, DOMID, side.domain) == []
+    assert recover(side.run_dir, DOMID, side.domain) == []
     assert states.load(side.run_dir, DOMID) is None
     assert side.domain.has("suspended")
 
@@ -203,7 +203,7 @@ def test_release_of_a_domain_that_is_no_more_only_forgets_it(
 def test_each_step_is_tried_though_one_before_it_fails(side: Side, dead: states.EngineState) -> None:
     side.domain.set(f"fail-ioreq-{SERVER}")
     with pytest.raises(HypervisorError, match="ioreq"):
-        undo(side.run_dir, dead, side.domain)
+        clean_up(side.run_dir, dead, side.domain)
     assert not side.domain.has("asked")
     assert states.load(side.run_dir, DOMID) == dead
 

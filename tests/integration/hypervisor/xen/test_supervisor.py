@@ -18,7 +18,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery.machine import Released
-from checkpointd.hypervisor.xen.recovery.supervisor import TICK, Watcher
+from checkpointd.hypervisor.xen.recovery.supervisor import TICK, Supervisor
 from checkpointd.net import state as notes
 from checkpointd.net.state import OutputState
 from checkpointd.util.errors import OwnershipError
@@ -233,7 +233,7 @@ def test_a_watcher_that_comes_late_leaves_the_next_engines_work_alone(side: Side
     with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE) as process:
         dead = identify(process.pid)
         process.kill()
-    watcher = Watcher(dead, DOMID, UUID, side.run_dir, None, side.domain, limit=TIMEOUT, dial=NOBODY)
+    watcher = Supervisor(dead, DOMID, UUID, side.run_dir, None, side.domain, limit=TIMEOUT, dial=NOBODY)
     states.store(side.run_dir, states.EngineState(UUID, DOMID, identify(), SERVER))
     for name in ("suspended", "asked", "log", f"ioreq-{SERVER}"):
         side.domain.set(name)
@@ -302,7 +302,7 @@ def test_a_guest_that_somebody_else_asks_later_is_his(side: Side) -> None:
     """The watcher of an engine that asked for nothing looks for no late suspend."""
     engine = side.engine()
     side.domain.drop("suspended")
-    states.Asked(side.run_dir, DOMID).close()
+    states.SuspendMarker(side.run_dir, DOMID).close()
     engine.kill()
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
     assert side.released()

@@ -39,7 +39,7 @@ LOOKS = (
     ("guest", "list"),
     ("keys", "list"),
     ("check", "--uuid"),
-    ("release", "--uuid"),
+    ("recover", "--uuid"),
 )
 # s without an answer that one order alone may cost, on a busy machine. Those that are not here may cost a failover.
 ALONE = {

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.block import dm, resize
+from checkpointd.block.mirror import MirroredDisks
 from checkpointd.block.tracking import dm_era, era_map
 from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.block.tracking.change_log import ChangeLog, modified_offline
 from checkpointd.block.volume import loop_of
 from checkpointd.hypervisor.xen.disks import hotplug
-from checkpointd.hypervisor.xen.disks.mirror import XenDisks
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.processes import until
@@ -82,9 +82,9 @@ class Dom0:
         return device
 
     @contextmanager
-    def engine(self) -> Iterator[XenDisks]:
+    def engine(self) -> Iterator[MirroredDisks]:
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": self.tracker().size})
-        disks = XenDisks(info, self.run_dir, print)
+        disks = MirroredDisks(info, self.run_dir, print)
         disks.recorder.begin()
         disks.watch()
         yield disks

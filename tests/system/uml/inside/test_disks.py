@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from checkpointd.block import dm, mirror_detach
-from checkpointd.hypervisor.xen.disks import mirror as module
-from checkpointd.hypervisor.xen.disks.mirror import LOOK, XenDisks
+from checkpointd.block import mirror as module
+from checkpointd.block.mirror import LOOK, MirroredDisks
+from checkpointd.block.nbd_server import PATIENCE
 from checkpointd.hypervisor.xen.disks.nbd_client import Leg
-from checkpointd.hypervisor.xen.disks.nbd_server import PATIENCE
-from checkpointd.hypervisor.xen.recovery.supervisor import Watcher
+from checkpointd.hypervisor.xen.recovery.supervisor import Supervisor
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.primary.disk.resync import RegionCopy
@@ -64,8 +64,8 @@ class Guest:
         self.troubles: list[str] = []
         self.disks = self.attach()
 
-    def attach(self) -> XenDisks:
-        return XenDisks(INFO, self.run_dir, self.troubles.append)
+    def attach(self) -> MirroredDisks:
+        return MirroredDisks(INFO, self.run_dir, self.troubles.append)
 
     def record_in(self, ring: int, monkeypatch: pytest.MonkeyPatch) -> None:
         """Begin anew, with a leg that has memory for so many bytes of records, and that the kernel gives up soon."""
@@ -309,7 +309,7 @@ def test_a_watcher_lets_a_guest_write_on_whose_leg_has_died_with_its_engine(
         dead = identify(engine.pid)
         engine.kill()
     nobody: Any = None
-    watcher = Watcher(dead, DOMID, UUID, guest.run_dir, None, FileDomain(tmp_path), limit=60, dial=nobody)
+    watcher = Supervisor(dead, DOMID, UUID, guest.run_dir, None, FileDomain(tmp_path), limit=60, dial=nobody)
     with guest.writing():
         watcher._look()
         assert dm.kind(DEVICE) == "mirror", "freed though its leg lives"
@@ -327,7 +327,7 @@ def test_a_guest_is_protected_with_the_disks_that_it_has_by_now(guest: Guest) ->
         guest.copy()
         guest.disks.close()
         dm.create_linear(second, guest.below)
-        both = XenDisks(replace(INFO, disks={"xvda": SIZE, "xvdb": SIZE}), guest.run_dir, guest.troubles.append)
+        both = MirroredDisks(replace(INFO, disks={"xvda": SIZE, "xvdb": SIZE}), guest.run_dir, guest.troubles.append)
         both.recorder.begin()
         both.watch()
         assert dm.kind(second) == dm.kind(DEVICE) == "mirror"

@@ -78,12 +78,12 @@ def test_a_mirror_copies_the_regions_that_its_log_calls_different_and_no_others(
     table = dm.read("one")
     assert table is not None
     assert dm.volume_of(table) == first
-    until(lambda: dm.mirror("one") == dm.Mirror(8, 8, "AA"), "the regions are alike")
+    until(lambda: dm.mirror("one") == dm.MirrorStatus(8, 8, "AA"), "the regions are alike")
     dm.exchange("one", dm.mirrored(SIZE, first, second, REGION_BYTES, None))
     table = dm.read("one")
     assert table is not None
     assert dm.volume_of(table) == first
-    assert dm.mirror("one") == dm.Mirror(8, 8, "AA")
+    assert dm.mirror("one") == dm.MirrorStatus(8, 8, "AA")
     dm.remove("one")
     with open(volumes[1], "rb") as file:
         assert [file.read(REGION_BYTES)[:1] for _ in range(8)] == [

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.block import dm, geometry, mirror_detach, stall
+from checkpointd.block.mirror import MirroredDisks
 from checkpointd.block.volume import loop_of
 from checkpointd.cli.main import main
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.xen.disks import config as specs
 from checkpointd.hypervisor.xen.disks import hotplug, nbd_client
-from checkpointd.hypervisor.xen.disks.mirror import XenDisks
 from checkpointd.native import DigestKey
 from checkpointd.primary.disk.resync import RegionCopy
 from checkpointd.secondary.disk import DirectFile
@@ -81,11 +81,11 @@ class Host:
         hotplug.remove(backend, self.state_dir, self.run_dir)
 
     @contextmanager
-    def protected(self, volume: Path) -> Iterator[XenDisks]:
+    def protected(self, volume: Path) -> Iterator[MirroredDisks]:
         """Attach as an engine does, and check that a first copy reproduces the guest's disk."""
         size = specs.measure_all(config(volume))["xvda"].size
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": size})
-        with closing(XenDisks(info, self.run_dir, print)) as disks:
+        with closing(MirroredDisks(info, self.run_dir, print)) as disks:
             shadow, comparison = ShadowDisk(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
             copy = RegionCopy(disks, comparison, lambda _: None)
             disks.recorder.begin()
@@ -190,8 +190,8 @@ def test_sectors_4096_are_replicated_and_match_only_4096(host: Host) -> None:
             assert geometry.measure(device).sector == 4096
         for ours, theirs in ((large, small), (small, large)):
             with pytest.raises(HypervisorError, match="has sectors of"):
-                specs.find_here(config(ours), specs.measure_all(config(theirs)))
-        assert specs.find_here(config(large), specs.measure_all(config(large))) == {"xvda": large}
+                specs.find_replica_volumes(config(ours), specs.measure_all(config(theirs)))
+        assert specs.find_replica_volumes(config(large), specs.measure_all(config(large))) == {"xvda": large}
 
 
 def test_raw_file_on_4096_byte_sectors_takes_512_byte_writes(host: Host) -> None:

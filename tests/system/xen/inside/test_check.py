@@ -105,7 +105,7 @@ def test_what_a_dead_engine_left(tmp_path: Path, idle: int) -> None:
     code, items = check(tmp_path, idle)
     assert code == 0
     assert items["engine"][0]["verdict"] == "warning"
-    assert f"checkpointd release --domid {idle}" in items["engine"][0]["hint"]
+    assert f"checkpointd recover --domid {idle}" in items["engine"][0]["hint"]
 
 
 def test_a_guest_that_starts_at_boot(tmp_path: Path, idle: int) -> None:

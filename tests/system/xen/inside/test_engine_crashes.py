@@ -17,7 +17,7 @@ import pytest
 
 from checkpointd.hypervisor.xen.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.recovery import engine_state as states
-from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, release
+from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, recover
 from checkpointd.util.errors import DomainBusyError
 
 # Of the guest, for xl: a PVH guest that does little, or what the test outside has put there.
@@ -67,7 +67,7 @@ class Guest:
 
     @property
     def suspended(self) -> bool:
-        seen = self.ops.look(self.domid)
+        seen = self.ops.query(self.domid)
         assert seen is not None
         return seen.suspended
 
@@ -86,7 +86,7 @@ class Guest:
         """Check that the guest's kernel runs, and that the next engine can suspend it. The watcher has ended before,
         because it resumes any guest that suspends in its first seconds: the dead engine may have asked for that.
         """
-        watcher = ["pgrep", "-f", f"xen.guard.watcher.*{run_dir}"]
+        watcher = ["pgrep", "-f", f"xen.recovery.supervisor.*{run_dir}"]
         self.eventually(
             lambda: subprocess.run(watcher, check=False, capture_output=True).returncode == 1, "end of the watcher"
         )
@@ -131,8 +131,8 @@ def start(guest: Guest, run_dir: Path, step: str) -> subprocess.Popen[bytes]:
 def watcher_of(run_dir: Path, domid: int) -> int:
     state = states.load(run_dir, domid)
     assert state is not None
-    assert state.watcher_pid is not None
-    return state.watcher_pid
+    assert state.supervisor_pid is not None
+    return state.supervisor_pid
 
 
 @pytest.mark.parametrize("step", STEPS)
@@ -149,7 +149,7 @@ def test_a_killed_engines_guest_runs_on(
     assert took < RUNS_AGAIN
     process.wait(LIMIT)
     guest.answers_a_suspend(tmp_path)
-    assert release(tmp_path, guest.domid, guest.ops) == []
+    assert recover(tmp_path, guest.domid, guest.ops) == []
 
 
 def test_after_a_killed_engine_the_guest_gives_memory_back_and_takes_it(guest: Guest, tmp_path: Path) -> None:
@@ -169,7 +169,7 @@ def test_with_the_watcher_killed_too_release_lets_the_guest_go(guest: Guest, tmp
     process.kill()  # sooner than it starts another, which takes a second
     process.wait(LIMIT)
     replaced = states.load(tmp_path, guest.domid) is None
-    done = release(tmp_path, guest.domid, guest.ops)
+    done = recover(tmp_path, guest.domid, guest.ops)
     assert replaced or "resumed the guest" in done
     assert not guest.suspended
     guest.answers_a_suspend(tmp_path)
@@ -178,9 +178,9 @@ def test_with_the_watcher_killed_too_release_lets_the_guest_go(guest: Guest, tmp
 def test_release_refuses_while_an_engine_lives(guest: Guest, tmp_path: Path) -> None:
     process = start(guest, tmp_path, "suspended")
     with pytest.raises(DomainBusyError, match=f"engine {process.pid}"):
-        release(tmp_path, guest.domid, guest.ops)
+        recover(tmp_path, guest.domid, guest.ops)
     assert guest.suspended
-    done = release(tmp_path, guest.domid, guest.ops, force=True)
+    done = recover(tmp_path, guest.domid, guest.ops, force=True)
     assert done[0] == f"killed engine {process.pid}"
     process.wait(LIMIT)
     guest.answers_a_suspend(tmp_path)

@@ -38,7 +38,7 @@ def test_a_dead_engines_guest_ends_as_it_would_under_a_living_one(
 ) -> None:
     """A guest may also end by a soft reset, or for a reason that Xen does not know."""
     dom0.stop(reason)
-    seen = ops.look(DOMID)
+    seen = ops.query(DOMID)
     assert seen is not None
     assert (seen.uuid, seen.ended, seen.suspended) == (UUID, end, end is None)
 
@@ -75,19 +75,19 @@ def test_the_balloon_of_an_incoming_domain_aims_at_what_the_guest_has(
 def test_a_request_of_somebody_else_is_seen_whatever_the_guest_did_with_it(dom0: Dom0, ops: XenDomainOps) -> None:
     dom0.put(NODE, "suspend")
     assert ops.withdraw_suspend(DOMID)
-    assert not ops.others_ask(DOMID)
+    assert not ops.foreign_suspend_requested(DOMID)
     dom0.put(NODE, "poweroff")
-    assert not ops.others_ask(DOMID)
+    assert not ops.foreign_suspend_requested(DOMID)
     dom0.put(NODE, "")  # the guest's answer
-    assert not ops.others_ask(DOMID)
+    assert not ops.foreign_suspend_requested(DOMID)
     dom0.put(NODE, "suspend")
-    assert ops.others_ask(DOMID)
+    assert ops.foreign_suspend_requested(DOMID)
     dom0.put(NODE, "")
-    assert ops.others_ask(DOMID), "it stays so"
+    assert ops.foreign_suspend_requested(DOMID), "it stays so"
     assert not ops.withdraw_suspend(DOMID)
     dom0.put(NODE, "suspend")
     dom0.put(NODE, "")
-    assert ops.others_ask(DOMID), "asked and answered between two looks"
+    assert ops.foreign_suspend_requested(DOMID), "asked and answered between two looks"
 
 
 def process(proc: Path, pid: int, *words: str) -> None:
@@ -112,6 +112,6 @@ def test_who_saves_a_domain_is_seen(tmp_path: Path) -> None:
 
 
 def test_a_domain_that_xl_has_migrated_away_is_in_its_hands(dom0: Dom0, ops: XenDomainOps) -> None:
-    assert ops.saved_by_others(DOMID) == ""
+    assert ops.foreign_saver(DOMID) == ""
     dom0.put(f"/local/domain/{DOMID}/name", "shop--migratedaway")
-    assert "xl migrate" in ops.saved_by_others(DOMID)
+    assert "xl migrate" in ops.foreign_saver(DOMID)

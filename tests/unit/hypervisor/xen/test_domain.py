@@ -445,7 +445,7 @@ def test_a_guest_is_let_go_though_xenstored_is_dead(
     dom0.guest.no_store = True
     for _ in range(2):  # also the second time there is no way to end it well
         with pytest.raises(HypervisorError, match=r"Broken pipe"):
-            releases.undo(tmp_path, dead, ops)
+            releases.clean_up(tmp_path, dead, ops)
         assert not dom0.suspended
     assert dom0.guest.resumes == 1
 
@@ -455,7 +455,7 @@ def dead(tmp_path: Path, ops: XenDomainOps) -> states.EngineState:
     """An engine that died after it had asked the guest to suspend, less than a minute ago."""
     state = states.EngineState(UUID, DOMID, HostIdentity("an earlier boot", 1, 1))
     states.store(tmp_path, state)
-    states.Asked(tmp_path, DOMID, late=60.0).close()
+    states.SuspendMarker(tmp_path, DOMID, late=60.0).close()
     return state
 
 
@@ -469,13 +469,13 @@ def test_a_guest_that_stops_for_a_dead_engine_is_resumed_by_the_next(
     """The guest stops only after the attach has waited for it."""
     monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
     domain = hypervisor.attach(DOMID)
-    assert states.asked(tmp_path, DOMID) == 60.0
+    assert states.pending_suspend(tmp_path, DOMID) == 60.0
     table = xen.ffi.cast("struct ck_hypervisor *", domain.table)
     dom0.stop(SUSPEND)
     assert table.suspend(table.domain, 10**10) == 0
     assert table.resume(table.domain) == 0
     assert domain.ended() is None
-    assert states.asked(tmp_path, DOMID) == 0.0
+    assert states.pending_suspend(tmp_path, DOMID) == 0.0
     dom0.stop(SUSPEND)  # by somebody else
     assert table.suspend(table.domain, 10**10) == -errno.EBUSY
     assert domain.ended() is EndReason.MOVED
@@ -510,10 +510,10 @@ def test_or_while_the_next_attaches(
         dom0.stop(SUSPEND)
         return False
 
-    monkeypatch.setattr(XenDomainOps, "others_ask", stops)
+    monkeypatch.setattr(XenDomainOps, "foreign_suspend_requested", stops)
     domain = hypervisor.attach(DOMID)
     assert dom0.guest.resumes == 1
-    assert states.asked(tmp_path, DOMID) == 0.0
+    assert states.pending_suspend(tmp_path, DOMID) == 0.0
     domain.close()
 
 
@@ -528,8 +528,8 @@ def test_that_a_guest_may_stop_late_outlives_what_was_undone_at_once(
     """The watcher has been there within milliseconds, and looks on; an attach fails; the next one has the guest."""
     monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
     with states.DomainLock(tmp_path, DOMID):
-        assert releases.undo(tmp_path, dead, ops).late == 60.0
-    assert releases.look_for_late(tmp_path, dead, ops) is None
+        assert releases.clean_up(tmp_path, dead, ops).late == 60.0
+    assert releases.poll_late_suspend(tmp_path, dead, ops) is None
 
     with monkeypatch.context() as patched:
         patched.setattr(
@@ -538,14 +538,14 @@ def test_that_a_guest_may_stop_late_outlives_what_was_undone_at_once(
         with pytest.raises(HypervisorError, match="has not answered"):
             hypervisor.attach(DOMID)
     domain = hypervisor.attach(DOMID)
-    assert releases.look_for_late(tmp_path, dead, ops) is None, "the new engine may yet fail"
+    assert releases.poll_late_suspend(tmp_path, dead, ops) is None, "the new engine may yet fail"
     dom0.stop(SUSPEND)
     table = xen.ffi.cast("struct ck_hypervisor *", domain.table)
     assert table.suspend(table.domain, 10**10) == 0
     assert domain.ended() is None
     domain.close()
     assert not dom0.suspended
-    releases.over(tmp_path, dead)
+    releases.remove_stale_state(tmp_path, dead)
     assert states.load(tmp_path, DOMID) is None
 
 
@@ -571,20 +571,20 @@ def test_withdrawal_with_endless_transaction_conflicts_returns(dom0: Dom0, ops: 
 
 
 def test_watcher_poll_drains_watch_events_and_keeps_their_count(dom0: Dom0, ops: XenDomainOps) -> None:
-    assert not ops.others_ask(DOMID)
+    assert not ops.foreign_suspend_requested(DOMID)
     dom0.guest.prompt = 50
     for _ in range(20):
         dom0.put(NODE, "")
-    ops.look(DOMID)
+    ops.query(DOMID)
     assert dom0.lib.fake_unheard() == 0
-    assert ops.others_ask(DOMID)
+    assert ops.foreign_suspend_requested(DOMID)
 
 
 def test_watcher_pid_reused_by_another_process_is_not_the_watcher() -> None:
     own = identify()
-    state = states.EngineState(UUID, DOMID, own, watcher_pid=own.pid, watcher_started=own.start_time)
-    assert state.watcher_lives
-    assert not replace(state, watcher_started=own.start_time - 1).watcher_lives
+    state = states.EngineState(UUID, DOMID, own, supervisor_pid=own.pid, supervisor_started=own.start_time)
+    assert state.supervisor_running
+    assert not replace(state, supervisor_started=own.start_time - 1).supervisor_running
 
 
 def test_admission_privileged_setting_needs_the_secondary_option(

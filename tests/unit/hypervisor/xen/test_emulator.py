@@ -258,7 +258,7 @@ def test_the_guest_of_a_dead_engine_runs_with_its_device_model(
     if unmapped:
         xen.lib.xen_emulator_end(engine.domain._domain)
     assert engine.state is not None
-    assert "resumed the guest" in releases.undo(tmp_path, engine.state, ops).done
+    assert "resumed the guest" in releases.clean_up(tmp_path, engine.state, ops).done
     assert model.runs
     assert not dom0.suspended
 
@@ -284,12 +284,12 @@ def test_a_guest_waits_for_a_device_model_that_hangs(
 def test_release_waits_longer_for_a_device_model_than_the_watcher_does(
     dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, tmp_path: Path
 ) -> None:
-    """The watcher asks again and again. `checkpointd release` and a new engine ask only once."""
+    """The watcher asks again and again. `checkpointd recover` and a new engine ask only once."""
     model.hang()
     assert engine.suspend(SHORT) == -errno.ETIMEDOUT
     assert engine.state is not None
     threading.Timer(3 * supervisor.EMULATOR_TIMEOUT, model.go_on).start()
-    assert "resumed the guest" in releases.undo(tmp_path, engine.state, ops).done
+    assert "resumed the guest" in releases.clean_up(tmp_path, engine.state, ops).done
     assert model.runs
     assert not dom0.suspended
 

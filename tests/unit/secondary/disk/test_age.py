@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.superblock import Epoch, journal_of
+from checkpointd.block.superblock import EpochId, journal_of
 from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.scan import look
 from checkpointd.secondary.disk.store import REFRESH
@@ -30,7 +30,7 @@ class Standby:
         make_journal(journal_of(directory, UUID), SIZE)
         with self.open() as store:
             store.copy()
-            store.finish(Epoch(1, 1))
+            store.finish(EpochId(1, 1))
 
     def open(self) -> closing[DiskStore]:
         journal, volume = DirectFile(journal_of(self.directory, UUID)), DirectFile(self.directory / "xvda")
@@ -51,7 +51,7 @@ def test_age_late_sync_reports_commit_time(standby: Standby) -> None:
     with standby.open() as store:
         standby.now = 101
         store.admit([WRITE])
-        store.commit(Epoch(1, 2))
+        store.commit(EpochId(1, 2))
         standby.now = 900
         store.sync()
         assert store.time == 101
@@ -71,13 +71,13 @@ def test_age_later_sessions_without_commit_is_unchanged(standby: Standby) -> Non
 def test_age_idle_guest_advances_without_changing_the_epoch(standby: Standby) -> None:
     with standby.open() as store:
         standby.now += REFRESH + 1
-        store.commit(Epoch(1, 2))
+        store.commit(EpochId(1, 2))
         store.sync()
         standby.now += 1
-        store.commit(Epoch(1, 3))
+        store.commit(EpochId(1, 3))
         store.sync()
     assert standby.reported() == (1, 100 + REFRESH + 1)
     with standby.open() as store:
-        store.commit(Epoch(1, 4))
+        store.commit(EpochId(1, 4))
         store.sync(final=True)
     assert standby.reported() == (1, standby.now)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.superblock import DiskState, Epoch
+from checkpointd.block.superblock import DiskState, EpochId
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.files import UndoFile
 from checkpointd.secondary.disk.fingerprint import KEPT
@@ -33,12 +33,12 @@ def test_verify_volume_restored_in_place_invalidates_the_replica(tmp_path: Path,
 
     def batch() -> None:
         store.admit([Write("xvda", next(sectors) * 512, 512, os.urandom(512))])
-        store.commit(Epoch(1, store.committed.number + 1))
+        store.commit(EpochId(1, store.committed.number + 1))
         store.sync()
 
     with opened() as store:
         store.copy()
-        store.finish(Epoch(1, 1))
+        store.finish(EpochId(1, 1))
         for _ in range(5):
             batch()
             assert not store.verify(str)

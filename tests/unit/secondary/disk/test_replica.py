@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.superblock import Epoch
+from checkpointd.block.superblock import EpochId
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError, records, replica
 from checkpointd.secondary.disk.records import Alike
@@ -314,7 +314,7 @@ def test_what_a_dead_engine_sent_after_the_last_epoch_is_not(host: Host) -> None
     host.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=False, alone=False)
     assert not host.disks.end()
     assert host.xvda() == bytes(512)
-    assert (host.disks.status() or {})["state"] == "whole"
+    assert (host.disks.status() or {})["state"] == "consistent"
 
 
 def test_a_guest_gets_its_disks_as_they_were_at_the_epoch_of_its_memory(host: Host) -> None:
@@ -345,7 +345,7 @@ def test_the_next_process_starts_a_guest_only_with_the_disks_of_its_memory(host:
         host.disks.close()
     host.disks = host.process()
     with pytest.raises(CheckpointdError, match="do not belong to epoch 1"):
-        host.disks.take_up(INFO, 1, Epoch(1, 9))
+        host.disks.take_up(INFO, 1, EpochId(1, 9))
 
 
 @pytest.mark.parametrize("disk", INFO.disks)
@@ -417,5 +417,5 @@ def test_what_an_earlier_process_has_left_is_known(host: Host) -> None:
     host.recall()
     status = host.disks.status()
     assert status is not None
-    assert (status["state"], status["epoch"]) == ("whole", 2)
+    assert (status["state"], status["epoch"]) == ("consistent", 2)
     assert status["time"] > 0

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.block import superblock
-from checkpointd.block.superblock import DiskState, Epoch, Mark, Undo, UndoEnd
+from checkpointd.block.superblock import DiskState, EpochId, Superblock, UndoEnd, UndoState
 from checkpointd.secondary.disk import (
     DirectFile,
     DiskFailedError,
@@ -60,7 +60,7 @@ PLANTED = 200  # stories at most until a planted mistake is found; the rarest sh
 @pytest.mark.parametrize("errors", [0.0, 0.05])
 def test_a_power_cut_leaves_a_whole_epoch_or_the_mark(errors: float) -> None:
     seen: Counter[tuple[DiskState, bool]] = Counter()
-    undone: Counter[Undo] = Counter()
+    undone: Counter[UndoState] = Counter()
     resumed = 0
     for seed in range(STORIES):
         story = PowerCutScenario(seed, errors=errors)
@@ -68,13 +68,13 @@ def test_a_power_cut_leaves_a_whole_epoch_or_the_mark(errors: float) -> None:
         seen += story.seen
         undone += story.undone
         resumed += story.resumed
-    assert undone.keys() == set(Undo)
+    assert undone.keys() == set(UndoState)
     assert resumed
     assert seen.keys() >= {
         (DiskState.UNKNOWN, True),
-        (DiskState.COPYING, True),
-        (DiskState.COPYING, False),
-        (DiskState.WHOLE, True),
+        (DiskState.INCONSISTENT, True),
+        (DiskState.INCONSISTENT, False),
+        (DiskState.CONSISTENT, True),
     }
 
 
@@ -149,7 +149,7 @@ def store(files: dict[str, File]) -> DiskStore:
     """A store whose disks are epoch 1 of term 1, all zeros."""
     store = taken_up(files)
     store.copy()
-    store.finish(Epoch(1, 1))
+    store.finish(EpochId(1, 1))
     return store
 
 
@@ -163,7 +163,7 @@ def write(offset: int = 0, sectors: int = 1, fill: bytes = b"x") -> Write:
 
 def test_an_epoch_is_on_the_volumes_once_it_is_synced(store: DiskStore, files: dict[str, File]) -> None:
     store.admit([write()])
-    store.commit(Epoch(1, 2))
+    store.commit(EpochId(1, 2))
     assert files["xvda"].read(0, SECTOR) == bytes(SECTOR)
     assert store.sync() == (1, 2)
     assert files["xvda"].read(0, SECTOR) == b"x" * SECTOR
@@ -178,12 +178,12 @@ def test_the_next_epoch_is_taken_in_while_the_disks_are_written(
     def slowly(offset: int, data: BytesLike) -> None:
         if store.committed == (1, 2):
             store.admit([write(SECTOR)])
-            store.commit(Epoch(1, 3))
+            store.commit(EpochId(1, 3))
         lay(offset, data)
 
     monkeypatch.setattr(files["xvda"], "write", slowly)
     store.admit([write()])
-    store.commit(Epoch(1, 2))
+    store.commit(EpochId(1, 2))
     assert store.sync() == (1, 2)
     assert files["xvda"].read(0, 2 * SECTOR) == b"x" * SECTOR + bytes(SECTOR)
     assert store.sync() == (1, 3)
@@ -192,7 +192,7 @@ def test_the_next_epoch_is_taken_in_while_the_disks_are_written(
 def test_writes_of_an_epoch_that_was_given_up_belong_to_the_next(store: DiskStore, files: dict[str, File]) -> None:
     store.admit([write()])
     store.admit([write(SECTOR)])
-    store.commit(Epoch(1, 3))
+    store.commit(EpochId(1, 3))
     store.sync()
     assert files["xvda"].read(0, 2 * SECTOR) == b"x" * 2 * SECTOR
 
@@ -200,7 +200,7 @@ def test_writes_of_an_epoch_that_was_given_up_belong_to_the_next(store: DiskStor
 def test_an_idle_guest_costs_no_sync(store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files[JOURNAL], "sync", lambda: pytest.fail("synced"))
     store.admit([])
-    store.commit(Epoch(1, 2))
+    store.commit(EpochId(1, 2))
     assert store.sync() == (1, 1)
 
 
@@ -219,7 +219,7 @@ def test_a_write_for_which_there_is_no_place_is_refused(store: DiskStore, wrong:
 
 def test_a_full_journal_wants_a_sync_and_a_larger_epoch_a_copy(store: DiskStore, files: dict[str, File]) -> None:
     store.admit([write(sectors=10)])
-    store.commit(Epoch(1, 2))
+    store.commit(EpochId(1, 2))
     with pytest.raises(JournalFullError):
         store.admit([write(10 * SECTOR, 6)])
     store.sync()
@@ -228,16 +228,16 @@ def test_a_full_journal_wants_a_sync_and_a_larger_epoch_a_copy(store: DiskStore,
     with pytest.raises(TooLargeError):
         store.admit([more])
     store.copy()
-    assert taken_up(files).state is DiskState.COPYING
+    assert taken_up(files).state is DiskState.INCONSISTENT
     store.lay([more])
-    store.finish(Epoch(1, 3))
+    store.finish(EpochId(1, 3))
     assert taken_up(files).synced == (1, 3)
     assert files["xvda"].read(0, 16 * SECTOR) == b"y" * 10 * SECTOR + b"x" * 6 * SECTOR
 
 
 def test_a_guest_gets_no_volume_that_is_being_copied(store: DiskStore) -> None:
     store.copy()
-    with pytest.raises(StateError, match="copying"):
+    with pytest.raises(StateError, match="inconsistent"):
         store.hand_over()
 
 
@@ -246,20 +246,20 @@ def test_volumes_that_a_guest_got_are_a_replica_again_only_if_none_wrote_to_them
     store: DiskStore, files: dict[str, File], untouched: bool
 ) -> None:
     assert store.hand_over() == (1, 1)
-    with pytest.raises(StateError, match="handed-over"):
+    with pytest.raises(StateError, match="in-use"):
         store.admit([])
-    state = DiskState.WHOLE if untouched else DiskState.COPYING
+    state = DiskState.CONSISTENT if untouched else DiskState.INCONSISTENT
     assert taken_up(files, untouched=untouched).state is state
     assert taken_up(files).state is state, "it is on stable storage"
 
 
 def test_a_batch_is_not_written_to_volumes_that_a_guest_has(store: DiskStore, files: dict[str, File]) -> None:
     store.admit([write()])
-    store.commit(Epoch(1, 2))
+    store.commit(EpochId(1, 2))
     store.sync()
     files["xvda"].write(0, b"g" * SECTOR)
     taken_up(files, untouched=False)
-    assert taken_up(files).state is DiskState.COPYING
+    assert taken_up(files).state is DiskState.INCONSISTENT
     assert files["xvda"].read(0, SECTOR) == b"g" * SECTOR
 
 
@@ -277,7 +277,7 @@ def test_after_an_error_sync_is_called_again(
         raise OSError(number, os.strerror(number))
 
     store.admit([write()])
-    store.commit(Epoch(1, 2))
+    store.commit(EpochId(1, 2))
     with monkeypatch.context() as broken:
         broken.setattr(files[file], "write", fail)
         with pytest.raises(DiskFailedError, match=file) as raised:
@@ -289,7 +289,7 @@ def test_after_an_error_sync_is_called_again(
 
 
 def test_a_journal_of_other_disks_is_not_replayed(store: DiskStore, files: dict[str, File]) -> None:
-    assert store.state is DiskState.WHOLE
+    assert store.state is DiskState.CONSISTENT
     others = {"xvda": files["xvdb"], "xvdb": files["xvda"]}
     with pytest.raises(StateError, match="Correct the guest's configuration"):
         DiskStore(files[JOURNAL], {"xvda": files["xvda"]}, MemoryLog(), untouched=True)
@@ -298,7 +298,7 @@ def test_a_journal_of_other_disks_is_not_replayed(store: DiskStore, files: dict[
     assert "was shrunk" in swapped.exchanged
     # The guest has got another disk, or lost one.
     with_others = DiskStore(files[JOURNAL], others, MemoryLog(), untouched=False)
-    assert with_others.state is DiskState.COPYING
+    assert with_others.state is DiskState.INCONSISTENT
 
 
 def test_a_journal_of_another_release_leads_to_a_copy(
@@ -306,7 +306,7 @@ def test_a_journal_of_another_release_leads_to_a_copy(
 ) -> None:
     for number in range(2, 5):
         store.admit([write()])
-        store.commit(Epoch(1, number))
+        store.commit(EpochId(1, number))
         store.sync()
     monkeypatch.setattr(superblock, "_MARK", b"checkpointd volumes 0")
     monkeypatch.setattr(journal, "_MAGIC", b"ckptjnl0")
@@ -314,7 +314,7 @@ def test_a_journal_of_another_release_leads_to_a_copy(
     assert store.state is DiskState.UNKNOWN
     store.copy()
     store.lay([write(fill=b"y")])
-    store.finish(Epoch(1, 5))
+    store.finish(EpochId(1, 5))
     assert taken_up(files).synced == (1, 5)
     assert files["xvda"].read(0, SECTOR) == b"y" * SECTOR, "the old batches do not count"
 
@@ -322,19 +322,21 @@ def test_a_journal_of_another_release_leads_to_a_copy(
 def test_a_mark_has_room_for_all_disks_that_a_guest_may_have() -> None:
     disks = {f"{place:064}": 1 << 50 for place in range(DISKS_MAX)}
     most = (1 << 63) - 1
-    mark = Mark(most, DiskState.HANDED_OVER, Epoch(most, most), disks, "f" * 32, b"?" * PACKED * DISKS_MAX, 2e9 / 1.1)
-    mark = replace(mark, undo=Undo.OVERFLOWED, undo_end=UndoEnd(most, bytes(32)), resume=bytes(PACKED_MAX))
-    assert Mark.parse(mark.render()) == mark
+    mark = Superblock(
+        most, DiskState.IN_USE, EpochId(most, most), disks, "f" * 32, b"?" * PACKED * DISKS_MAX, 2e9 / 1.1
+    )
+    mark = replace(mark, undo=UndoState.OVERFLOWED, undo_end=UndoEnd(most, bytes(32)), resume=bytes(PACKED_MAX))
+    assert Superblock.parse(mark.render()) == mark
 
 
 def test_a_guest_that_writes_to_one_place_only_is_recognized_by_others(files: dict[str, File]) -> None:
     store = taken_up(files)
     store.copy()
     store.lay([write(8 * SECTOR, fill=b"s")])
-    store.finish(Epoch(1, 1))
+    store.finish(EpochId(1, 1))
     for number in range(2, 20):
         store.admit([write(fill=bytes([number]))])
-        store.commit(Epoch(1, number))
+        store.commit(EpochId(1, number))
         store.sync()
     assert not taken_up(files).exchanged
     files["xvda"].write(8 * SECTOR, bytes(SECTOR))
@@ -347,7 +349,7 @@ def test_a_disk_that_cannot_be_read_is_not_taken_for_another(
     """The volume may be all that is left of the guest."""
     for number in (2, 3):
         store.admit([write(number * SECTOR)])
-        store.commit(Epoch(1, number))
+        store.commit(EpochId(1, number))
         store.sync()
     monkeypatch.setattr(files["xvda"], "read", Mock(side_effect=OSError(errno.EIO, "it is broken")))
     assert taken_up(files).synced == (1, 3)
@@ -400,12 +402,12 @@ def test_a_batch_of_many_pieces_comes_back_from_a_real_journal(tmp_path: Path) -
     try:
         store = DiskStore(real, {"xvda": volume}, MemoryLog(), untouched=True)
         store.copy()
-        store.finish(Epoch(1, 1))
+        store.finish(EpochId(1, 1))
         step = 12 * SECTOR
         for at in range(0, size, step):
             data = content[at : at + step]
             store.admit([Write("xvda", at, len(data), data)])
-        store.commit(Epoch(1, 2))
+        store.commit(EpochId(1, 2))
         store.sync()
         volume.write(0, bytes(size))  # as if none of it had reached the volume
         assert DiskStore(real, {"xvda": volume}, MemoryLog(), untouched=True).synced == (1, 2)

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.block.superblock import Epoch, journal_of
+from checkpointd.block.superblock import EpochId, journal_of
 from checkpointd.cli.status import of_disks
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk import DirectFile, JournalFullError, files, regions, replica, undo
@@ -116,7 +116,7 @@ def test_recover_after_several_interrupted_resyncs_restores_the_last_consistent_
         secondary.begin()
     assert not secondary.contains(OLD)
     for _ in range(2):  # the operator may repeat the command
-        assert secondary.recover() == (Epoch(1, 1), when, True)
+        assert secondary.recover() == (EpochId(1, 1), when, True)
         assert secondary.contains(OLD)
     assert secondary.log.stat().st_size == 0
 
@@ -140,7 +140,7 @@ def test_recover_on_a_former_primary_restores_what_the_guest_left(secondary: Sec
         secondary.send(attempt * AREA, noise(attempt))
         secondary.restart()
     assert "the state in which the guest left them" in secondary.status_text
-    assert secondary.recover() == (Epoch(0, 0), None, True)
+    assert secondary.recover() == (EpochId(0, 0), None, True)
     assert secondary.contains(OLD)
 
 
@@ -291,7 +291,7 @@ def test_resync_that_fits_the_journal_goes_to_the_volumes_unless_a_failover_need
     secondary.protect()
     for part in range(3):
         secondary.disks.admit(2, [written(0, part * 4096, noise(part, 4096), 2)], final=False, alone=alone)
-    assert secondary.status["state"] == ("copying" if alone else "whole")
+    assert secondary.status["state"] == ("inconsistent" if alone else "consistent")
 
 
 def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: Secondary) -> None:

@@ -47,40 +47,42 @@ def test_only_disks_with_our_script_are_part_of_the_epochs() -> None:
 
 
 def test_a_raw_file_has_whole_sectors_only(image: Path) -> None:
-    assert specs.measure(image) == specs.Volume(8 * MIB, 512, "")
+    assert specs.measure(image) == specs.VolumeInfo(8 * MIB, 512, "")
 
 
 def test_both_hosts_find_the_same_disks_in_the_same_order(image: Path) -> None:
     text = config(disk("xvdb", image), disk("xvda", image))
     there = specs.parse(specs.render(specs.measure_all(text)))
     assert [*there] == ["xvdb", "xvda"]
-    assert specs.find_here(text, there) == {"xvdb": image, "xvda": image}
+    assert specs.find_replica_volumes(text, there) == {"xvdb": image, "xvda": image}
 
 
 @pytest.mark.parametrize(
     ("theirs", "fault"),
     [
-        (specs.Volume(8 * MIB, 512, ""), ""),
-        (specs.Volume(8 * MIB, 4096, ""), "sectors of 512 bytes"),
-        (specs.Volume(7 * MIB, 512, ""), ""),
-        (specs.Volume(9 * MIB, 512, ""), "needs 9437184. Grow it"),
-        (specs.Volume(8 * MIB, 256, ""), "sectors of 512 bytes"),
+        (specs.VolumeInfo(8 * MIB, 512, ""), ""),
+        (specs.VolumeInfo(8 * MIB, 4096, ""), "sectors of 512 bytes"),
+        (specs.VolumeInfo(7 * MIB, 512, ""), ""),
+        (specs.VolumeInfo(9 * MIB, 512, ""), "needs 9437184. Grow it"),
+        (specs.VolumeInfo(8 * MIB, 256, ""), "sectors of 512 bytes"),
     ],
 )
-def test_a_volume_that_does_not_fit_is_named_with_the_way_out(image: Path, theirs: specs.Volume, fault: str) -> None:
+def test_a_volume_that_does_not_fit_is_named_with_the_way_out(
+    image: Path, theirs: specs.VolumeInfo, fault: str
+) -> None:
     text = config(disk("xvda", image))
     if not fault:
-        assert specs.find_here(text, {"xvda": theirs}) == {"xvda": image}
+        assert specs.find_replica_volumes(text, {"xvda": theirs}) == {"xvda": image}
         return
     with pytest.raises(HypervisorError, match=fault):
-        specs.find_here(text, {"xvda": theirs})
+        specs.find_replica_volumes(text, {"xvda": theirs})
 
 
 def test_every_fault_is_told_at_once(image: Path) -> None:
     text = config(disk("xvda", "/nonexistent/a"), disk("xvdb", image))
-    wanted = {name: specs.Volume(9 * MIB, 512, "") for name in ("xvda", "xvdb", "xvdc")}
+    wanted = {name: specs.VolumeInfo(9 * MIB, 512, "") for name in ("xvda", "xvdb", "xvdc")}
     with pytest.raises(HypervisorError) as refusal:
-        specs.find_here(text, wanted)
+        specs.find_replica_volumes(text, wanted)
     assert all(part in str(refusal.value) for part in ("9437184 bytes", "Grow it", "no disk xvdc"))
     with pytest.raises(HypervisorError, match="xvda, cannot be looked at"):
         specs.measure_all(text)
@@ -107,9 +109,9 @@ def test_an_image_on_a_shared_file_system_is_found_on_both_hosts(image: Path, tm
     assert found == "nfs4 nas:/srv/xen/web.img"
     text = config(disk("xvda", image))
     with pytest.raises(HypervisorError, match="same storage on both hosts"):
-        specs.find_here(text, {"xvda": specs.Volume(8 * MIB, 512, found)}, tmp_path)
-    other = specs.Volume(8 * MIB, 512, "nfs4 nas:/srv/another/web.img")
-    assert specs.find_here(text, {"xvda": other}, tmp_path) == {"xvda": image}
+        specs.find_replica_volumes(text, {"xvda": specs.VolumeInfo(8 * MIB, 512, found)}, tmp_path)
+    other = specs.VolumeInfo(8 * MIB, 512, "nfs4 nas:/srv/another/web.img")
+    assert specs.find_replica_volumes(text, {"xvda": other}, tmp_path) == {"xvda": image}
     mounted(tmp_path, f"25 1 {number} / / rw - ext4 /dev/sda1 rw")
     assert shared_storage.network_name(image, tmp_path) == ""
 

@@ -15,7 +15,7 @@ from typing import IO
 import pytest
 
 from checkpointd.block import dm, mirror_detach, volume
-from checkpointd.block.superblock import DiskState, Epoch, Mark, journal_of
+from checkpointd.block.superblock import DiskState, EpochId, Superblock, journal_of
 from checkpointd.block.tracking import dm_era
 from checkpointd.block.volume import identity, user_of
 from checkpointd.ha import start_gate
@@ -206,7 +206,7 @@ def test_a_guest_that_comes_from_another_host_comes_by_a_failover(dom0: Dom0) ->
     with pytest.raises(OwnershipError):
         dom0.add()  # the term is not stored yet
     dom0.records.update(WEB, lambda old: old.failed_over(2))
-    mark = Mark(1, DiskState.HANDED_OVER, Epoch(1, 1), {"xvda": 4096}, "0" * 32)
+    mark = Superblock(1, DiskState.IN_USE, EpochId(1, 1), {"xvda": 4096}, "0" * 32)
     journal_of(dom0.state_dir, WEB).parent.mkdir()
     journal_of(dom0.state_dir, WEB).write_bytes(mark.render())
     dom0.add()

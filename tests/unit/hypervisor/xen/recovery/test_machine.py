@@ -10,7 +10,7 @@ import pytest
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import machine as m
-from checkpointd.hypervisor.xen.recovery.machine import State
+from checkpointd.hypervisor.xen.recovery.machine import SupervisorState
 from checkpointd.wire.messages import End, EngineLost, EngineLostHeard, LeftGuest, Refused, Retire, Retired
 
 PID, UUID = 4711, "12345678-1234-4234-8234-123456789abc"
@@ -20,19 +20,19 @@ TAKEN = Refused(1, 2, "active", "it runs here")
 DIED = f"engine {PID} died"
 
 
-def watching(*, met: bool = True) -> m.Machine:
-    machine = m.Machine(PID, UUID, ticks=LIMIT, tick=TICK, worked=0.0)
+def watching(*, met: bool = True) -> m.SupervisorMachine:
+    machine = m.SupervisorMachine(PID, UUID, ticks=LIMIT, tick=TICK, worked=0.0)
     if met:
         assert machine.handle(m.Met(), 0) == []
     return machine
 
 
-def releasing(*, met: bool = True) -> m.Machine:
+def releasing(*, met: bool = True) -> m.SupervisorMachine:
     """The engine has just died."""
     machine = watching(met=met)
     steps = machine.handle(m.EngineOver(), 0)
     assert m.Say(EngineLost(UUID, LeftGuest.STRANDED, DIED)) in steps, "told before anything is undone"
-    assert machine.state is State.RELEASING
+    assert machine.state is SupervisorState.RELEASING
     return machine
 
 
@@ -44,7 +44,7 @@ def said(steps: Iterable[m.Instruction]) -> list[Any]:
     return [step.message for step in steps if isinstance(step, m.Say)]
 
 
-def released(machine: m.Machine, now: float, *, late: float = 0.0, stands: bool = False) -> list[Any]:
+def released(machine: m.SupervisorMachine, now: float, *, late: float = 0.0, stands: bool = False) -> list[Any]:
     """A round in which all is undone; what the secondary hears."""
     assert kinds(machine.handle(m.Round(), now)) == [m.Release, m.Look]
     assert machine.handle(m.Released(["resumed the guest"], late), now) == [m.SettleOutput()]
@@ -60,14 +60,14 @@ def test_an_engine_that_is_idle_for_its_limit_is_killed() -> None:
     for now in range(LIMIT - 1):
         assert machine.handle(m.Silent(0.0), now) == []
     assert kinds(machine.handle(m.Silent(0.0), LIMIT)) == [m.Say, m.Kill]
-    assert machine.state is State.ENDING
+    assert machine.state is SupervisorState.ENDING
 
 
 def test_an_engine_that_beats_is_left_alone() -> None:
     machine = watching()
     for now in range(0, 10 * LIMIT, 2):
         assert machine.handle(m.Silent(0.0), now) == machine.handle(m.Beat(), now + 1) == []
-    assert machine.state is State.WATCHING
+    assert machine.state is SupervisorState.WATCHING
 
 
 def test_an_engine_that_works_without_a_beat_is_left_alone_for_longer() -> None:
@@ -86,7 +86,7 @@ def test_an_engine_that_is_dying_is_told_of_and_killed_if_that_takes_long() -> N
         assert kinds(machine.handle(m.Round(), last * m.GONE - 0.1)) == [m.Say]
         assert kinds(machine.handle(m.Round(), last * m.GONE)) == [m.Say, m.Kill]
     machine.handle(m.EngineOver(), 3 * m.GONE)
-    assert machine.state is State.RELEASING
+    assert machine.state is SupervisorState.RELEASING
 
 
 # -------------------------------------------------------------------- its last word
@@ -100,7 +100,7 @@ def test_a_last_word_is_said_until_it_is_answered(word: End | Retire) -> None:
         assert said(machine.handle(m.Round(), now)) == [word]
     machine.handle(m.Answer(Retired(1)), 2)
     machine.handle(m.OutputSettled(), 2)
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 @pytest.mark.parametrize(("end", "now"), [(m.Round(), m.LAST_WORD_FOR), (m.Round(replaced=True), 1), (m.Stopped(), 1)])
@@ -108,13 +108,13 @@ def test_a_last_word_that_nobody_answers_ends_all_the_same(end: m.Event, now: fl
     machine = watching()
     machine.handle(m.Bye(Retire("stopped")), 0)
     assert machine.handle(end, now)[1:] == [m.SettleOutput()], "what lets the output go on is said, and it stays shut"
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 def test_an_engine_whose_last_word_is_answered_leaves_nothing_to_do() -> None:
     machine = watching()
     assert machine.handle(m.Bye(), 0) == []
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 def test_a_guest_that_was_given_up_here_and_runs_there_is_paused() -> None:
@@ -123,14 +123,14 @@ def test_a_guest_that_was_given_up_here_and_runs_there_is_paused() -> None:
     for now in (1, 2):  # the first try fails
         assert machine.handle(m.Answer(TAKEN), now) == [m.PauseGuest(TAKEN.text)]
     machine.handle(m.Yielded(), 2)
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 def test_a_guest_that_has_ended_here_and_runs_there_is_not_looked_for() -> None:
     machine = watching()
     machine.handle(m.Bye(End(EndReason.MOVED)), 0)
     assert kinds(machine.handle(m.Answer(TAKEN), 1)) == []
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 # -------------------------------------------------------------------- the guest's output
@@ -146,7 +146,7 @@ def test_output_opens_once_the_secondary_has_retired_its_replica_and_not_before(
     for now in (2, 3):  # it fails, or somebody has the lock
         assert machine.handle(m.Round(), now) == [m.SettleOutput(retired=True)]
     machine.handle(m.OutputSettled(), 3)
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 @pytest.mark.parametrize("word", [None, Retire("stopped")])
@@ -174,7 +174,7 @@ def test_what_was_undone_is_told_until_nobody_answers_and_a_new_engine_has_begun
         machine.handle(m.Answer(EngineLostHeard(1)), now)
     assert kinds(machine.handle(m.Round(replaced=True), now + 1)) == [m.Look]
     machine.handle(m.Round(replaced=True), now + m.UNANSWERED)
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 def test_with_nobody_to_tell_it_ends_once_all_is_undone() -> None:
@@ -185,7 +185,7 @@ def test_with_nobody_to_tell_it_ends_once_all_is_undone() -> None:
     assert kinds(machine.handle(m.Round(), 2)) == [m.SettleOutput, m.Look], "it could not be opened"
     machine.handle(m.OutputSettled(), 2)
     assert machine.handle(m.Round(), 3) == []
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 @pytest.mark.parametrize(
@@ -243,7 +243,7 @@ def test_a_guest_that_has_ended_is_told_as_its_end(answered: bool) -> None:
         "the first"
     )
     machine.handle(m.Answer(Retired(1)) if answered else m.Round(), 2 if answered else 1 + m.END_FOR)
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 def test_a_guest_that_was_taken_over_is_paused_unless_a_new_engine_does_that() -> None:
@@ -252,7 +252,7 @@ def test_a_guest_that_was_taken_over_is_paused_unless_a_new_engine_does_that() -
         assert machine.handle(m.Answer(TAKEN), now) == [m.PauseGuest(TAKEN.text)]
     machine.handle(m.Round(replaced=True), 1)
     assert machine.handle(m.Answer(TAKEN), 1) == []
-    assert machine.state is State.OVER
+    assert machine.state is SupervisorState.OVER
 
 
 @pytest.mark.parametrize("seed", range(50))
@@ -265,7 +265,7 @@ def test_whatever_happens_a_guest_is_touched_only_for_a_dead_engine_that_has_no_
         before, replaced = machine.state, dice.random() < 0.1
         events: list[m.Event] = [m.Beat(), m.Silent(worked), m.PipeClosed(), m.Stopped()]
         events += [m.Answer(TAKEN), m.Answer(Retired(1)), *[m.Round(replaced)] * 6]
-        events += [m.EngineOver()] * (before is not State.RELEASING)
+        events += [m.EngineOver()] * (before is not SupervisorState.RELEASING)
         event = dice.choice(events)
         if dice.random() < 0.01:
             event = m.Bye(Retire("stopped"))
@@ -273,16 +273,21 @@ def test_whatever_happens_a_guest_is_touched_only_for_a_dead_engine_that_has_no_
         ordered = machine.handle(event, now)
         steps = kinds(ordered)
         if m.SettleOutput in steps:
-            assert before not in (State.WATCHING, State.ENDING), "an engine that may live has the output"
+            assert before not in (SupervisorState.WATCHING, SupervisorState.ENDING), (
+                "an engine that may live has the output"
+            )
         if m.SettleOutput(retired=True) in ordered:
-            assert before is State.OPENING or (before, event) == (State.LAST_WORD, m.Answer(Retired(1)))
+            assert before is SupervisorState.OPENING or (before, event) == (
+                SupervisorState.LAST_WORD,
+                m.Answer(Retired(1)),
+            )
         if {m.Release, m.LookForLate, m.Forget} & set(steps):
             assert dead
-            assert before is State.RELEASING
+            assert before is SupervisorState.RELEASING
             assert isinstance(event, m.Round)
             assert not event.replaced or m.Forget in steps
         if m.Kill in steps:
             assert not dead
-        if before is State.OVER:
+        if before is SupervisorState.OVER:
             assert not steps
-            assert machine.state is State.OVER
+            assert machine.state is SupervisorState.OVER

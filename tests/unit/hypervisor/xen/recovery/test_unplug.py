@@ -62,17 +62,17 @@ def leave(run_dir: Path, note: OutputState = NOTE) -> Path:
 
 def test_output_opens_if_no_standby_had_a_replica(tmp_path: Path, domain: FileDomain, opened: list[int]) -> None:
     path = leave(tmp_path, replace(NOTE, may_open=True))
-    assert unplug.settle(tmp_path, DOMID, domain) == unplug.OPENED
+    assert unplug.unplug_if_allowed(tmp_path, DOMID, domain) == unplug.OPENED
     assert opened == [1]
     assert not path.exists()
-    assert unplug.settle(tmp_path, DOMID, domain) == "", "nothing is left to open"
+    assert unplug.unplug_if_allowed(tmp_path, DOMID, domain) == "", "nothing is left to open"
 
 
 def test_output_stays_shut_while_a_standby_may_have_a_replica(
     tmp_path: Path, domain: FileDomain, opened: list[int]
 ) -> None:
     path = leave(tmp_path)
-    assert "`checkpointd standalone GUEST --force`" in unplug.settle(tmp_path, DOMID, domain)
+    assert "`checkpointd standalone GUEST --force`" in unplug.unplug_if_allowed(tmp_path, DOMID, domain)
     assert opened == []
     assert path.exists()
 
@@ -83,8 +83,8 @@ def test_output_that_an_operator_has_opened_by_hand_is_not_said_to_be_shut(
     """The operator has removed our filter. What else the engine has left is removed now."""
     path = leave(tmp_path)
     held.clear()
-    assert unplug.left_shut(tmp_path) == []
-    assert unplug.settle(tmp_path, DOMID, domain) == unplug.OPENED
+    assert unplug.blocked_outputs(tmp_path) == []
+    assert unplug.unplug_if_allowed(tmp_path, DOMID, domain) == unplug.OPENED
     assert opened == [1]
     assert not path.exists()
 
@@ -92,8 +92,8 @@ def test_output_that_an_operator_has_opened_by_hand_is_not_said_to_be_shut(
 def test_nothing_is_said_of_a_guest_without_a_network(tmp_path: Path, domain: FileDomain) -> None:
     for may_open in (False, True):
         leave(tmp_path, replace(NOTE, may_open=may_open, links={}))
-        assert unplug.left_shut(tmp_path) == []
-        assert unplug.settle(tmp_path, DOMID, domain) == ""
+        assert unplug.blocked_outputs(tmp_path) == []
+        assert unplug.unplug_if_allowed(tmp_path, DOMID, domain) == ""
 
 
 def test_a_replica_that_was_retired_for_one_engine_opens_nothing_of_the_next(
@@ -102,9 +102,9 @@ def test_a_replica_that_was_retired_for_one_engine_opens_nothing_of_the_next(
     """The answer to the first engine's RETIRE comes late. Meanwhile another engine had a replica made, and died."""
     leave(tmp_path)
     first = replace(DEAD, start_time=2)
-    assert unplug.settle(tmp_path, DOMID, domain, retired=first) == unplug.LEFT_SHUT
+    assert unplug.unplug_if_allowed(tmp_path, DOMID, domain, retired=first) == unplug.LEFT_SHUT
     assert opened == []
-    assert unplug.settle(tmp_path, DOMID, domain, retired=DEAD) == unplug.OPENED
+    assert unplug.unplug_if_allowed(tmp_path, DOMID, domain, retired=DEAD) == unplug.OPENED
     assert opened == [1]
 
 
@@ -117,7 +117,7 @@ def test_a_note_about_an_earlier_domain_with_this_number_opens_nothing(
     tmp_path: Path, domain: FileDomain, opened: list[int], note: OutputState
 ) -> None:
     path = leave(tmp_path, replace(note, may_open=True))
-    assert unplug.settle(tmp_path, DOMID, domain, retired=note.engine) == ""
+    assert unplug.unplug_if_allowed(tmp_path, DOMID, domain, retired=note.engine) == ""
     assert opened == []
     assert not path.exists()
 
@@ -128,7 +128,7 @@ def test_the_note_of_a_guest_that_has_ended_goes(
 ) -> None:
     domain.set(end, "poweroff")
     path = leave(tmp_path, replace(NOTE, may_open=True))
-    assert unplug.settle(tmp_path, DOMID, domain) == ""
+    assert unplug.unplug_if_allowed(tmp_path, DOMID, domain) == ""
     assert opened == []
     assert not path.exists()
 
@@ -139,7 +139,7 @@ def test_an_opening_that_fails_can_be_tried_again(
     path = leave(tmp_path)
     monkeypatch.setattr(tc, "clear", Mock(side_effect=OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))))
     with pytest.raises(HypervisorError, match="Cannot allocate memory"):
-        unplug.settle(tmp_path, DOMID, domain, retired=DEAD)
+        unplug.unplug_if_allowed(tmp_path, DOMID, domain, retired=DEAD)
     note = notes.load(path)
     assert note is not None
     assert note.may_open, "whoever comes next opens it"
@@ -148,20 +148,20 @@ def test_an_opening_that_fails_can_be_tried_again(
 def test_an_operator_opens_it_unless_an_engine_lives(tmp_path: Path, opened: list[int]) -> None:
     leave(tmp_path)
     with states.DomainLock(tmp_path, DOMID), pytest.raises(DomainBusyError):
-        unplug.let_out(tmp_path, DOMID, UUID)
-    unplug.let_out(tmp_path, DOMID, UUID)
+        unplug.force_unplug(tmp_path, DOMID, UUID)
+    unplug.force_unplug(tmp_path, DOMID, UUID)
     assert opened == [1]
-    unplug.let_out(tmp_path, DOMID, UUID)
+    unplug.force_unplug(tmp_path, DOMID, UUID)
     assert len(opened) == 1, "nothing is held any more"
 
 
 def test_a_guest_is_left_shut_while_it_is_held_and_has_no_engine(tmp_path: Path) -> None:
-    assert unplug.left_shut(tmp_path) == []
+    assert unplug.blocked_outputs(tmp_path) == []
     leave(tmp_path)
     leave(tmp_path, replace(NOTE, domid=5, may_open=True))
     leave(tmp_path, replace(NOTE, domid=6, engine=identify()))
     leave(tmp_path, replace(NOTE, domid=7, links={"vif7.0": PluggedInterface(2**31 - 1, clsact_ours=True)}))
-    assert unplug.left_shut(tmp_path) == [NOTE]
+    assert unplug.blocked_outputs(tmp_path) == [NOTE]
     assert unplug.find(tmp_path, uuid=UUID) == [4, 5, 6, 7]
     assert unplug.find(tmp_path, domid=5) == [5]
     assert unplug.find(tmp_path, domid=8) == unplug.find(tmp_path, uuid=OTHER) == []

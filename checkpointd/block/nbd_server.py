@@ -1,6 +1,6 @@
 """The keeper: a process for each guest that starts the leg, which records what the guest writes to its disks.
 
-    python -m checkpointd.hypervisor.xen.disks.nbd_server --directory DIR --name NAME --disk DISK=BYTES...
+    python -m checkpointd.block.nbd_server --directory DIR --name NAME --disk DISK=BYTES...
 
 The leg (csrc/nbd_server.h) is the server of NBD devices, to which the kernel mirrors the guest's disks. If the leg dies
 or stands still, the keeper starts another one and connects the same devices to it. Meanwhile the kernel keeps the
@@ -44,14 +44,14 @@ if TYPE_CHECKING:
 
     from checkpointd._native import CData
 
-log = logging.getLogger("checkpointd.hypervisor.xen.disks.nbd_server")  # as a program this module is named __main__
+log = logging.getLogger("checkpointd.block.nbd_server")  # as a program this module is named __main__
 
 READY: Final = b"ready\n"
 END: Final = b"end"
 SOCKET, DISKS = "socket", "disks.json"  # files in the directory, beside LOCK and MEMORY
 
 # Bytes of records. A guest that writes 320 MB/s fills half of them in a tenth of a second.
-RING: Final = 64 << 20
+RING_BYTES: Final = 64 << 20
 # s; a write waits so long for room in the ring. The kernel would take a leg for dead that answers after TIMEOUT.
 PATIENCE: Final = TIMEOUT / 2
 # s; the kernel notices within milliseconds that a socket was shut down, unless it is very busy.
@@ -234,7 +234,7 @@ def _memory(directory: Path, disks: Mapping[str, int]) -> int:
         (directory / MEMORY).unlink(missing_ok=True)  # an engine may still have it mapped
     memory = os.open(directory / MEMORY, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     if not known:
-        format_memory(memory, list(disks.values()), RING)
+        format_memory(memory, list(disks.values()), RING_BYTES)
         noted.write_text(described, encoding="utf-8")
     return memory
 

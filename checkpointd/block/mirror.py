@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block import dm, dm_log
-from checkpointd.block.mirror_machine import ALIVE, Plan, State, Step
+from checkpointd.block.mirror_machine import HEALTHY, MirrorMachine, MirrorState, MirrorStep
 from checkpointd.block.nbd_device import MARGIN
 from checkpointd.block.stall import DeviceProgress
 from checkpointd.block.tracking import dm_era
@@ -48,7 +48,7 @@ BLIND: Final = "the memory in which the guest's writes are recorded was removed:
 SHARE: Final = 4  # the kernel copies a quarter of the ring at a time, and begins while no more than that is in use
 
 
-class XenDisks:
+class MirroredDisks:
     """All disks of one guest. One thread at a time may call the methods."""
 
     def __init__(self, info: DomainInfo, run_dir: Path, on_trouble: Callable[[str], object]) -> None:
@@ -69,7 +69,7 @@ class XenDisks:
             for number, (disk, size) in enumerate(info.disks.items()):
                 if tracker := dm_era.tracker(dm.device_name(info.uuid, disk), size, partial(self._drain, number)):
                     self.trackers[number] = tracker
-            self._events = dm.Events()
+            self._events = dm.DeviceEvents()
             _remove_detached(info)
         except OSError as error:
             leg.close()
@@ -99,7 +99,7 @@ class XenDisks:
             if self._blind:
                 raise HypervisorError(BLIND)
             for disk in self._disks:
-                if disk.plan.state is State.FAILED:
+                if disk.plan.state is MirrorState.FAILED:
                     raise HypervisorError(disk.failure)
                 try:
                     disk.watch()
@@ -150,7 +150,7 @@ class XenDisks:
         disk = self._disks[number]
         disk.read(0)  # if the storage hangs, wait here and not with the lock
         with self._lock:
-            if self._ended or disk.plan.state is not State.MIRRORED:
+            if self._ended or disk.plan.state is not MirrorState.MIRRORED:
                 raise OSError(errno.EAGAIN, f"disk {disk.name} is not in sync")
             disk.drain()
 
@@ -208,9 +208,9 @@ class XenDisks:
             was = disk.plan.state
             # One disk after the other, because a resume point describes progress in that order.
             disk.look(wait=any(earlier.is_copying for earlier in self._disks[:number]))
-            if disk.plan.state is State.FAILED is not was:
+            if disk.plan.state is MirrorState.FAILED is not was:
                 self._on_trouble(disk.failure)
-            if disk.plan.state is State.LINEAR is not was:  # the kernel has waited in vain for another leg
+            if disk.plan.state is MirrorState.LINEAR is not was:  # the kernel has waited in vain for another leg
                 self._legs[-1].kill_keeper()
         self._count()
 
@@ -252,7 +252,7 @@ class _Disk:
         self._storage = dm_era.volume_below(self._device, table)  # the operator's volume
         self._stat = Path("/sys/dev/block/{}:{}/stat".format(*dm.number(self._device)))
         self._progress = DeviceProgress(f"the volume of disk {name}")
-        self.plan = Plan(_state_of(table))
+        self.plan = MirrorMachine(_state_of(table))
 
     @property
     def failure(self) -> str:
@@ -273,7 +273,7 @@ class _Disk:
     @property
     def is_copying(self) -> bool:
         """Whether regions are left that this disk is able to copy."""
-        return self.left > 0 and self.plan.state in (State.MIRRORED, State.COPYING)
+        return self.left > 0 and self.plan.state in (MirrorState.MIRRORED, MirrorState.COPYING)
 
     @property
     def first_left(self) -> int:
@@ -291,7 +291,7 @@ class _Disk:
             room = self._recorder.used <= self._recorder.ring_bytes // SHARE
             may = room and not wait and self._recorder.may_copy >= REGION_BYTES
             steps = self.plan.look(mirror, lacking=bool(self._lacking), may_copy=may)
-            if mirror and Step.TO_LINEAR in steps:
+            if mirror and MirrorStep.TO_LINEAR in steps:
                 log.error("disk %s: the kernel reports %s for volume and leg", self.name, mirror.devices)
             self.perform(steps)
         except OSError as error:
@@ -302,11 +302,11 @@ class _Disk:
         self._error = ""
 
     def watch(self) -> None:
-        """See XenDisks.watch(). Raises OSError."""
+        """See MirroredDisks.watch(). Raises OSError."""
         mirror = dm.mirror(self._device)
         if mirror is None:  # the plan marks all regions, and the engine finds out which of them are to be copied
             self._lacking = []
-        elif self.plan.state is State.COPYING:  # the kernel may not have copied all that it was told to copy last
+        elif self.plan.state is MirrorState.COPYING:  # the kernel may not have copied all that it was told to copy last
             self.copy(self._given)
         self._given = []
         self.perform(self.plan.watch(mirror))
@@ -316,12 +316,12 @@ class _Disk:
         in flight. Raises OSError.
         """
         mirror = dm.mirror(self._device)
-        if mirror is None or mirror.devices != ALIVE:  # a reload would hide that from look()
+        if mirror is None or mirror.devices != HEALTHY:  # a reload would hide that from look()
             raise OSError(errno.EAGAIN, f"disk {self.name} is not in sync")
         self._mirror(None)
 
     def copy(self, regions: Sequence[int]) -> None:
-        """See XenDisks.copy()."""
+        """See MirroredDisks.copy()."""
         self._lacking = sorted({*self._lacking, *regions})
         self.left = len(self._lacking) * REGION_BYTES
 
@@ -338,26 +338,26 @@ class _Disk:
         finally:
             os.close(fd)
 
-    def perform(self, steps: list[Step]) -> None:
+    def perform(self, steps: list[MirrorStep]) -> None:
         """Carry out steps of the plan. Raises OSError."""
         for step in steps:
             match step:
-                case Step.GIVE_UP:
+                case MirrorStep.GIVE_UP:
                     self._recorder.give_up()
-                case Step.MARK_ALL:
+                case MirrorStep.MARK_ALL:
                     self._recorder.mark_all(self._number)
-                case Step.TO_LINEAR:
+                case MirrorStep.TO_LINEAR:
                     dm.exchange(self._device, dm.linear(self._present_size(), self._volume))
-                case Step.TO_MIRROR:
+                case MirrorStep.TO_MIRROR:
                     self._mirror(None)
-                case Step.COPY_SOME:
+                case MirrorStep.COPY_SOME:
                     some = min(self._recorder.ring_bytes // SHARE, self._recorder.may_copy)
                     self._copy_some(max(1, some // REGION_BYTES))
             self.plan.done(step)
 
     def free(self) -> None:
         """Put the volume alone behind the device, and remove the device unless a guest has it open. Raises OSError."""
-        self.perform([Step.GIVE_UP, Step.TO_LINEAR])
+        self.perform([MirrorStep.GIVE_UP, MirrorStep.TO_LINEAR])
         with contextlib.suppress(OSError):
             dm_era.remove(self._device)
 
@@ -392,8 +392,8 @@ def _remove_detached(info: DomainInfo) -> None:
             dm_era.remove(name)
 
 
-def _state_of(table: dm.Table) -> State:
+def _state_of(table: dm.Table) -> MirrorState:
     """Return the state that an engine before this one, or the hotplug script, has left."""
     if table.kind == "linear":
-        return State.LINEAR
-    return State.COPYING if table.words.startswith("disk") else State.MIRRORED
+        return MirrorState.LINEAR
+    return MirrorState.COPYING if table.words.startswith("disk") else MirrorState.MIRRORED

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from checkpointd.block import nbd_server
 from checkpointd.block.nbd_device import MARGIN
-from checkpointd.hypervisor.xen.disks import nbd_server
+from checkpointd.block.nbd_server import RING_BYTES, start_leg
 from checkpointd.hypervisor.xen.disks.nbd_client import Leg
-from checkpointd.hypervisor.xen.disks.nbd_server import RING, start_leg
 from checkpointd.native.library import lib
 from checkpointd.native.write_log import REGION_BYTES
 from tests.support.fakes import nbd
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 DISKS = {"xvda": 8 << 20, "xvdb": 3 << 20}  # bytes
 UUID = "6d1b8a4e-0000-4000-8000-000000000001"
-AHEAD = RING // (MOST * BLOCK) // 2  # writes that fill half of the record at most
+AHEAD = RING_BYTES // (MOST * BLOCK) // 2  # writes that fill half of the record at most
 
 
 @pytest.fixture
@@ -112,8 +112,8 @@ def test_a_full_record_asks_for_an_epoch_and_then_does_not_stop_the_guest(
         leg.recorder.close_epoch()  # else the same records would be written over
         assert device.ask(WRITE, 0, bytes(DISKS["xvda"])) == (0, b"")
         written += DISKS["xvda"]
-        assert written <= 2 * RING
-    assert written > RING - DISKS["xvda"]
+        assert written <= 2 * RING_BYTES
+    assert written > RING_BYTES - DISKS["xvda"]
     assert os.eventfd_read(leg.wanted) > 0
     assert device.reconnects == 0
 
