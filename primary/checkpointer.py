@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.hypervisor.base import Domain
     from checkpointd.native import CaptureResult
-    from checkpointd.primary.disk.capture import DiskTaker
-    from checkpointd.primary.memory.capture import EpochTaker, Frame
-    from checkpointd.primary.send import Known
-    from checkpointd.primary.stats import Figures
+    from checkpointd.primary.disk.capture import DiskCapture
+    from checkpointd.primary.memory.capture import Frame, MemoryCapture
+    from checkpointd.primary.send import ReplicaDigests
+    from checkpointd.primary.stats import PrimaryStats
     from checkpointd.wire.messages import SyncedDisks
 
 log = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 STOP_SHARE = 0.4
 
 
-class Stager:
+class Checkpointer:
     """Carries out the state machine's instructions to copy the guest, and to keep or drop what was copied: it holds the
     memory and the disks together. Only the epoch loop's thread may use it.
     """
@@ -41,29 +41,29 @@ class Stager:
     def __init__(
         self,
         domain: Domain,
-        taker: EpochTaker,
-        disks: DiskTaker | None,
-        figures: Figures,
+        taker: MemoryCapture,
+        disks: DiskCapture | None,
+        figures: PrimaryStats,
         metrics: PrimaryMetrics,
         reserve: Callable[[int], None],
         *,
-        hold_limit_ns: int,
+        max_output_delay_ns: int,
     ) -> None:
         """`disks`: None, if the guest has none that are part of its epochs. `reserve` notes an epoch's number on stable
-        storage, so that no later engine uses it again. `hold_limit_ns`: --hold-limit; 0: none.
+        storage, so that no later engine uses it again. `max_output_delay_ns`: --hold-limit; 0: none.
         """
         self._domain = domain
-        self._taker = taker
+        self._memory = taker
         self._disks = disks
-        self._figures = figures
+        self._stats = figures
         self._metrics = metrics
         self._reserve = reserve
-        self._held_stop_ns = round(hold_limit_ns * STOP_SHARE) or None  # None: as long as any other guest
+        self._held_stop_ns = round(max_output_delay_ns * STOP_SHARE) or None  # None: as long as any other guest
         self._log_on = False  # the dirty log is on
         self.pauses = 0  # how many have begun; the watchdog counts each as progress
         self.pausing = False  # the guest is being stopped, or stands still
 
-    def begin_anew(self, there: SyncedDisks | None, *, bare: bool) -> None:
+    def mark_all(self, there: SyncedDisks | None, *, bare: bool) -> None:
         """Make every page pending, for a full copy. `bare`: the secondary has no page of this guest. `there`: which
         epoch its disks are there; None: no whole one.
         """
@@ -72,23 +72,23 @@ class Stager:
         if not self._log_on:
             self._domain.enable_dirty_log()
             self._log_on = True
-        self._taker.dirty.begin_anew()
-        self._taker.known = None
+        self._memory.dirty.mark_all()
+        self._memory.known = None
         if bare:
-            self._taker.mappings.replica_has(None)
+            self._memory.mappings.replica_has(None)
         else:
-            self._taker.mappings.replica_unknown()
-        self._figures.copied = 0
+            self._memory.mappings.replica_unknown()
+        self._stats.copied = 0
 
-    def learn(self, known: Known) -> None:
+    def learn(self, known: ReplicaDigests) -> None:
         """Note which pages the secondary has, so that the first copy leaves them out. If the secondary has not told
         their digests in time, every page is copied.
         """
-        self._taker.known = known.digests
+        self._memory.known = known.digests
         if known.digests is not None:
-            self._taker.mappings.replica_has(known.digests)
+            self._memory.mappings.replica_has(known.digests)
 
-    def pause(self, step: e.Pause) -> e.Event:
+    def pause(self, step: e.Checkpoint) -> e.PrimaryEvent:
         """Stop the guest, take an epoch, and let the guest run on. Returns the event that tells how it went."""
         if refusal := self._number(step.epoch):
             return refusal
@@ -105,10 +105,10 @@ class Stager:
                 return e.StageFailed(f"the guest's output cannot be held: {error}")
         self.pauses += 1
         self.pausing = True
-        at_most_ns = self._held_stop_ns if begins or step.held else None
-        outcome = self._taker.take(step.arena, disks + tables, at_most_ns=at_most_ns)
+        timeout_ns = self._held_stop_ns if begins or step.held else None
+        outcome = self._memory.take(step.arena, disks + tables, timeout_ns=timeout_ns)
         self.pausing = False
-        self._figures.paused(outcome)
+        self._stats.paused(outcome)
         if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
             # The death of this process makes the host resume the guest, with its output shut: invariant 5.
             raise HypervisorError(f"ending, since the guest could not be resumed: {outcome.fault}")
@@ -119,39 +119,39 @@ class Stager:
                 output.open()  # as before: no epoch was taken from which a standby could run the guest
             return failure
         writes = self._take_writes(step.arena, outcome.closed[0] if disks else None, step.epoch)
-        if isinstance(writes, e.Event):
+        if isinstance(writes, e.PrimaryEvent):
             if begins:
                 output.open()
             return writes
         failpoints.point("primary.after-pause")
-        self._figures.staged(step.epoch)
+        self._stats.staged(step.epoch)
         if closed is not None:
-            self._figures.closed(closed)
+            self._stats.closed(closed)
         pages = outcome.pages + outcome.zeros + outcome.gone
         return e.Staged(step.arena, pages, outcome.remaining, closed, outcome.still_ns, writes=writes)
 
-    def live_round(self, step: e.LiveRound) -> e.Event:
+    def live_round(self, step: e.Precopy) -> e.PrimaryEvent:
         """Copy dirty pages into an arena while the guest runs. Returns the event that tells how it went."""
         if refusal := self._number(step.epoch):
             return refusal
         failpoints.point("primary.before-round")
-        outcome = self._taker.live_round(step.arena)
+        outcome = self._memory.live_round(step.arena)
         if outcome.status:
             return self._failed(outcome)
         writes = self._take_writes(step.arena)
-        if isinstance(writes, e.Event):
+        if isinstance(writes, e.PrimaryEvent):
             return writes
-        self._figures.live_round(outcome)
+        self._stats.live_round(outcome)
         pages = outcome.pages + outcome.zeros + outcome.gone
         return e.Staged(step.arena, pages, outcome.remaining, gone=outcome.gone, writes=writes)
 
-    def disk_round(self, step: e.DiskRound) -> e.Event:
+    def disk_round(self, step: e.CaptureDisks) -> e.PrimaryEvent:
         """Make a part of what the guest has written to its disks. Returns the event that tells how it went."""
         assert self._disks is not None, "the policy has no disks"
         if refusal := self._number(step.epoch):
             return refusal
         failpoints.point("primary.before-round")
-        self._taker.take_nothing(step.arena)
+        self._memory.clear_frames(step.arena)
         if step.copy:
             try:
                 self._disks.copy()
@@ -160,21 +160,25 @@ class Stager:
                 return e.StageFailed(f"the guest's disks cannot be copied: {error}")
         self._disks.pace(hurry=step.hurry)
         writes = self._take_writes(step.arena)
-        return writes if isinstance(writes, e.Event) else e.Staged(step.arena, 0, writes=writes, to_copy=self.to_copy)
+        return (
+            writes
+            if isinstance(writes, e.PrimaryEvent)
+            else e.Staged(step.arena, 0, writes=writes, to_copy=self.to_copy)
+        )
 
-    def _take_writes(self, arena: int, closed: int | None = None, epoch: int | None = None) -> int | e.Event:
+    def _take_writes(self, arena: int, closed: int | None = None, epoch: int | None = None) -> int | e.PrimaryEvent:
         """Add what the guest has written to its disks to the part in `arena`, and return its bytes. `closed`, `epoch`:
-        see DiskTaker.take(). If that fails, return the event that tells why: the part is undone.
+        see DiskCapture.take(). If that fails, return the event that tells why: the part is undone.
         """
         if self._disks is None:
             return 0
         try:
-            writes = self._disks.take(arena, self._taker.key, closed, epoch)
+            writes = self._disks.take(arena, self._memory.key, closed, epoch)
         except NativeError as error:
-            self._taker.dirty.take_back(arena)
+            self._memory.dirty.requeue(arena)
             self._metrics.failed()
-            return e.WritesLost() if isinstance(error, WriteLogOverflowError) else e.StageFailed(str(error))
-        self._figures.wrote(writes)
+            return e.WriteLogOverflow() if isinstance(error, WriteLogOverflowError) else e.StageFailed(str(error))
+        self._stats.wrote(writes)
         return writes
 
     # ------------------------------------------------------------ what was copied
@@ -186,23 +190,23 @@ class Stager:
 
     def frames(self, arena: int) -> list[Frame]:
         """Return the frames of the part in `arena`, in the order of their sequence numbers."""
-        return self._taker.frames(arena) + (self._disks.frames(arena) if self._disks else [])
+        return self._memory.frames(arena) + (self._disks.frames(arena) if self._disks else [])
 
     def keep(self, arena: int) -> None:
         """Free an arena whose live part the secondary has. Its pages are remembered until the epoch is acked."""
-        self._taker.dirty.keep(arena)
+        self._memory.dirty.keep(arena)
         if self._disks:
             self._disks.settle(arena)
 
     def settle(self, arena: int) -> None:
         """Free the arena of an epoch's last part, because the epoch is acked."""
-        self._taker.dirty.settle(arena)
+        self._memory.dirty.settle(arena)
         if self._disks:
             self._disks.settle(arena)
 
-    def give_back(self) -> None:
+    def requeue_all(self) -> None:
         """Free all arenas, because none of their parts will be acked. The shipper must not read them any more."""
-        self._taker.dirty.give_back()
+        self._memory.dirty.requeue_all()
         if self._disks:
             self._disks.drop()
 
@@ -213,12 +217,12 @@ class Stager:
 
     # ------------------------------------------------------------ between two epochs
 
-    def look_after(self) -> e.Event | None:
-        """Do what the guest needs between two epochs (EpochTaker.look_after). Returns CameToRest if the guest has
+    def maintain(self) -> e.PrimaryEvent | None:
+        """Do what the guest needs between two epochs (MemoryCapture.maintain). Returns CameToRest if the guest has
         obeyed a suspend request late.
         """
         try:
-            came = self._taker.look_after()
+            came = self._memory.maintain()
         except BlindError:
             raise
         except HypervisorError as error:
@@ -227,7 +231,7 @@ class Stager:
             self._metrics.failed()
             log.warning("tried again soon: %s", error)
             return None
-        return e.CameToRest() if came else None
+        return e.LateSuspend() if came else None
 
     def scrub(self) -> e.DisksDiffer | None:
         """Go on comparing the guest's disks with the standby's. Call this again and again while the guest is protected.
@@ -236,7 +240,7 @@ class Stager:
         if self._disks is None:
             return None
         differing, again = self._disks.scrub(time.monotonic())
-        self._figures.scrubbed(self._disks.scrubbed)
+        self._stats.scrubbed(self._disks.scrubbed)
         if not differing:
             return None
         disk, region = differing[0]
@@ -247,7 +251,7 @@ class Stager:
         log.warning("%s", text)
         return e.DisksDiffer(text, again=again > 0)
 
-    def _number(self, epoch: int) -> e.Event | None:
+    def _number(self, epoch: int) -> e.PrimaryEvent | None:
         """Reserve an epoch's number. If that fails, return the event that ends protection, because the number might be
         used twice.
         """
@@ -257,10 +261,10 @@ class Stager:
             return e.Unprotectable(str(error))
         return None
 
-    def _failed(self, outcome: CaptureResult, *, shut: bool = False) -> e.Event:
+    def _failed(self, outcome: CaptureResult, *, shut: bool = False) -> e.PrimaryEvent:
         """Return the event that tells why nothing was staged. `shut`: the output was closed nevertheless."""
         if outcome.status == TOO_MANY:
-            return e.Overflow(outcome.dirty)
+            return e.ArenaOverflow(outcome.dirty)
         ended = self._domain.ended()
         if ended is None and outcome.status in (-errno.ESHUTDOWN, -errno.EHOSTDOWN):
             ended = EndReason.HOST_LOST

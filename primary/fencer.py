@@ -12,7 +12,7 @@ from checkpointd.ha.fencing.command import CommandFence, unusable, whom
 from checkpointd.ha.fencing.windows import Turns, uptime_ns
 from checkpointd.ha.ownership import LATER
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.peer_fencing import Standoff
+from checkpointd.primary.machine.peer_fencing import FenceSchedule
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,7 +30,7 @@ OPTION = "--standby-fence-command"
 RECONNECT_NS = 1_000_000_000
 
 
-class StandbyFence:
+class SecondaryFencer:
     """Runs the command for one engine, on a thread of its own, because it takes seconds. Only the engine's loop calls
     the methods.
     """
@@ -42,7 +42,7 @@ class StandbyFence:
         term: int,
         peer: SecondaryPeer,
         control: ControlLink,
-        tell: Callable[[e.Event], None],
+        tell: Callable[[e.PrimaryEvent], None],
     ) -> None:
         """`term`: the term in which the guest lives here. `tell` takes the command's result, from its thread."""
         self._command = options.standby_fence_command
@@ -60,7 +60,7 @@ class StandbyFence:
         """Return why the command cannot be run; "" if it can, or if there is none."""
         return unusable(OPTION, self._command) if self._command is not None else ""
 
-    def standoff(self) -> Standoff | None:
+    def standoff(self) -> FenceSchedule | None:
         """Return what is known of two hosts that do not hear each other; call this at each tick. None: the standby's
         host is not to be switched off, because there is no command, the command runs already, or no new connection was
         tried for long enough.
@@ -71,18 +71,18 @@ class StandbyFence:
             return None
         if lost_ns is None or time.monotonic_ns() - lost_ns < RECONNECT_NS or self._call.under_way:
             return None
-        return Standoff(contact, Turns(max(welcome.silence_ns, self._far_ns), welcome.fence_ns), uptime_ns())
+        return FenceSchedule(contact, Turns(max(welcome.silence_ns, self._far_ns), welcome.fence_ns), uptime_ns())
 
     def begin(self) -> None:
         """Run the command. StandbyOff follows if it succeeds, otherwise StandbyStays."""
-        heard_ns, standoff = self._control.last_heard_ns, self.standoff()
+        last_contact_ns, standoff = self._control.last_heard_ns, self.standoff()
         if standoff is None:
-            self._tell(e.StandbyStays(""))
-        elif not self._call.begin(lambda: self._tell(self._fence(standoff, heard_ns))):
-            self._tell(e.StandbyStays("no thread could be started for it"))
+            self._tell(e.FenceFailed(""))
+        elif not self._call.begin(lambda: self._tell(self._fence(standoff, last_contact_ns))):
+            self._tell(e.FenceFailed("no thread could be started for it"))
 
-    def _fence(self, standoff: Standoff, heard_ns: int | None) -> e.StandbyOff | e.StandbyStays:
-        """Run the command, unless the standby was heard after `heard_ns` or this side's turn is over. Called on
+    def _fence(self, standoff: FenceSchedule, last_contact_ns: int | None) -> e.PeerFenced | e.FenceFailed:
+        """Run the command, unless the standby was heard after `last_contact_ns` or this side's turn is over. Called on
         the command's thread.
 
         Break the command off if the standby is heard meanwhile. Its replica is good then, and its own turn has begun:
@@ -93,16 +93,16 @@ class StandbyFence:
         assert welcome is not None, "its times are known"
 
         def heard() -> bool:
-            return control.last_heard_ns != heard_ns
+            return control.last_heard_ns != last_contact_ns
 
         if heard() or not standoff.turns.primary_may(standoff.contact, uptime_ns()):
-            return e.StandbyStays("")
+            return e.FenceFailed("")
         log.warning("the secondary at %s is silent: having its host switched off", control.peer_address)
         whose = whom(self._info.uuid, self._info.name, None, control.peer_address, welcome.secondary.boot_id)
         result = CommandFence(self._command, whose, option=OPTION, unwanted=heard).fence(welcome.fence_ns / 1e9)
         if result.fenced:
-            return e.StandbyOff(self._term + LATER, control.last_heard_ns or 0, result.detail)
+            return e.PeerFenced(self._term + LATER, control.last_heard_ns or 0, result.detail)
         if heard():
             log.warning("the secondary at %s is heard again: its host is left on", control.peer_address)
-            return e.StandbyStays("")
-        return e.StandbyStays(result.detail)
+            return e.FenceFailed("")
+        return e.FenceFailed(result.detail)

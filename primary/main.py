@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.base import Domain, DomainInfo, Hypervisor
-    from checkpointd.primary.service import Ending, PrimaryService
+    from checkpointd.primary.service import ExitStatus, PrimaryService
     from checkpointd.wire.sockets import Context
 
 log = logging.getLogger(__name__)
@@ -166,11 +166,11 @@ def _await_domain(
     return None
 
 
-def _log_ending(ending: Ending) -> None:
+def _log_ending(ending: ExitStatus) -> None:
     log.log(logging.ERROR if ending.exit_code else logging.INFO, "%s", ending.text)
 
 
-def _store_ending(records: OwnershipStore, info: DomainInfo, ending: Ending) -> None:
+def _store_ending(records: OwnershipStore, info: DomainInfo, ending: ExitStatus) -> None:
     """Store in the ownership record how an engine has ended. Raises StateError if a later term cannot be stored."""
 
     def ended(record: Ownership) -> Ownership:
@@ -219,17 +219,17 @@ def _protect(
     on_progress: Callable[[int, int], None] | None,
     *,
     alone: str,
-) -> Ending:
+) -> ExitStatus:
     """Protect the guest by one engine until that ends. `alone`: why no standby has a replica of the guest; "": one may
     have.
     """
     from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.primary.machine import State
+    from checkpointd.primary.machine import PrimaryState
     from checkpointd.primary.service import PrimaryService
     from checkpointd.wire.bulk_client import BulkLink
     from checkpointd.wire.control_client import ControlLink
 
-    keys, endpoint = initiator_keys(options)
+    keys, endpoint = client_keys(options)
     with ExitStack() as stack:
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
         stack.callback(domain.close)
@@ -256,7 +256,7 @@ def _protect(
         if alone:
             domain.output.open()
         epochs = Epochs(records, info.uuid)
-        metrics = PrimaryMetrics(info.name, info.uuid, list(State))
+        metrics = PrimaryMetrics(info.name, info.uuid, list(PrimaryState))
         metrics.follow_logs(lambda: writer.lost)
         service = PrimaryService(
             options,
@@ -284,7 +284,7 @@ def _protect(
         )
 
         def changed(change: Change) -> None:
-            if change.state == State.PROTECTED and record.conflict:  # the peer's copy was discarded
+            if change.state == PrimaryState.PROTECTED and record.conflict:  # the peer's copy was discarded
                 with suppress(StateError):
                     records.update(info.uuid, lambda old: replace(old, conflict=""))
 
@@ -303,7 +303,7 @@ def _run_engine(
     *,
     orders: dict[str, Callable[..., Any]],
     on_state: Callable[[Change], None],
-) -> Ending:
+) -> ExitStatus:
     """Run an engine until it ends. Meanwhile take orders, serve metrics, and write each change of its state to the
     history. `orders`: those beside `status`. `on_state` gets each change, too.
     """
@@ -337,7 +337,7 @@ def _run_engine(
         raise
 
 
-def initiator_keys(options: PrimaryOptions) -> tuple[Any, Endpoint]:
+def client_keys(options: PrimaryOptions) -> tuple[Any, Endpoint]:
     address = options.secondary
     directory = options.state_dir / "keys"
     if is_loopback(address.host):

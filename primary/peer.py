@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from checkpointd.ha.arbiter import Reason
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.send import Session
+from checkpointd.primary.send import SendSession
 from checkpointd.wire import messages
 from checkpointd.wire.messages import SEED_BYTES
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.hypervisor.base import Domain, HostIdentity
-    from checkpointd.primary.stats import Figures
+    from checkpointd.primary.stats import PrimaryStats
 
 # s; one check whether the secondary's process has exited. It is silent by then: it has exited already, or will not.
 GONE_TIMEOUT = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Word:
+class SessionMessage:
     """A message of the secondary, and the session in which it came. That session may be over by the time that the loop
     takes the message.
     """
@@ -48,7 +48,7 @@ class SecondaryPeer:
         *,
         watch: Callable[[HostIdentity], Fence],
         introduce: Callable[[int], object],
-        figures: Figures,
+        figures: PrimaryStats,
         synced: Callable[[int], None],
         told: Callable[[messages.Regions], object],
         fences: bool,
@@ -65,7 +65,7 @@ class SecondaryPeer:
         self._part_bytes = part_bytes
         self._watch = watch
         self._introduce = introduce
-        self._figures = figures
+        self._stats = figures
         self._synced = synced
         self._told = told
         self._fences = fences
@@ -84,7 +84,7 @@ class SecondaryPeer:
     def begin_session(self) -> None:
         self._seed = secrets.token_bytes(SEED_BYTES)
         number = secrets.randbits(64) or 1  # 0 means none
-        self.session = Session(number, self._term, DigestKey(self._seed))
+        self.session = SendSession(number, self._term, DigestKey(self._seed))
         self._introduce(number)
 
     def hello(self, interval_ns: int, first_epoch: int, *, resume: bool = False) -> messages.Hello:
@@ -101,7 +101,7 @@ class SecondaryPeer:
             generations=self._generations,
         )
 
-    def hear(self, session: int, message: messages.Message) -> Word | None:
+    def hear(self, session: int, message: messages.Message) -> SessionMessage | None:
         """Return the message with its session if the epoch loop has to know of it, otherwise None. Runs on the control
         link's thread.
 
@@ -115,14 +115,14 @@ class SecondaryPeer:
                 self._has_epoch_of = None if message.committed_epoch is None else session
                 synced = message.synced_epoch not in (0, self._synced_epoch)
                 self._synced_epoch = message.synced_epoch
-                return Word(session, message, gone) if gone or synced else None
+                return SessionMessage(session, message, gone) if gone or synced else None
             case messages.Committed():
                 self._has_epoch_of = session
             case messages.Ack(final=True):
                 self._has_epoch_of = None  # until it says that this epoch is committed
-        return Word(session, message)
+        return SessionMessage(session, message)
 
-    def understand(self, word: Word) -> e.Event | None:
+    def understand(self, word: SessionMessage) -> e.PrimaryEvent | None:
         """Return the event that a message is for the state machine. None: the message changes nothing there, or its
         session was given up.
         """
@@ -137,23 +137,23 @@ class SecondaryPeer:
             case messages.Ack(epoch, part):
                 return e.Acked(epoch, part)
             case messages.Missing(epoch, part, ranges):
-                return e.Lacking(epoch, part, ranges) if ranges else e.PutOff(epoch, part)
+                return e.FramesMissing(epoch, part, ranges) if ranges else e.Deferred(epoch, part)
             case messages.FullCopyWanted(reason):
                 return e.ReplicaRejected(reason)
             case messages.Retired():
-                return e.Retired()
+                return e.Invalidated()
             case messages.RetireWanted():
-                return e.RetireWanted()
+                return e.PeerShutdownRequested()
             case messages.Echo():
                 self._synced(word.message.synced_epoch)
-                return e.ReplicaGivenUp() if word.replica_gone else None
+                return e.ReplicaDropped() if word.replica_gone else None
             case messages.Regions():
                 self._told(word.message)
             case messages.Committed(epoch, commit_ns):
-                self._figures.has_committed(epoch, commit_ns)
+                self._stats.has_committed(epoch, commit_ns)
         return None
 
-    def _welcomed(self, message: messages.Welcome) -> e.Event:
+    def _welcomed(self, message: messages.Welcome) -> e.PrimaryEvent:
         self.welcome = message
         same = self._process == message.secondary
         if not same:
@@ -166,19 +166,19 @@ class SecondaryPeer:
                 f"the secondary keeps at most {message.epoch_limit_bytes} bytes of an epoch, and one may take "
                 f"{self._part_bytes}: make --arena smaller or its --epoch-memory larger"
             )
-        return e.Welcomed(
-            same_standby=same,
+        return e.HelloAcked(
+            same_process=same,
             has_image=message.has_image,
             last_epoch=message.last_epoch,
             has_replica=message.replica_epoch is not None,
         )
 
-    def prove_gone(self) -> e.StandbyGone:
+    def prove_gone(self) -> e.PeerExitChecked:
         """Check whether the secondary's process has exited."""
         if self._watched is None:
-            return e.StandbyGone(proved=False, detail="it was never met")
+            return e.PeerExitChecked(proved=False, detail="it was never met")
         result = self._watched.fence(GONE_TIMEOUT)
-        return e.StandbyGone(proved=result.fenced, detail=result.detail)
+        return e.PeerExitChecked(proved=result.fenced, detail=result.detail)
 
     def close(self) -> None:
         if self._watched is not None:

@@ -19,19 +19,19 @@ from checkpointd.daemon.history import Change
 from checkpointd.ha.ownership import LATER
 from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
 from checkpointd.hypervisor.capacity import mapping_limit
-from checkpointd.primary.checkpointer import Stager
-from checkpointd.primary.disk.capture import DiskTaker
-from checkpointd.primary.disk.checksums import Comparison, Read, Reader
-from checkpointd.primary.fencer import StandbyFence
-from checkpointd.primary.machine import Protection, State, problems
+from checkpointd.primary.checkpointer import Checkpointer
+from checkpointd.primary.disk.capture import DiskCapture
+from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
+from checkpointd.primary.fencer import SecondaryFencer
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.policy import policy_of
-from checkpointd.primary.machine.scheduler import Early
-from checkpointd.primary.memory.capture import EpochTaker, part_bytes
-from checkpointd.primary.peer import SecondaryPeer, Word
-from checkpointd.primary.send import Known, Shipper, reducer_of
-from checkpointd.primary.stats import Figures, about
-from checkpointd.primary.triggers import OutputWatch
+from checkpointd.primary.machine.policy import primary_policy
+from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
+from checkpointd.primary.peer import SecondaryPeer, SessionMessage
+from checkpointd.primary.send import ReplicaDigests, Sender, create_compressor
+from checkpointd.primary.stats import PrimaryStats, about
+from checkpointd.primary.triggers import TriggerThread
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, FenceError, NativeError
@@ -51,7 +51,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_PHASES = {state: number for number, state in enumerate(State)}  # the numbers that heartbeats have for the states
+_PHASES = {
+    state: number for number, state in enumerate(PrimaryState)
+}  # the numbers that heartbeats have for the states
 # s; the shipper may take so long to stop reading the arenas. It looks at least once a second whether it has to stop.
 ABANDON_TIMEOUT = 30.0
 # s; a pause that takes so much longer than --suspend-timeout is stuck. A pause takes milliseconds, so a longer one is a
@@ -68,7 +70,7 @@ LOOK_AFTER_EVERY = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class ExitStatus:
     """How an engine has ended, and what its process does next."""
 
     exit_code: int
@@ -81,8 +83,8 @@ class Ending:
     split_brain: str = ""  # the secondary's description, if it has refused the session for that
 
 
-def _last_word(step: e.SayRetire | e.SayEnd) -> messages.Retire | messages.End:
-    if isinstance(step, e.SayRetire):
+def _last_word(step: e.SendInvalidate | e.SendEnd) -> messages.Retire | messages.End:
+    if isinstance(step, e.SendInvalidate):
         return messages.Retire(step.reason, step.keep_pages)
     return messages.End(step.reason, step.disks)
 
@@ -117,17 +119,19 @@ class PrimaryService:
         self._domain = domain
         self._term = term
         self._metrics = metrics
-        self._events: queue.SimpleQueue[e.Event | Known | Read | Word | BaseException] = queue.SimpleQueue()
+        self._events: queue.SimpleQueue[
+            e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | BaseException
+        ] = queue.SimpleQueue()
         info, disks = domain.info, domain.disks
-        self._comparison: Comparison | None = None
+        self._comparison: RegionComparer | None = None
         disk_taker = None
         if disks:
-            reader = Reader(self._events.put)
-            self._comparison = Comparison(disks, lambda question: self._control.send(question), reader)
-            disk_taker = DiskTaker(disks, options.arenas, self._comparison, reader.do, options.disk_copy_rate)
+            reader = DiskThread(self._events.put)
+            self._comparison = RegionComparer(disks, lambda question: self._control.send(question), reader)
+            disk_taker = DiskCapture(disks, options.arenas, self._comparison, reader.do, options.disk_copy_rate)
         arena_pages = min(options.arena // PAGE_SIZE, info.nr_pfns)  # no more than the guest has can be dirty
-        self._machine = Protection(
-            policy_of(options, info, domain.output.depth, arena_pages, disks=disks is not None),
+        self._machine = PrimaryMachine(
+            primary_policy(options, info, domain.output.depth, arena_pages, disks=disks is not None),
             first_epoch,
             time.monotonic_ns(),
             output_shut=domain.output.stats().shut,
@@ -137,20 +141,20 @@ class PrimaryService:
         )
         metrics.hold_limit(options.hold_limit)
         disk_bytes = sum(info.disks.values()) if disks else 0
-        self._figures = Figures(metrics, info.ram_pages, disk_bytes, options.disk_copy_rate)
+        self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, options.disk_copy_rate)
         self._peer = SecondaryPeer(
             domain,
             term,
             part_bytes(arena_pages, disks.recorder.ring_bytes if disks else 0),
             watch=watch,
             introduce=introduce,
-            figures=self._figures,
-            synced=lambda epoch: self._stager.synced(epoch),
+            figures=self._stats,
+            synced=lambda epoch: self._checkpointer.synced(epoch),
             told=self._compare,
             fences=options.standby_fence_command is not None,
             generations=generations,
         )
-        self._taker = EpochTaker(
+        self._memory = MemoryCapture(
             domain.table,
             info.nr_pfns,
             self._peer.session.key,
@@ -161,23 +165,23 @@ class PrimaryService:
             suspend_timeout_ns=options.suspend_timeout,
             unlogged=domain.unlogged,
         )
-        self._stager = Stager(
-            domain, self._taker, disk_taker, self._figures, metrics, reserve, hold_limit_ns=options.hold_limit
+        self._checkpointer = Checkpointer(
+            domain, self._memory, disk_taker, self._stats, metrics, reserve, max_output_delay_ns=options.hold_limit
         )
         self._control = control(self._deliver, self._events.put)
-        self._standby_fence = StandbyFence(options, info, term, self._peer, self._control, self._events.put)
-        self._shipper = Shipper(
+        self._fencer = SecondaryFencer(options, info, term, self._peer, self._control, self._events.put)
+        self._sender = Sender(
             bulk(self._control),
             self._events.put,
             self._events.put,
             metrics.sent_bytes,
-            reducer_of(options.reduce, options.delta_history),
+            create_compressor(options.reduce, options.delta_history),
         )
-        signals = {domain.output.fileno(): Early.OUTPUT_WAITS} if options.on_demand else {}
-        signals |= {disks.fileno(): Early.DISKS_FULL} if disks else {}
-        self._output_watch = OutputWatch(signals, self._events.put) if signals else None
+        signals = {domain.output.fileno(): Trigger.OUTPUT_WAITS} if options.on_demand else {}
+        signals |= {disks.fileno(): Trigger.DISKS_FULL} if disks else {}
+        self._output_watch = TriggerThread(signals, self._events.put) if signals else None
         self._progress = 0  # grows with each turn of the loop and each instruction; heartbeats and the watchdog read it
-        self._ending: Ending | None = None  # set by Finish: the loop ends
+        self._ending: ExitStatus | None = None  # set by Finish: the loop ends
         self._taken_over = False  # the secondary runs the guest; set by PauseGuest
         self._resize = False  # set by resize()
         self._stall: Stall | None = None  # of a volume on this host, at the last check
@@ -195,7 +199,7 @@ class PrimaryService:
         """End protection in order. run() returns once the secondary has retired its replica, or its time to answer is
         over.
         """
-        self._events.put(e.StopAsked())
+        self._events.put(e.StopRequested())
 
     def resize(self) -> None:
         """End the session as stop() does, so that the guest's disks can be grown. See Ending.resize."""
@@ -211,14 +215,14 @@ class PrimaryService:
         """
         if guest != self._domain.info.uuid:
             raise FenceError(f"this primary protects {self._domain.info.name} and no other guest")
-        heard_ns = self._control.last_heard_ns or 0
-        silent_ns = time.monotonic_ns() - heard_ns
+        last_contact_ns = self._control.last_heard_ns or 0
+        silent_ns = time.monotonic_ns() - last_contact_ns
         if self._control.connected or silent_ns <= self._options.standby_timeout:
             raise FenceError(
                 f"the secondary at {self._options.secondary} is heard, so its host is not off: nothing is changed"
             )
-        self._events.put(e.StandbyOff(self._term + LATER, heard_ns))
-        return silent_ns if heard_ns else 0
+        self._events.put(e.PeerFenced(self._term + LATER, last_contact_ns))
+        return silent_ns if last_contact_ns else 0
 
     def status(self) -> dict[str, Any]:
         """Return the state and the figures of protection, for people and programs. Any thread may call this."""
@@ -235,13 +239,13 @@ class PrimaryService:
             "epoch": machine.epoch,
             "acked_epoch": machine.acked_epoch,
             "in_flight": machine.in_flight,
-            "interval_ns": machine.pacer.interval.ns,
-            "early_epochs": dict(machine.pacer.early),
-            **self._figures.status(),
-            "sent_bytes": self._shipper.sent_bytes,
-            "staged_bytes": self._shipper.staged_bytes,
+            "interval_ns": machine.scheduler.interval.ns,
+            "early_epochs": dict(machine.scheduler.early),
+            **self._stats.status(),
+            "sent_bytes": self._sender.sent_bytes,
+            "staged_bytes": self._sender.staged_bytes,
             "output_shut": machine.output.shut,
-            "confirmable": machine.awaits_standby,
+            "confirmable": machine.awaits_peer,
             "standby_loss": self._options.standby_loss,
             "standby_fence": (self._options.standby_fence_command or (None,))[0],
             "secondary": str(self._options.secondary),
@@ -252,57 +256,57 @@ class PrimaryService:
         """Return why the guest is not protected now, or its users get no answers; empty if all is well."""
         return [why] if (why := self._trouble(*self._state_and_start())) else []
 
-    def _state_and_start(self) -> tuple[State, float]:
+    def _state_and_start(self) -> tuple[PrimaryState, float]:
         """Return the state, and when it began (s since 1970). The machine enters a state before the loop has performed
         its instructions, which may take seconds, and only then is the state announced.
         """
         state, (announced, since) = self._machine.state, self._entered
         return state, since if state is announced else time.time()
 
-    def _trouble(self, state: State, since: float) -> str:
+    def _trouble(self, state: PrimaryState, since: float) -> str:
         machine, timeout = self._machine, self._options.standby_timeout
         why = problems.trouble(
             state,
             machine.reason,
             since=since,
-            waiting_ns=self._figures.output_waiting(),
-            interval_ns=machine.pacer.interval.ns,
+            waiting_ns=self._stats.output_waiting(),
+            interval_ns=machine.scheduler.interval.ns,
             limited=self._options.hold_limit > 0,
-            heard=machine.standby_up and time.monotonic_ns() - (self._control.last_heard_ns or 0) < timeout,
+            heard=machine.peer_up and time.monotonic_ns() - (self._control.last_heard_ns or 0) < timeout,
             fences=self._options.standby_fence_command is not None,
             secondary=self._options.secondary.host,
             guest=self._domain.info.name,
             now=time.time(),
         )
-        return "; ".join(filter(None, (self._storage_problem(), why))) or self._standby_fence.trouble()
+        return "; ".join(filter(None, (self._storage_problem(), why))) or self._fencer.trouble()
 
     def _storage_problem(self) -> str:
         """Return a message if the guest's storage hangs on either host; otherwise ""."""
         echo = self._peer.echo
         if self._stall is not None:
             return str(self._stall)
-        if echo is not None and echo.stalled and self._machine.state is State.PROTECTED:
+        if echo is not None and echo.stalled and self._machine.state is PrimaryState.PROTECTED:
             return "the secondary's storage hangs, so a failover would have to wait. See `checkpointd status` there"
         return ""
 
     # ------------------------------------------------------------ the loop
 
-    def run(self) -> Ending:
+    def run(self) -> ExitStatus:
         name = f"{self._domain.info.name} ({self._domain.info.uuid})"
         path = self._options.state_dir / f"failure-primary-{self._domain.info.domid}.txt"
         with Report(path, self.status, lambda: {name: self._trail}) as report:
             return self._serve(lambda: report.write("no progress: the engine was stuck"))
 
-    def _serve(self, last_words: Callable[[], None]) -> Ending:
+    def _serve(self, last_words: Callable[[], None]) -> ExitStatus:
         # Each change of the mappings counts as progress, too: to map or unmap a guest of many GiB takes longer than any
         # other single call.
         watchdog = Watchdog(
             self._stuck_after,
-            lambda: (self._progress, self._stager.pauses, self._taker.mappings.stats()),
+            lambda: (self._progress, self._checkpointer.pauses, self._memory.mappings.stats()),
             last_words=last_words,
         )
         try:
-            self._shipper.start()
+            self._sender.start()
             self._control.start()
             if self._output_watch is not None:
                 self._output_watch.start()
@@ -323,7 +327,7 @@ class PrimaryService:
         heartbeat; a pause waits until the guest has stopped.
         """
         options = self._options
-        rest = PAUSE_LIMIT if self._stager.pausing else (options.give_up_after + options.heartbeat) / 1e9
+        rest = PAUSE_LIMIT if self._checkpointer.pausing else (options.give_up_after + options.heartbeat) / 1e9
         return options.suspend_timeout / 1e9 + rest
 
     def _turn(self) -> None:
@@ -336,21 +340,21 @@ class PrimaryService:
             event = self._events.get(timeout=wait / 1e9) if wait else self._events.get_nowait()
         except queue.Empty:
             self._allow_for(self._control.round_trip_ns)
-            heard_ns, sent = self._control.last_heard_ns or 0, self._shipper.confirmed_bytes
-            event = e.Tick(heard_ns, sent, self._figures.output_waiting(), self._standby_fence.standoff())
+            last_contact_ns, sent = self._control.last_heard_ns or 0, self._sender.confirmed_bytes
+            event = e.Tick(last_contact_ns, sent, self._stats.output_waiting(), self._fencer.standoff())
         if isinstance(event, BaseException):
             raise event
-        if isinstance(event, e.Shipped):
+        if isinstance(event, e.Sent):
             self._metrics.shipped(time.monotonic_ns() - self._ship_ns)
-        if isinstance(event, Known):
-            self._stager.learn(event)
-            event = e.KnownPages()
+        if isinstance(event, ReplicaDigests):
+            self._checkpointer.learn(event)
+            event = e.DigestsReceived()
         self._progress += 1
-        if isinstance(event, Read):
+        if isinstance(event, LocalChecksums):
             assert self._comparison is not None, "it has asked for this"
             self._comparison.read(event)
             return
-        said = self._peer.understand(event) if isinstance(event, Word) else event
+        said = self._peer.understand(event) if isinstance(event, SessionMessage) else event
         if said is not None:
             self._handle(said)
         ended = self._domain.ended() if self._ending is None else None
@@ -368,12 +372,12 @@ class PrimaryService:
                 "a round trip to the secondary takes %d ms: its silence counts from %.1f s on, which is longer than "
                 "--standby-timeout",
                 round_trip_ns // 1_000_000,
-                policy.standby_timeout_ns / 1e9,
+                policy.peer_timeout_ns / 1e9,
             )
 
-    def _handle(self, event: e.Event) -> None:
+    def _handle(self, event: e.PrimaryEvent) -> None:
         before = self._machine.state
-        answer: e.Event | None = event
+        answer: e.PrimaryEvent | None = event
         while answer is not None:
             instructions = self._machine.handle(answer, time.monotonic_ns())
             self._trail.note(answer, instructions, self._machine.state)
@@ -385,7 +389,7 @@ class PrimaryService:
         if self._machine.state is not before:
             self._tell_state(before)
 
-    def _tell_state(self, before: State) -> None:
+    def _tell_state(self, before: PrimaryState) -> None:
         info, state, reason = self._domain.info, self._machine.state, self._machine.reason
         log.info("%s -> %s%s%s", before, state, f": {reason}" * bool(reason), runbook.advice(state))
         self._metrics.state(str(state))
@@ -393,75 +397,75 @@ class PrimaryService:
         self._entered = (state, since)
         if self.on_state:
             self.on_state(Change("primary", info.name, info.uuid, before, state, reason, since))
-        if state is State.PROTECTED:
-            self._taker.known = None
+        if state is PrimaryState.PROTECTED:
+            self._memory.known = None
 
-    def _perform(self, step: e.Instruction) -> e.Event | None:
+    def _perform(self, step: e.Instruction) -> e.PrimaryEvent | None:
         match step:
-            case e.Pause():
-                return self._stager.pause(step)
-            case e.DiskRound():
-                return self._stager.disk_round(step)
-            case e.LiveRound():
-                staged = self._stager.live_round(step)
+            case e.Checkpoint():
+                return self._checkpointer.pause(step)
+            case e.CaptureDisks():
+                return self._checkpointer.disk_round(step)
+            case e.Precopy():
+                staged = self._checkpointer.live_round(step)
                 if self.on_progress:
-                    self.on_progress(self._figures.copied, self._domain.info.ram_pages)
+                    self.on_progress(self._stats.copied, self._domain.info.ram_pages)
                 return staged
-            case e.Ship(arena):
+            case e.SendPart(arena):
                 self._ship_ns = time.monotonic_ns()
-                self._shipper.ship(self._peer.session, step, self._stager.frames(arena))
-            case e.BreakOff(epoch, part):
-                self._shipper.break_off(epoch, part)
-            case e.KeepDirt(arena):
-                self._stager.keep(arena)
-            case e.Settle(arena, epoch):
-                self._stager.settle(arena)
-                self._figures.acked(epoch)
-            case e.Release(closed):
+                self._sender.send(self._peer.session, step, self._checkpointer.frames(arena))
+            case e.AbortSend(epoch, part):
+                self._sender.abort_part(epoch, part)
+            case e.RetainDirty(arena):
+                self._checkpointer.keep(arena)
+            case e.ClearDirty(arena, epoch):
+                self._checkpointer.settle(arena)
+                self._stats.acked(epoch)
+            case e.ReleaseOutput(closed):
                 failpoints.point("primary.before-release")
                 self._let_out(lambda: self._domain.output.release(closed))
-                self._figures.released(closed)
+                self._stats.released(closed)
                 failpoints.point("primary.after-release")
-            case e.Abandon():
-                if not self._shipper.abandon(ABANDON_TIMEOUT):
+            case e.DiscardInFlight():
+                if not self._sender.abandon(ABANDON_TIMEOUT):
                     raise CheckpointdError("the shipping thread is stuck; ending, so that no arena is overwritten")
-                self._stager.give_back()
-                self._figures.abandoned()
+                self._checkpointer.requeue_all()
+                self._stats.abandoned()
             case e.NewSession():
                 self._peer.begin_session()
-                self._taker.key = self._peer.session.key
+                self._memory.key = self._peer.session.key
                 self._say_hello()
-            case e.BeginAnew(bare):
+            case e.StartFullSync(bare):
                 welcome = self._peer.welcome
-                self._stager.begin_anew(welcome.disks if welcome else None, bare=bare)
-            case e.FetchKnown():
-                self._shipper.fetch_known(self._peer.session, self._domain.info.nr_pfns)
-            case e.OpenOutput(why):
+                self._checkpointer.mark_all(welcome.disks if welcome else None, bare=bare)
+            case e.FetchDigests():
+                self._sender.fetch_digests(self._peer.session, self._domain.info.nr_pfns)
+            case e.UnplugOutput(why):
                 self._open_output(why)
-            case e.SayHello(resume):
+            case e.SendHello(resume):
                 self._say_hello(resume=resume)
-            case e.AskMissing(epoch, part):
+            case e.QueryMissing(epoch, part):
                 self._control.send(messages.Query(epoch, part))
-            case e.SayRetire() if not self._domain.is_alive():
+            case e.SendInvalidate() if not self._domain.is_alive():
                 pass  # the replica may be all that is left of the guest; the state machine repeats this
-            case e.SayRetire() | e.SayEnd():
+            case e.SendInvalidate() | e.SendEnd():
                 self._control.send(_last_word(step))
-            case e.ProveStandbyGone():
+            case e.CheckPeerExit():
                 return self._peer.prove_gone()
-            case e.FenceStandby():
-                self._standby_fence.begin()
+            case e.FenceSecondary():
+                self._fencer.begin()
             case e.PauseGuest():
                 self._taken_over = True
                 self._domain.pause()
             case e.Alarm(text):
                 log.error("%s", text)
                 self._metrics.alarm()
-            case e.Finish(code, text, unanswered, later_term):
+            case e.Exit(code, text, unanswered, later_term):
                 if unanswered is not None:
                     self._domain.supervisor.hand_over(_last_word(unanswered))
                 guest, left = self._domain.ended(), self._machine.output.replicated
                 resize = self._resize and guest is None and later_term is None and code <= 1  # 1: RETIRE had no reply
-                self._ending = Ending(
+                self._ending = ExitStatus(
                     code, text, guest, later_term, left, self._taken_over, resize, self._peer.split_brain
                 )
         return None
@@ -474,7 +478,7 @@ class PrimaryService:
         ended = self._domain.ended() is not None
         log.log(logging.INFO if ended else logging.WARNING, "the guest's output is open: %s", why)
         self._let_out(self._domain.output.open)
-        self._figures.opened()
+        self._stats.opened()
 
     def _let_out(self, output: Callable[[], None]) -> None:
         """Let some output out. A guest that has ended may have left some, unless its host is gone, too."""
@@ -486,7 +490,7 @@ class PrimaryService:
             log.debug("the last output of the guest is lost: %s", error)
 
     def _say_hello(self, *, resume: bool = False) -> None:
-        self._control.hello(self._peer.hello(self._machine.pacer.interval.ns, self._machine.epoch, resume=resume))
+        self._control.hello(self._peer.hello(self._machine.scheduler.interval.ns, self._machine.epoch, resume=resume))
 
     def _deliver(self, message: messages.Message) -> None:
         """Put a message of the secondary into the loop's queue. Runs on the control link's thread, which stays in the
@@ -503,17 +507,17 @@ class PrimaryService:
         now = time.monotonic()
         if now - self._looked_after >= LOOK_AFTER_EVERY:
             self._looked_after = now
-            if event := self._stager.look_after():
+            if event := self._checkpointer.maintain():
                 self._handle(event)
-            if machine.state is State.PROTECTED and (differ := self._stager.scrub()):
+            if machine.state is PrimaryState.PROTECTED and (differ := self._checkpointer.scrub()):
                 self._handle(differ)
         if now - self._output_read >= OUTPUT_STATS_EVERY and self._ending is None:
             self._output_read = now
-            self._figures.mappings(self._taker.mappings.stats())
-            self._metrics.peer_connected(machine.standby_up)
-            self._metrics.interval(machine.pacer.interval.ns)
-            self._figures.lag(machine.epoch, machine.acked_epoch)
-            self._figures.disks(self._stager.to_copy)
+            self._stats.mappings(self._memory.mappings.stats())
+            self._metrics.peer_connected(machine.peer_up)
+            self._metrics.interval(machine.scheduler.interval.ns)
+            self._stats.lag(machine.epoch, machine.acked_epoch)
+            self._stats.disks(self._checkpointer.to_copy)
             self._read_output()
             self._check_storage()
 
@@ -531,21 +535,21 @@ class PrimaryService:
         except CheckpointdError as error:
             log.debug("output buffer not read: %s", error)
             return
-        self._figures.output(stats, dropped)
+        self._stats.output(stats, dropped)
         if stats.held_bytes > stats.limit_bytes // 2:
-            self._handle(e.EpochWanted(Early.OUTPUT_FULL))
+            self._handle(e.CheckpointRequested(Trigger.OUTPUT_FULL))
 
     def _close(self) -> None:
         if self._output_watch is not None:
             self._output_watch.close()
-        self._shipper.close()
+        self._sender.close()
         if self._comparison is not None:
             self._comparison.close()
         self._control.close()
         self._peer.close()
-        self._stager.give_back()
+        self._checkpointer.requeue_all()
         try:
-            self._taker.close()
+            self._memory.close()
         except NativeError as error:
             # The traceback of an error that ended the shipper still refers to an arena, which cannot be freed then. The
             # end of the process frees it.

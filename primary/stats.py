@@ -56,7 +56,7 @@ class Pauses:
         }
 
 
-class OutputHold:
+class OutputDelay:
     """Measures for how long a guest's output is held, by what the engine closes and releases. Times are ns."""
 
     def __init__(self, now: int) -> None:
@@ -91,7 +91,7 @@ class OutputHold:
         return now - self._since if self._held else 0
 
 
-class DiskCopy:
+class ResyncProgress:
     """Measures how fast a guest's disks are copied. Times are ns."""
 
     def __init__(self, disk_bytes: int, rate: int | None) -> None:
@@ -130,7 +130,7 @@ class DiskCopy:
         }
 
 
-class Figures:
+class PrimaryStats:
     """The figures of one engine. They can still be read while the engine's loop ends and frees its memory."""
 
     def __init__(
@@ -138,8 +138,8 @@ class Figures:
     ) -> None:
         self._metrics = metrics
         self._ram_pages = ram_pages
-        self._disks = DiskCopy(disk_bytes, copy_rate)
-        self._hold = OutputHold(time.monotonic_ns())
+        self._disks = ResyncProgress(disk_bytes, copy_rate)
+        self._hold = OutputDelay(time.monotonic_ns())
         metrics.follow_waiting(self.output_waiting)
         self._pauses = Pauses()
         self.copied = 0  # pages of the first copy that were sent, or that the secondary had

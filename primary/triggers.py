@@ -10,19 +10,21 @@ import select
 import threading
 from typing import TYPE_CHECKING
 
-from checkpointd.primary.machine.events import EpochWanted
+from checkpointd.primary.machine.events import CheckpointRequested
 from checkpointd.wire.wake import Wake
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from checkpointd.primary.machine.scheduler import Early
+    from checkpointd.primary.machine.scheduler import Trigger
 
 
-class OutputWatch:
+class TriggerThread:
     """Waits on a thread of its own for what leaves the guest, and tells the engine's loop when an epoch is wanted."""
 
-    def __init__(self, signals: Mapping[int, Early], report: Callable[[EpochWanted | OSError], object]) -> None:
+    def __init__(
+        self, signals: Mapping[int, Trigger], report: Callable[[CheckpointRequested | OSError], object]
+    ) -> None:
         """`signals`: eventfds such as OutputBuffer.fileno(), which must stay open until close(), and why each one asks
         for an epoch. `report`: gets an event for each signal, or the error that ended the watch.
         """
@@ -51,6 +53,6 @@ class OutputWatch:
                 for fd in ready:
                     with contextlib.suppress(BlockingIOError):
                         os.eventfd_read(fd)
-                        self._report(EpochWanted(self._signals[fd]))
+                        self._report(CheckpointRequested(self._signals[fd]))
         except OSError as error:
             self._report(error)

@@ -72,10 +72,10 @@ ARENA_MIN = 1 << 20  # bytes
 def run(args: argparse.Namespace) -> int:
     if args.arena < ARENA_MIN:
         raise UsageError("--arena: at least 1MiB")
-    from checkpointd.snapshot.save import After, Save, run_save
+    from checkpointd.snapshot.save import AfterSave, SaveOptions, run_save
 
-    after = After.PAUSE if args.pause else After.DESTROY if args.destroy else After.RUN
-    wanted = Save(
+    after = AfterSave.PAUSE if args.pause else AfterSave.DESTROY if args.destroy else AfterSave.RUN
+    wanted = SaveOptions(
         target=args.file,
         domid=args.domid,
         uuid=str(args.uuid) if args.uuid else None,
@@ -91,9 +91,9 @@ def run(args: argparse.Namespace) -> int:
     with shown("save") as update:
         saved = run_save(wanted, update)
     ends = {
-        After.RUN: f"stood still for {units.format_duration(saved.pause_ns // 1000 * 1000)} and runs on",
-        After.PAUSE: "is paused",
-        After.DESTROY: "is destroyed",
+        AfterSave.RUN: f"stood still for {units.format_duration(saved.pause_ns // 1000 * 1000)} and runs on",
+        AfterSave.PAUSE: "is paused",
+        AfterSave.DESTROY: "is destroyed",
     }
     print(f"{args.file}: {saved.nbytes} bytes; the guest {ends[after]}", file=sys.stderr)
     return 0

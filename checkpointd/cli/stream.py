@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from checkpointd.stream import bodies, files
 from checkpointd.stream.convert import Converter
 from checkpointd.stream.libxl import LibxlHeader, LibxlType, XlHeader
-from checkpointd.stream.reader import BrokenStreamError, Content, Reader, Record
+from checkpointd.stream.reader import BrokenStreamError, Content, Record, StreamReader
 from checkpointd.stream.records import PFN_MASK, DomainHeader, DomainType, ImageHeader, Layer, PageType, RecordType
 from checkpointd.stream.verify import Report, Shape, Verifier, verify
 from checkpointd.stream.writer import encode
@@ -152,7 +152,7 @@ def domain_name(domain_type: int | None) -> str | None:
 
 
 def run_show(path: str, *, as_json: bool) -> int:
-    reader, verifier = Reader(), Verifier()
+    reader, verifier = StreamReader(), Verifier()
     counts: Counter[str] = Counter()
     pages = 0
     broken = None
@@ -303,7 +303,7 @@ def text_of(details: dict[str, object]) -> str:
 
 
 def run_copy(source: str, target: str, version: int | None) -> int:
-    reader, verifier, converter = Reader(), Verifier(), Converter(version)
+    reader, verifier, converter = StreamReader(), Verifier(), Converter(version)
     with files.replacing(target) as sink:
         try:
             for chunk in files.read_chunks(source):

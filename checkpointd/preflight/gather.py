@@ -200,7 +200,7 @@ def _state(flags: int, *, attached: bool) -> str:
 
 def _other_side(facts: Facts, options: PrimaryOptions, timeout: float, generations: tuple[str, ...]) -> Facts:
     try:
-        keys, endpoint = main.initiator_keys(options)
+        keys, endpoint = main.client_keys(options)
     except CheckpointdError as error:
         return replace(facts, keys_trouble=error)
     info = facts.domain.info if isinstance(facts.domain, DomainFacts) else None

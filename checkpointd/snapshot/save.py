@@ -14,7 +14,7 @@ from checkpointd import native
 from checkpointd.daemon.signals import ending_orderly
 from checkpointd.hypervisor.base import PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.snapshot.writer import Capture, Limits, refuse_disks
+from checkpointd.snapshot.writer import CaptureLimits, SnapshotWriter, refuse_disks
 from checkpointd.stream import files
 from checkpointd.util.errors import StateError, UsageError
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class SaveResult:
     nbytes: int
     pause_ns: int  # how long the guest stood still; with `stay` it still does
 
@@ -38,11 +38,11 @@ class Saved:
 def save(
     domain: Domain,
     write: Callable[[BytesLike], object],
-    limits: Limits,
+    limits: CaptureLimits,
     *,
     stay: bool,
     progress: Callable[[int, int], None],
-) -> Saved:
+) -> SaveResult:
     """Write an attached domain as a plain stream: live rounds until little is dirty, then one pause. With `stay` the
     guest is left suspended, in the state that the image has, until the domain is closed. Raises as Capture.begin()
     does. The guest runs on after an error, at the latest once the domain is closed.
@@ -54,14 +54,14 @@ def save(
         write(part)
         nbytes += memoryview(part).nbytes
 
-    capture = Capture(domain, count, limits, progress=progress)
+    capture = SnapshotWriter(domain, count, limits, progress=progress)
     try:
         capture.begin()
         outcome = capture.take(stay=stay)
         capture.end()
     finally:
         capture.close()
-    return Saved(nbytes, outcome.pause_ns)
+    return SaveResult(nbytes, outcome.pause_ns)
 
 
 # How many times over a guest's memory may be copied while it runs. A guest that writes faster needs a larger arena.
@@ -72,7 +72,7 @@ MAPPING_BUDGET = 256 << 20  # bytes of guest memory mapped at a time
 REPEATED = 16
 
 
-class After(StrEnum):
+class AfterSave(StrEnum):
     """What happens to the guest once the file is whole."""
 
     RUN = "run"
@@ -81,13 +81,13 @@ class After(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Save:
+class SaveOptions:
     """The options of `checkpointd save`."""
 
     target: str
     domid: int | None = None
     uuid: str | None = None
-    after: After = After.RUN
+    after: AfterSave = AfterSave.RUN
     force: bool = False
     arena: int = 64 << 20  # bytes
     hypervisor: str = "auto"
@@ -97,14 +97,14 @@ class Save:
     unsafe_untested_xen: bool = False
 
 
-def run_save(wanted: Save, progress: Callable[[int, int], None]) -> Saved:
+def run_save(wanted: SaveOptions, progress: Callable[[int, int], None]) -> SaveResult:
     """Save a guest. Raises UsageError, HypervisorError, ProtectionLostError, StateError, StreamError.
 
     After an error the guest runs on, with one exception: if it was saved and then could not be destroyed, it stays
     paused, in the state that its file has.
     """
     native.self_test()
-    stays = wanted.after is not After.RUN
+    stays = wanted.after is not AfterSave.RUN
     # Disk and image fit each other as long as the guest does nothing after the image.
     allow = UnsafeOptions(disk=wanted.unsafe_disk or stays, output=False, untested=wanted.unsafe_untested_xen)
     hypervisor = choose_hypervisor(wanted.hypervisor, wanted.run_dir, wanted.namespace, allow)
@@ -123,7 +123,7 @@ def run_save(wanted: Save, progress: Callable[[int, int], None]) -> Saved:
                 saved = save(
                     domain,
                     sink.write,
-                    Limits(wanted.arena, MAPPING_BUDGET, SUSPEND_TIMEOUT_NS, LIVE_ROUNDS),
+                    CaptureLimits(wanted.arena, MAPPING_BUDGET, SUSPEND_TIMEOUT_NS, LIVE_ROUNDS),
                     stay=stays,
                     progress=progress,
                 )
@@ -132,21 +132,21 @@ def run_save(wanted: Save, progress: Callable[[int, int], None]) -> Saved:
                     domain.pause()
                     unless_named.callback(domain.unpause)
             unless_named.pop_all()
-        if wanted.after is After.DESTROY:
+        if wanted.after is AfterSave.DESTROY:
             hypervisor.destroy(info)
         else:
             ended = domain.ended()
-    if wanted.after is not After.DESTROY:
+    if wanted.after is not AfterSave.DESTROY:
         hypervisor.handle_shutdown(info, ended)
     return saved
 
 
-def _check_target(wanted: Save, info: DomainInfo) -> None:
+def _check_target(wanted: SaveOptions, info: DomainInfo) -> None:
     path = wanted.target
     if path == "-":
         if sys.stdout.isatty():
             raise UsageError("a guest's memory does not go to a terminal: redirect standard output")
-        if wanted.after is After.DESTROY:
+        if wanted.after is AfterSave.DESTROY:
             raise UsageError(
                 "--destroy needs a file: what left by a pipe may not have arrived when the guest is gone. Give "
                 "--pause, and destroy it once you have seen that the copy is whole"

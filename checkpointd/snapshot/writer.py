@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import TOO_MANY, DigestKey
-from checkpointd.primary.machine.next_epoch import LiveRounds
-from checkpointd.primary.memory.capture import EpochTaker
+from checkpointd.primary.machine.next_epoch import PrecopyBudget
+from checkpointd.primary.memory.capture import MemoryCapture
 from checkpointd.stream.bodies import words_of
 from checkpointd.stream.remus import RemusStream
 from checkpointd.util.errors import BlindError, HypervisorError, NativeError, ProtectionLostError, UnfitError
@@ -42,7 +42,7 @@ def refuse_disks(info: DomainInfo, way_out: str) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class CaptureLimits:
     arena: int  # bytes that one round or pause can copy
     mapping_budget: int  # bytes
     suspend_timeout_ns: int
@@ -50,7 +50,7 @@ class Limits:
     max_live_rounds: int
 
 
-class Capture:
+class SnapshotWriter:
     """Copies one attached domain into `write`, from its first page on. One thread may use it.
 
     No written page is missed (invariant 3). The dirty set works as under protection, with one arena: the pages of a
@@ -62,7 +62,7 @@ class Capture:
         self,
         domain: Domain,
         write: Callable[[BytesLike], object],
-        limits: Limits,
+        limits: CaptureLimits,
         *,
         progress: Callable[[int, int], None] = lambda done, total: None,
         seen: Callable[[CaptureResult], object] = lambda outcome: None,
@@ -80,7 +80,7 @@ class Capture:
         self._rounds = self._new_rounds()  # for the epoch in the making
         self._config = domain.configuration()
         self._sent = native.Bitmap(info.nr_pfns)  # pages, so far
-        self._taker = EpochTaker(
+        self._memory = MemoryCapture(
             domain.table,
             info.nr_pfns,
             DigestKey(secrets.token_bytes(SEED_BYTES)),
@@ -98,8 +98,8 @@ class Capture:
         """
         self._domain.enable_dirty_log()
         self._stream.begin(self._config.text, self._domain.static_records())
-        self._taker.dirty.begin_anew()
-        self._taker.mappings.replica_has(None)
+        self._memory.dirty.mark_all()
+        self._memory.mappings.replica_has(None)
         self._copy_live()
         ram_pages = self._domain.info.ram_pages
         self._progress(ram_pages, ram_pages)
@@ -107,10 +107,10 @@ class Capture:
     def take(self, *, stay: bool = False) -> CaptureResult:
         """Stop the guest once its dirty pages fit the arena, and write them. `stay` leaves the guest suspended.
 
-        The epoch still needs write_tail() and seal(), or end(). Raises NotTakenError, too.
+        The epoch still needs write_tail() and seal(), or end(). Raises CaptureFailedError, too.
         """
         while True:
-            outcome = self._taker.take(0, stay=stay)
+            outcome = self._memory.take(0, stay=stay)
             self._seen(outcome)
             if outcome.status != TOO_MANY:
                 break
@@ -129,13 +129,13 @@ class Capture:
         """Write all of the epoch of the last take() that is still missing, except its last record, so that it can be
         synced before seal().
         """
-        arena = self._taker.arenas[0]
+        arena = self._memory.arenas[0]
         self._stream.tail(arena.context, arena.devices)
 
     def seal(self) -> None:
         """Mark the epoch as whole: write its last record."""
         self._stream.end_epoch()
-        self._taker.dirty.settle(0)
+        self._memory.dirty.settle(0)
 
     def end(self) -> None:
         """Finish the stream as a single image, with tail records and END. Raises HypervisorError if no domain could be
@@ -147,16 +147,16 @@ class Capture:
                 f"{self._domain.info.name} has grown while it was copied: {pages} pages have come, and its "
                 f"configuration of before lets it have {most}: save it once more"
             )
-        arena = self._taker.arenas[0]
+        arena = self._memory.arenas[0]
         self._stream.end(arena.context, arena.devices)
 
-    def look_after(self) -> None:
-        """Do what the guest needs between two epochs (EpochTaker.look_after). Raises GuestEndedError if the guest has
-        ended, and HypervisorError if its devices or its memory map no longer match the configuration at the stream's
-        beginning.
+    def maintain(self) -> None:
+        """Do what the guest needs between two epochs (MemoryCapture.maintain). Raises GuestEndedError if the guest
+        has ended, and HypervisorError if its devices or its memory map no longer match the configuration at the
+        stream's beginning.
         """
         with suppress(HypervisorError):  # the next pause says what is wrong, also if that lasts
-            self._taker.look_after()
+            self._memory.maintain()
         ended = self._domain.ended()
         if ended is not None:
             raise GuestEndedError(f"the guest has ended ({ended})")
@@ -167,10 +167,10 @@ class Capture:
         with suppress(NativeError):
             # A write that failed holds its pages in the traceback. Closing the domain unmaps, too; the arena goes with
             # the process.
-            self._taker.close()
+            self._memory.close()
 
-    def _new_rounds(self) -> LiveRounds:
-        return LiveRounds(self._arena_pages, self._most_live)
+    def _new_rounds(self) -> PrecopyBudget:
+        return PrecopyBudget(self._arena_pages, self._most_live)
 
     def _copy_live(self) -> None:
         """Copy in live rounds until little is left. All rounds of one epoch count together, also those after a pause
@@ -178,13 +178,13 @@ class Capture:
         """
         rounds = self._rounds
         while True:
-            outcome = self._taker.live_round(0)
+            outcome = self._memory.live_round(0)
             self._seen(outcome)
             self._check(outcome)
             if (ended := self._domain.ended()) is not None:  # or is somebody else's: nothing else asks for that here
                 raise GuestEndedError(f"the guest has ended ({ended})")
             self._write()
-            self._taker.dirty.keep(0)
+            self._memory.dirty.keep(0)
             if rounds.enough(outcome.pages + outcome.zeros, outcome.remaining):
                 return
             ram_pages = self._domain.info.ram_pages
@@ -210,10 +210,10 @@ class Capture:
         text = f"the guest's memory could not be taken: {outcome.fault}"
         if outcome.status == -errno.ENOTRECOVERABLE:
             raise BlindError(text)
-        raise NotTakenError(text, outcome.trying_ns)
+        raise CaptureFailedError(text, outcome.trying_ns)
 
     def _write(self) -> None:
-        for frame in self._taker.frames(0):
+        for frame in self._memory.frames(0):
             match frame.kind:
                 case Kind.PAGES:
                     self._stream.pages(frame.payload)
@@ -225,7 +225,7 @@ class Capture:
                     self._stream.gone(frame.payload)
 
 
-class NotTakenError(HypervisorError):
+class CaptureFailedError(HypervisorError):
     """No page was copied, and every dirty bit is kept: the caller may try again."""
 
     def __init__(self, text: str, trying_ns: int = 0) -> None:

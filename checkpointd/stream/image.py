@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.stream.bodies import PageData
 from checkpointd.stream.files import read_chunks
-from checkpointd.stream.reader import Reader, Record
+from checkpointd.stream.reader import Record, StreamReader
 from checkpointd.stream.records import Layer, RecordType
 from checkpointd.stream.verify import Shape, Verifier
 from checkpointd.stream.writer import encode
@@ -34,7 +34,7 @@ def read_image(path: str | Path, on_page: Callable[[int, int, memoryview | None]
     If a pfn comes again, its later page is the valid one. Raises StreamError if the file is anything but a whole,
     faultless, plain libxc stream; the pages that on_page has got by then must not be used.
     """
-    reader, verifier = Reader(), Verifier()
+    reader, verifier = StreamReader(), Verifier()
     static, tail = bytearray(), bytearray()
     part = static
     entries = 0

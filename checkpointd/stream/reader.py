@@ -1,6 +1,6 @@
 """Parses libxc, libxl and xl streams without I/O: feed it bytes, and it yields events.
 
-    reader = Reader()
+    reader = StreamReader()
     for chunk in chunks:
         for event in reader.feed(chunk): ...
     reader.finish()
@@ -101,7 +101,7 @@ Content: TypeAlias = XlHeader | LibxlHeader | ImageHeader | DomainHeader | Recor
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class StreamEvent:
     """One header or record of the stream, and where it begins. Its bytes stay valid as long as the event is kept."""
 
     position: Position
@@ -121,14 +121,14 @@ class BrokenStreamError(StreamError):
 Grammar: TypeAlias = "Generator[int, bytearray, None]"
 
 
-class Reader:
+class StreamReader:
     def __init__(self) -> None:
         self.ended = False  # the outermost END has been read
         self.trailing = 0  # bytes that came behind that END
         self._consumed = 0  # bytes given to the grammar
         self._records = {Layer.LIBXL: 0, Layer.LIBXC: 0}
         self._epoch = 1
-        self._events: list[Event] = []
+        self._events: list[StreamEvent] = []
         self._error: BrokenStreamError | None = None
         self._held = bytearray()
         self._mark(None, "its first bytes")
@@ -149,7 +149,7 @@ class Reader:
     def between_records(self) -> bool:
         return self.offset == self._position.offset
 
-    def feed(self, data: BytesLike) -> Iterator[Event]:
+    def feed(self, data: BytesLike) -> Iterator[StreamEvent]:
         """Parse the next bytes of the stream, and yield each header and record that they complete.
 
         Run the iterator to its end before the next call. Raises BrokenStreamError where the stream cannot be read any
@@ -313,7 +313,7 @@ class Reader:
         self._mark(layer, name, self._records[layer] + 1, back)
 
     def _emit(self, content: Content) -> None:
-        self._events.append(Event(self._position, content))
+        self._events.append(StreamEvent(self._position, content))
 
     def _broken(self, what: str) -> BrokenStreamError:
         return BrokenStreamError(self._position, what)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.stream.bodies import iter_words
 from checkpointd.stream.libxl import LibxlHeader, LibxlType, XlHeader
-from checkpointd.stream.reader import BrokenStreamError, Event, Position, Reader, Record
+from checkpointd.stream.reader import BrokenStreamError, Position, Record, StreamEvent, StreamReader
 from checkpointd.stream.records import (
     OPTIONAL,
     PFN_MASK,
@@ -80,7 +80,7 @@ class Report:
 
 def verify(chunks: Iterable[BytesLike]) -> Report:
     """Read a whole stream, and report all that is wrong with it. A broken stream raises no error: it is a finding."""
-    reader, verifier = Reader(), Verifier()
+    reader, verifier = StreamReader(), Verifier()
     try:
         for chunk in chunks:
             for event in reader.feed(chunk):
@@ -100,7 +100,7 @@ class Verifier:
         self._libxc = _LibxcOrder(self)
         self._libxl: _LibxlOrder | None = None
 
-    def event(self, event: Event) -> None:
+    def event(self, event: StreamEvent) -> None:
         position, content = event.position, event.content
         if isinstance(content, Record):
             self.report.records += 1
@@ -137,7 +137,7 @@ class Verifier:
         self._broken = True
         self.found(ERROR, error.position, error.what)
 
-    def finish(self, reader: Reader) -> Report:
+    def finish(self, reader: StreamReader) -> Report:
         """Check how the stream ends, and return the complete report."""
         report = self.report
         report.nbytes = reader.offset + reader.trailing
@@ -150,7 +150,7 @@ class Verifier:
             self._stopped(reader)
         return report
 
-    def _stopped(self, reader: Reader) -> None:
+    def _stopped(self, reader: StreamReader) -> None:
         """Report a stream that stops behind a record and has no END, unless it stops between two epochs."""
         position, order = reader.position, self._libxl or self._libxc
         if order.between_epochs:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from checkpointd.native.write_log import FRAME_BYTES, Synced
 from checkpointd.primary.disk import scrub
-from checkpointd.primary.disk.rate_limit import CopyRate
-from checkpointd.primary.disk.resync import RegionCopy
+from checkpointd.primary.disk.rate_limit import ResyncRateLimit
+from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.primary.disk.tracking import ChangeTracking
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.wire.frames import ALIKE_ENTRY, Kind
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from checkpointd.hypervisor.base import Disks
     from checkpointd.native import DigestKey
-    from checkpointd.primary.disk.checksums import Comparison
+    from checkpointd.primary.disk.checksums import RegionComparer
     from checkpointd.wire.messages import SyncedDisks
 
 # Epochs that are remembered until the standby has them on stable storage. With more of them every second one is
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 UNSYNCED = 1024
 
 
-class DiskTaker:
+class DiskCapture:
     """Takes the writes of one guest from their recorder, part by part, for one engine. Only the epoch loop's thread may
     use it.
 
@@ -41,15 +41,15 @@ class DiskTaker:
         self,
         disks: Disks,
         arenas: int,
-        comparison: Comparison,
+        comparison: RegionComparer,
         run: Callable[[Callable[[], None]], None],
         copy_rate: int | None = None,
     ) -> None:
-        """`run`: see ChangeTracking. `copy_rate`: see CopyRate."""
+        """`run`: see ChangeTracking. `copy_rate`: see ResyncRateLimit."""
         self._tracking = ChangeTracking(disks.trackers, run)
-        self._copy = RegionCopy(disks, comparison, self._tracking.dirty)
+        self._copy = DiskResync(disks, comparison, self._tracking.dirty)
         self._recorder = disks.recorder
-        self._rate = CopyRate(copy_rate)
+        self._rate = ResyncRateLimit(copy_rate)
         self._session = b""  # the identifier that the standby has given to this session; b"": there is none
         self._consistent = False  # the standby's volumes were a complete epoch when the session began
         # The standby has, or will have, all that was written up to this epoch, except what a copy under way has not
@@ -60,7 +60,7 @@ class DiskTaker:
         # The frames of the part in each arena, and the mark that frees their records.
         self._parts: list[tuple[list[Frame], int]] = [([], 0)] * arenas
         self._changed = False  # a disk has changed since the last epoch in `_unsynced`
-        self._has: scrub.Synced | None = None  # what this standby has on stable storage; None: not known
+        self._has: scrub.DurableEpoch | None = None  # what this standby has on stable storage; None: not known
         self._scrub = scrub.Scrub(self._recorder, comparison)
         # Whole epochs that have changed a disk, with the recorder's number of each, until the standby has synced them.
         self._unsynced: list[tuple[int, int]] = []
@@ -86,7 +86,7 @@ class DiskTaker:
         self._tracking.begin(self._session.hex(), there.baselines if there else {})
         if noted and there and _descends(there, noted, self._recorder.disks):
             self._since = noted.closed
-            self._has = scrub.Synced(noted.epoch, noted.closed)
+            self._has = scrub.DurableEpoch(noted.epoch, noted.closed)
         self._resume(there.resume if there else None)
 
     def _resume(self, point: ResumePoint | None) -> None:
@@ -114,7 +114,7 @@ class DiskTaker:
         self._rate.begin(self.to_copy, time.monotonic_ns())
 
     def pace(self, *, hurry: bool) -> None:
-        """Let the copy go on as far as it may by now. `hurry`: see CopyRate.rest_at()."""
+        """Let the copy go on as far as it may by now. `hurry`: see ResyncRateLimit.rest_at()."""
         self._copy.rest_at(self._rate.rest_at(self.to_copy, time.monotonic_ns(), hurry=hurry))
 
     def take(self, arena: int, key: DigestKey, closed: int | None = None, epoch: int | None = None) -> int:
@@ -143,7 +143,7 @@ class DiskTaker:
         if epoch is not None:
             self._tracking.closed(epoch, time.monotonic(), changed=self._changed)
             if self._consistent and self._has is None:  # if nothing differs, the standby reports no synced epoch
-                self._has = scrub.Synced(0, closed)
+                self._has = scrub.DurableEpoch(0, closed)
         if epoch is not None and self._changed:
             if len(self._unsynced) == UNSYNCED:
                 del self._unsynced[1::2]
@@ -182,7 +182,7 @@ class DiskTaker:
         if done and self._session:
             self._unsynced = self._unsynced[len(done) :]
             self._recorder.synced = Synced(self._session, *done[-1])
-            self._has = scrub.Synced(*done[-1])
+            self._has = scrub.DurableEpoch(*done[-1])
 
     def scrub(self, now: float) -> tuple[list[scrub.Region], int]:
         """Go on comparing the disks with the standby's, while whole epochs are taken. Return the regions that differ,

@@ -30,7 +30,7 @@ ASK_AGAIN: Final = 20.0
 CLOSE_TIMEOUT: Final = 1.0  # s; a read of a disk that works ends sooner
 
 
-class Found(NamedTuple):
+class RegionChecksums(NamedTuple):
     """One region, as both sides have it."""
 
     region: int
@@ -40,7 +40,7 @@ class Found(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Read:
+class LocalChecksums:
     """Regions were read here. The epoch loop gives this to Comparison.read()."""
 
     number: int
@@ -50,21 +50,21 @@ class Read:
 @dataclass(frozen=True, slots=True)
 class _Question:
     asked: RegionsWanted
-    then: Callable[[list[Found]], None]
+    then: Callable[[list[RegionChecksums]], None]
     since: float  # when it was sent; time.monotonic()
 
 
-class Reads(Protocol):
+class DiskExecutor(Protocol):
     """Has the guest's disks read on another thread. Reader does, and tests have one of their own."""
 
-    def do(self, call: Callable[[], Read | None]) -> None: ...
+    def do(self, call: Callable[[], LocalChecksums | None]) -> None: ...
     def close(self) -> None: ...
 
 
-class Comparison:
+class RegionComparer:
     """Asks the standby for digests, and has the same regions read here. Only the epoch loop's thread may use it."""
 
-    def __init__(self, disks: Disks, ask: Callable[[RegionsWanted], object], reader: Reads) -> None:
+    def __init__(self, disks: Disks, ask: Callable[[RegionsWanted], object], reader: DiskExecutor) -> None:
         """`ask` sends a question to the standby. Give what `reader` posts to read()."""
         self._disks = disks
         self._ask = ask
@@ -73,7 +73,7 @@ class Comparison:
         self._questions: dict[int, _Question] = {}
         self._answers: dict[int, Regions] = {}  # to questions whose regions are being read here
 
-    def begin(self, disk: int, first: int, count: int, then: Callable[[list[Found]], None]) -> None:
+    def begin(self, disk: int, first: int, count: int, then: Callable[[list[RegionChecksums]], None]) -> None:
         """Compare so many regions of a disk, REGIONS_MAX at most, and call `then` with what was found."""
         self._number += 1
         asked = RegionsWanted(self._number, disk, first, count)
@@ -95,19 +95,21 @@ class Comparison:
             return
         self._answers[answer.number] = answer
 
-        def read() -> Read:
-            return Read(asked.number, [_digest(disks, asked.disk, asked.first + n, key) for n in range(asked.count)])
+        def read() -> LocalChecksums:
+            return LocalChecksums(
+                asked.number, [_digest(disks, asked.disk, asked.first + n, key) for n in range(asked.count)]
+            )
 
         self._reader.do(read)
 
-    def read(self, read: Read) -> None:
+    def read(self, read: LocalChecksums) -> None:
         """Take what was read here, and tell whoever has asked for the comparison."""
         question, answer = self._questions.pop(read.number, None), self._answers.pop(read.number, None)
         if question is None or answer is None:
             return
         theirs = [answer.digests[at : at + DIGEST_SIZE] for at in range(0, len(answer.digests), DIGEST_SIZE)]
         first = question.asked.first
-        question.then([Found(first + n, ours, theirs[n], answer.epoch) for n, ours in enumerate(read.ours)])
+        question.then([RegionChecksums(first + n, ours, theirs[n], answer.epoch) for n, ours in enumerate(read.ours)])
 
     def tick(self) -> None:
         """Repeat questions that the standby does not answer. The number is a new one, because the standby compares
@@ -133,19 +135,19 @@ def _digest(disks: Disks, disk: int, region: int, key: DigestKey) -> bytes:
         return b""
 
 
-class Reader:
+class DiskThread:
     """The thread that reads the guest's disks for a Comparison, and writes their change logs. It may hang with a disk,
     so it is never joined.
     """
 
-    def __init__(self, post: Callable[[Read | BaseException], None]) -> None:
+    def __init__(self, post: Callable[[LocalChecksums | BaseException], None]) -> None:
         """`post` gets each result, on the thread, and an error that must end the daemon."""
         self._post = post
-        self._calls: queue.SimpleQueue[Callable[[], Read | None] | None] = queue.SimpleQueue()
+        self._calls: queue.SimpleQueue[Callable[[], LocalChecksums | None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="disk-reader", daemon=True)
         self._thread.start()
 
-    def do(self, call: Callable[[], Read | None]) -> None:
+    def do(self, call: Callable[[], LocalChecksums | None]) -> None:
         self._calls.put(call)
 
     def close(self) -> None:

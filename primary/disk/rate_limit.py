@@ -12,7 +12,7 @@ STEP_NS: Final = 200_000_000
 CATCH_UP_NS: Final = 2_000_000_000
 
 
-class CopyRate:
+class ResyncRateLimit:
     """Says how far a copy may have come at any moment."""
 
     def __init__(self, per_s: int | None) -> None:

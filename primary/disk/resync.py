@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from checkpointd.hypervisor.base import Disks
-    from checkpointd.primary.disk.checksums import Comparison, Found
+    from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
     from checkpointd.wire.resync_state import Span
 
 log = logging.getLogger(__name__)
@@ -40,10 +40,10 @@ _SETTLED, _DOUBTFUL, _ASKED, _DIFFERS = range(4)
 _ANEW: Final = bytes.maketrans(bytes([_ASKED, _DIFFERS]), bytes([_DOUBTFUL, _DOUBTFUL]))
 
 
-class RegionCopy:
+class DiskResync:
     """The copy of one guest's disks. Only the epoch loop's thread may use it."""
 
-    def __init__(self, disks: Disks, comparison: Comparison, dirty: Callable[[int], bytes | None]) -> None:
+    def __init__(self, disks: Disks, comparison: RegionComparer, dirty: Callable[[int], bytes | None]) -> None:
         """`dirty`: see ChangeTracking.dirty()."""
         self._disks = disks
         self._dirty = dirty
@@ -168,7 +168,7 @@ class RegionCopy:
     def _compare(self, disk: int, first: int, count: int) -> None:
         self._comparison.begin(disk, first, count, lambda found: self._compared(disk, found))
 
-    def _compared(self, disk: int, found: list[Found]) -> None:
+    def _compared(self, disk: int, found: list[RegionChecksums]) -> None:
         regions = self._regions[disk]
         alike = [(disk, each.region, each.ours) for each in found if each.ours == each.theirs]
         self.alike += alike

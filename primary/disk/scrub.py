@@ -17,7 +17,7 @@ from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 
 if TYPE_CHECKING:
     from checkpointd.native.write_log import WriteLog
-    from checkpointd.primary.disk.checksums import Comparison, Found
+    from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
 
 EVERY: Final = 1.0  # s; from one comparison to the next
 TOGETHER: Final = 8  # regions in each: a disk of 100 GiB takes 3.6 hours, and 1% of what a slow disk reads
@@ -30,14 +30,14 @@ class Region(NamedTuple):
     number: int
 
 
-class Synced(NamedTuple):
+class DurableEpoch(NamedTuple):
     """The standby has all on stable storage that was written up to an epoch."""
 
     epoch: int  # by the engine's count
     closed: int  # the same epoch by the recorder's count
 
 
-class Suspicion(NamedTuple):
+class Mismatch(NamedTuple):
     """A region has differed."""
 
     look: float  # when to look again
@@ -47,13 +47,13 @@ class Suspicion(NamedTuple):
 class Scrub:
     """Compares all regions of one guest's disks in turn. Only the epoch loop's thread may use it."""
 
-    def __init__(self, recorder: WriteLog, comparison: Comparison) -> None:
+    def __init__(self, recorder: WriteLog, comparison: RegionComparer) -> None:
         self._recorder = recorder
         self._comparison = comparison
         self._next = Region(0, 0)  # the next one in turn
         self._begin_at = 0.0  # when to begin the next comparison
         self._under_way = False
-        self._suspects: dict[Region, Suspicion] = {}
+        self._suspects: dict[Region, Mismatch] = {}
         self._differing: list[Region] = []  # found since the last look()
         # Regions that were sent again, with the recorder's epoch as of which they were alike after that; 0: never.
         self._sent_again: dict[Region, int] = {}
@@ -67,7 +67,7 @@ class Scrub:
         self._under_way = False
         self._differing.clear()
 
-    def look(self, synced: Synced, now: float) -> list[Region]:
+    def look(self, synced: DurableEpoch, now: float) -> list[Region]:
         """Compare some regions if it is time. Return those that have to be sent again, because they differ."""
         self._comparison.tick()
         if not self._under_way and now >= self._begin_at:
@@ -76,7 +76,7 @@ class Scrub:
         found, self._differing = self._differing, []
         return found
 
-    def _begin(self, synced: Synced, now: float) -> None:
+    def _begin(self, synced: DurableEpoch, now: float) -> None:
         """Compare regions that have differed, or the next ones in turn."""
         disk, first = next((region for region, known in self._suspects.items() if known.look <= now), self._next)
         size, count = self._recorder.regions(disk), 1
@@ -91,7 +91,7 @@ class Scrub:
         self._under_way = True
         self._comparison.begin(disk, first, count, lambda found: self._compared(disk, found, synced, now))
 
-    def _compared(self, disk: int, found: list[Found], synced: Synced, now: float) -> None:
+    def _compared(self, disk: int, found: list[RegionChecksums], synced: DurableEpoch, now: float) -> None:
         self._under_way = False
         # Both sides have read by now, so a write that either may have seen is known.
         written = {*self._recorder.written_after(disk, synced.closed, found[0].region, len(found))}
@@ -111,13 +111,13 @@ class Scrub:
                 if suspicion and not self._recorder.written_after(disk, suspicion.closed, each.region, 1):
                     differing.append(region)
                 else:
-                    self._suspects[region] = Suspicion(now + LOOK_AGAIN, synced.closed)
+                    self._suspects[region] = Mismatch(now + LOOK_AGAIN, synced.closed)
             elif region in self._sent_again:
                 self._sent_again[region] = synced.closed
         if differing:  # all that are suspected go with them, because the guest's users wait each time
             self._send_again([*differing, *self._suspects], synced, now)
 
-    def _send_again(self, regions: list[Region], synced: Synced, now: float) -> None:
+    def _send_again(self, regions: list[Region], synced: DurableEpoch, now: float) -> None:
         self._differing += regions
         self.differences += len(regions)
         self._suspects.clear()
@@ -126,7 +126,7 @@ class Scrub:
             if alike is not None and not (alike and self._recorder.written_after(region.disk, alike, region.number, 1)):
                 self.damaged.add(region)  # looked at again when its turn comes
             else:
-                self._suspects[region] = Suspicion(now + LOOK_AGAIN, synced.closed)
+                self._suspects[region] = Mismatch(now + LOOK_AGAIN, synced.closed)
             self._sent_again[region] = 0
 
     def status(self) -> dict[str, int]:

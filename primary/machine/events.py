@@ -11,43 +11,43 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import EndReason
-    from checkpointd.primary.machine.peer_fencing import Standoff
-    from checkpointd.primary.machine.scheduler import Early
+    from checkpointd.primary.machine.peer_fencing import FenceSchedule
+    from checkpointd.primary.machine.scheduler import Trigger
 
 # ---------------------------------------------------------------- events
 
 
-class Event:
+class PrimaryEvent:
     """Something that has happened. The driver reports it to the state machine, which decides what to do."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Tick(Event):
+class Tick(PrimaryEvent):
     """Time has passed and nothing else has happened."""
 
-    heard_ns: int = 0  # when the standby was last heard; 0: never
+    last_contact_ns: int = 0  # when the standby was last heard; 0: never
     sent: int = 0  # bytes that the standby has confirmed since the engine began
     waiting_ns: int = 0  # for how long the oldest packet that is held has waited; 0: none is held
-    standoff: Standoff | None = None  # None: the standby's host is not to be switched off
+    standoff: FenceSchedule | None = None  # None: the standby's host is not to be switched off
 
 
 @dataclass(frozen=True, slots=True)
-class Welcomed(Event):
+class HelloAcked(PrimaryEvent):
     """The standby has accepted the session, in answer to a hello."""
 
     # The standby's process is still the one that answered last, its memory intact. Another process is the standby after
     # a restart, and proves that the earlier one has exited: the standby's key lies in its state directory, which a lock
     # gives to one process at a time.
-    same_standby: bool
+    same_process: bool
     has_image: bool  # the standby has pages of this guest, so that it is worth asking for their digests
     has_replica: bool = True  # the standby has an epoch from which it could run the guest
     last_epoch: int = 0  # the highest epoch number that the standby has seen; the engine goes on above it
 
 
 @dataclass(frozen=True, slots=True)
-class Refused(Event):
+class Refused(PrimaryEvent):
     """The standby has refused the session."""
 
     code: str
@@ -56,13 +56,13 @@ class Refused(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class KnownPages(Event):
+class DigestsReceived(PrimaryEvent):
     """The standby has said which pages it has, or has not answered in time: copying may begin."""
 
 
 @dataclass(frozen=True, slots=True)
-class Staged(Event):
-    """A part lies in its arena: the answer to DiskRound, LiveRound or Pause."""
+class Staged(PrimaryEvent):
+    """A part lies in its arena: the answer to CaptureDisks, Precopy or Pause."""
 
     arena: int
     pages: int  # entries of all kinds
@@ -75,7 +75,7 @@ class Staged(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Overflow(Event):
+class ArenaOverflow(PrimaryEvent):
     """A pause found more dirty pages than fit the arena. Nothing is staged, the guest runs, and every dirty bit is
     pending.
     """
@@ -84,7 +84,7 @@ class Overflow(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class StageFailed(Event):
+class StageFailed(PrimaryEvent):
     """A round or a pause failed in a call of the hypervisor. Nothing is staged, the guest runs, and every dirty bit is
     pending.
     """
@@ -98,15 +98,15 @@ class StageFailed(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class WritesLost(Event):
+class WriteLogOverflow(PrimaryEvent):
     """The guest has written to its disks faster than the standby took it. Only the regions that it wrote to are known:
-    they have to be copied. The answer to DiskRound, LiveRound or Pause: nothing is staged, and every dirty bit is
+    they have to be copied. The answer to CaptureDisks, Precopy or Pause: nothing is staged, and every dirty bit is
     pending.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class DisksDiffer(Event):
+class DisksDiffer(PrimaryEvent):
     """The standby's disks are not what they have to be. The next copy of the disks sends it what differs."""
 
     text: str
@@ -114,19 +114,19 @@ class DisksDiffer(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class CameToRest(Event):
+class LateSuspend(PrimaryEvent):
     """The guest has stopped late, after its pause had given up waiting for that, and runs again."""
 
 
 @dataclass(frozen=True, slots=True)
-class EpochWanted(Event):
+class CheckpointRequested(PrimaryEvent):
     """An epoch is wanted before the interval is over."""
 
-    why: Early
+    why: Trigger
 
 
 @dataclass(frozen=True, slots=True)
-class Shipped(Event):
+class Sent(PrimaryEvent):
     """The standby has confirmed the arrival of every frame that was sent of the part."""
 
     epoch: int
@@ -134,7 +134,7 @@ class Shipped(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ShipFailed(Event):
+class SendFailed(PrimaryEvent):
     """The part was not sent to its end, because the bulk connection broke or stood still."""
 
     epoch: int
@@ -143,7 +143,7 @@ class ShipFailed(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Acked(Event):
+class Acked(PrimaryEvent):
     """The standby has acked a part: it has all of it."""
 
     epoch: int
@@ -151,7 +151,7 @@ class Acked(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Lacking(Event):
+class FramesMissing(PrimaryEvent):
     """The standby says which frames of a part it lacks."""
 
     epoch: int
@@ -160,7 +160,7 @@ class Lacking(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class PutOff(Event):
+class Deferred(PrimaryEvent):
     """The standby has no memory for a part now. It will take the part after those of other guests."""
 
     epoch: int
@@ -168,69 +168,69 @@ class PutOff(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaRejected(Event):
+class ReplicaRejected(PrimaryEvent):
     """The standby's audit found a difference. It has retired its replica and wants a full copy."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaGivenUp(Event):
+class ReplicaDropped(PrimaryEvent):
     """The standby has dropped its replica, because there was no room for a large copy beside it. It has no replica
     until that copy is whole.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class Retired(Event):
-    """The standby has dropped its replica and will never activate it: the answer to SayRetire or SayEnd."""
+class Invalidated(PrimaryEvent):
+    """The standby has dropped its replica and will never activate it: the answer to SendInvalidate or SendEnd."""
 
 
 @dataclass(frozen=True, slots=True)
-class RetireWanted(Event):
+class PeerShutdownRequested(PrimaryEvent):
     """The standby was told to end, and asks whether it may drop its replica."""
 
 
 @dataclass(frozen=True, slots=True)
-class StandbyOff(Event):
-    """The standby's host is off: an operator has seen it, or a command has switched it off (FenceStandby)."""
+class PeerFenced(PrimaryEvent):
+    """The standby's host is off: an operator has seen it, or a command has switched it off (FenceSecondary)."""
 
     later_term: int  # for the next engine: above any term that the standby can have taken
-    heard_ns: int = 0  # when the standby was last heard; 0: never
+    last_contact_ns: int = 0  # when the standby was last heard; 0: never
     proof: str = "as its operator has confirmed"  # for people
 
 
 @dataclass(frozen=True, slots=True)
-class StandbyStays(Event):
-    """The standby's host was not switched off: the answer to FenceStandby."""
+class FenceFailed(PrimaryEvent):
+    """The standby's host was not switched off: the answer to FenceSecondary."""
 
     why: str  # for people; "": the standby was heard again, and nothing was done
 
 
 @dataclass(frozen=True, slots=True)
-class StandbyGone(Event):
-    """Tells whether the standby's process has exited: the answer to ProveStandbyGone."""
+class PeerExitChecked(PrimaryEvent):
+    """Tells whether the standby's process has exited: the answer to CheckPeerExit."""
 
     proved: bool  # the standby's process has exited, and cannot run the guest
     detail: str
 
 
 @dataclass(frozen=True, slots=True)
-class GuestEnded(Event):
+class GuestEnded(PrimaryEvent):
     """The guest has ended. The driver repeats this at each turn of its loop."""
 
     reason: EndReason
 
 
 @dataclass(frozen=True, slots=True)
-class Unprotectable(Event):
+class Unprotectable(PrimaryEvent):
     """The guest lives and can be protected no longer, for example because a device was attached to it."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
-class StopAsked(Event):
+class StopRequested(PrimaryEvent):
     """An operator ends protection: SIGTERM or SIGINT."""
 
 
@@ -244,7 +244,7 @@ class Instruction:
 
 
 @dataclass(frozen=True, slots=True)
-class SayHello(Instruction):
+class SendHello(Instruction):
     """Say hello in the present session; answered by Welcomed or Refused."""
 
     resume: bool  # the standby has accepted this session before
@@ -256,20 +256,20 @@ class NewSession(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class BeginAnew(Instruction):
+class StartFullSync(Instruction):
     """Make every page pending, for a full copy, because no earlier dirty log is trusted. Always follows Abandon."""
 
     bare: bool = False  # the standby has no page at all, so it need not be told which pages the guest lacks
 
 
 @dataclass(frozen=True, slots=True)
-class FetchKnown(Instruction):
-    """Ask the standby for the digests of the pages that it has; answered by KnownPages."""
+class FetchDigests(Instruction):
+    """Ask the standby for the digests of the pages that it has; answered by DigestsReceived."""
 
 
 @dataclass(frozen=True, slots=True)
-class DiskRound(Instruction):
-    """Make a part of what the guest has written to its disks; answered by Staged, WritesLost or StageFailed."""
+class CaptureDisks(Instruction):
+    """Make a part of what the guest has written to its disks; answered by Staged, WriteLogOverflow or StageFailed."""
 
     arena: int
     epoch: int
@@ -281,9 +281,9 @@ class DiskRound(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class LiveRound(Instruction):
+class Precopy(Instruction):
     """Copy dirty pages into the arena while the guest runs, with what it has written to its disks; answered by Staged,
-    WritesLost or StageFailed.
+    WriteLogOverflow or StageFailed.
     """
 
     arena: int
@@ -292,8 +292,8 @@ class LiveRound(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class Pause(Instruction):
-    """Stop the guest and take an epoch; answered by Staged, Overflow, WritesLost or StageFailed."""
+class Checkpoint(Instruction):
+    """Stop the guest and take an epoch; answered by Staged, Overflow, WriteLogOverflow or StageFailed."""
 
     arena: int
     epoch: int
@@ -303,8 +303,8 @@ class Pause(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class Ship(Instruction):
-    """Send a part; answered by Shipped or ShipFailed."""
+class SendPart(Instruction):
+    """Send a part; answered by Shipped or SendFailed."""
 
     arena: int
     epoch: int
@@ -314,7 +314,7 @@ class Ship(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class BreakOff(Instruction):
+class AbortSend(Instruction):
     """Send no more frames of a part that is being shipped, except its end. Shipped still follows."""
 
     epoch: int
@@ -322,15 +322,15 @@ class BreakOff(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class AskMissing(Instruction):
-    """Ask the standby which frames of a part it lacks; answered by Acked, Lacking or PutOff."""
+class QueryMissing(Instruction):
+    """Ask the standby which frames of a part it lacks; answered by Acked, Lacking or Deferred."""
 
     epoch: int
     part: int
 
 
 @dataclass(frozen=True, slots=True)
-class KeepDirt(Instruction):
+class RetainDirty(Instruction):
     """Free the arena from which a live part was sent, because the standby has the part. Remember the part's pages until
     the whole epoch is acked: if the epoch is given up, they have to be sent again. (Its writes to disks have not: after
     that a new session copies the disks.)
@@ -340,7 +340,7 @@ class KeepDirt(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class Settle(Instruction):
+class ClearDirty(Instruction):
     """Free the arena of an epoch's last part, and drop the dirty bits of all its parts, because the epoch is acked."""
 
     arena: int
@@ -348,26 +348,26 @@ class Settle(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class Abandon(Instruction):
+class DiscardInFlight(Instruction):
     """Stop shipping, drop all parts in flight, and make all their pages pending again."""
 
 
 @dataclass(frozen=True, slots=True)
-class Release(Instruction):
+class ReleaseOutput(Instruction):
     """Let the guest's output out, up to the end of one epoch."""
 
     closed: int  # number that the output buffer gave the epoch when a pause ended it
 
 
 @dataclass(frozen=True, slots=True)
-class OpenOutput(Instruction):
+class UnplugOutput(Instruction):
     """Let all output of the guest out, now and from now on."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
-class SayRetire(Instruction):
+class SendInvalidate(Instruction):
     """Tell the standby to drop its replica; answered by Retired."""
 
     reason: str
@@ -375,7 +375,7 @@ class SayRetire(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class SayEnd(Instruction):
+class SendEnd(Instruction):
     """Tell the standby that the guest has ended, so that it drops its replica; answered by Retired."""
 
     reason: EndReason
@@ -383,13 +383,13 @@ class SayEnd(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class ProveStandbyGone(Instruction):
-    """Check whether the standby's process has exited; answered by StandbyGone."""
+class CheckPeerExit(Instruction):
+    """Check whether the standby's process has exited; answered by PeerExitChecked."""
 
 
 @dataclass(frozen=True, slots=True)
-class FenceStandby(Instruction):
-    """Have the standby's host switched off; answered by StandbyOff or StandbyStays."""
+class FenceSecondary(Instruction):
+    """Have the standby's host switched off; answered by PeerFenced or FenceFailed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,10 +405,12 @@ class Alarm(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class Finish(Instruction):
+class Exit(Instruction):
     """End the engine."""
 
     exit_code: int
     text: str
-    unanswered: SayRetire | SayEnd | None = None  # a last word without an answer; the guest's guard goes on saying it
+    unanswered: SendInvalidate | SendEnd | None = (
+        None  # a last word without an answer; the guest's guard goes on saying it
+    )
     later_term: int | None = None  # another engine is to protect the guest anew, in this term

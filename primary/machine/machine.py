@@ -33,17 +33,17 @@ from typing import TYPE_CHECKING
 from checkpointd.ha.arbiter import Reason
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.inflight import Flight, Flights
-from checkpointd.primary.machine.next_epoch import NextEpoch, Phase
-from checkpointd.primary.machine.output_delay import HoldLimit, RemoteDisk
-from checkpointd.primary.machine.peer_fencing import StandbyLoss
-from checkpointd.primary.machine.scheduler import Early
-from checkpointd.primary.machine.states import COPYING, HeldOutput, State, contradiction
+from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
+from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
+from checkpointd.primary.machine.output_delay import NetworkDiskDetector, OutputDelayLimit
+from checkpointd.primary.machine.peer_fencing import PeerFenceTimer
+from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.machine.states import REPLICATING, OutputCommit, PrimaryState, contradiction
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError, SplitBrainError, UnfitError
 
 if TYPE_CHECKING:
-    from checkpointd.primary.machine.policy import Policy
+    from checkpointd.primary.machine.policy import PrimaryPolicy
 
 
 # -------------------------------------------------------------------- peer_exit
@@ -55,39 +55,45 @@ class StandbyProof:
     nothing without --standby-loss run.
     """
 
-    def __init__(self, machine: Protection) -> None:
+    def __init__(self, machine: PrimaryMachine) -> None:
         self._machine = machine
         self._looked_ns = machine.now  # when the process was last looked for
 
     def lost(self) -> None:
         """Look for the standby's process now, because the standby has just fallen silent."""
-        if self._machine.policy.run_without_standby:
+        if self._machine.policy.continue_on_peer_loss:
             self._look()
 
     def tick(self) -> None:
         """Look for the process of a standby that is silent, again and again."""
         machine = self._machine
         if (
-            machine.policy.run_without_standby
-            and (machine.state is State.HOLDING or (machine.state is State.CONNECTING and machine.output.shut))
-            and machine.now - self._looked_ns > machine.policy.look_every_ns
+            machine.policy.continue_on_peer_loss
+            and (
+                machine.state is PrimaryState.HOLDING
+                or (machine.state is PrimaryState.CONNECTING and machine.output.shut)
+            )
+            and machine.now - self._looked_ns > machine.policy.exit_check_interval_ns
         ):
             self._look()
 
-    def looked(self, event: e.StandbyGone) -> None:
+    def looked(self, event: e.PeerExitChecked) -> None:
         """Take the answer: let the guest run on if the standby is gone."""
         machine = self._machine
-        if machine.state not in (State.HOLDING, State.CONNECTING) or not machine.policy.run_without_standby:
+        if (
+            machine.state not in (PrimaryState.HOLDING, PrimaryState.CONNECTING)
+            or not machine.policy.continue_on_peer_loss
+        ):
             return
         if event.proved:
-            machine.enter(State.UNPROTECTED, "the secondary is gone")
+            machine.enter(PrimaryState.UNPROTECTED, "the secondary is gone")
             machine.open(f"--standby-loss run, and {event.detail}")
         else:
             machine.tell(event, f"output stays shut: the secondary may still live ({event.detail})")
 
     def _look(self) -> None:
         self._looked_ns = self._machine.now
-        self._machine.do(e.ProveStandbyGone())
+        self._machine.do(e.CheckPeerExit())
 
 
 # -------------------------------------------------------------------- shutdown
@@ -103,7 +109,7 @@ LAST_WRITES_NS = 30_000_000_000
 class Retirement:
     """The engine's last word to the standby, and how the engine ends once that is answered or time is up."""
 
-    word: e.SayRetire | e.SayEnd
+    word: e.SendInvalidate | e.SendEnd
     code: int  # the engine's exit code if the standby answers
     text: str  # why the engine ends
     held: bool  # the guest's output is held
@@ -112,9 +118,9 @@ class Retirement:
 
     @property
     def guest_ended(self) -> bool:
-        return isinstance(self.word, e.SayEnd)
+        return isinstance(self.word, e.SendEnd)
 
-    def say(self, now: int) -> e.SayRetire | e.SayEnd:
+    def say(self, now: int) -> e.SendInvalidate | e.SendEnd:
         self.said_ns = now
         return self.word
 
@@ -133,7 +139,7 @@ class Ending:
     standby answers or time is up. Meanwhile the state is `retiring`.
     """
 
-    def __init__(self, machine: Protection, next_epoch: NextEpoch, term: int) -> None:
+    def __init__(self, machine: PrimaryMachine, next_epoch: NextEpoch, term: int) -> None:
         """`term`: the term in which the guest lives here."""
         self._machine = machine
         self._next = next_epoch
@@ -147,7 +153,7 @@ class Ending:
         machine = self._machine
         if machine.now >= retirement.deadline:
             self.finish(*retirement.unconfirmed(), retirement.word)
-        elif machine.now - retirement.said_ns > machine.policy.ask_every_ns:
+        elif machine.now - retirement.said_ns > machine.policy.retry_interval_ns:
             machine.do(retirement.say(machine.now))
 
     def retired(self, retirement: Retirement) -> None:
@@ -172,7 +178,7 @@ class Ending:
             disks = self._has_last_writes()
             if self._machine.policy.disks and not disks:
                 text += "; the secondary lacks what it has written last to its disks, so start it on this host"
-            self._say_last(e.SayEnd(reason, disks), str(reason), 1 if reason is EndReason.CRASH else 0, text)
+            self._say_last(e.SendEnd(reason, disks), str(reason), 1 if reason is EndReason.CRASH else 0, text)
 
     def refused(self, event: e.Refused) -> None:
         """End, because the secondary has refused the session. In a term that is no later than ours the guest here may
@@ -192,13 +198,13 @@ class Ending:
                 text += f"; the guest runs on here, unprotected{shut}"
         self.finish((SplitBrainError if event.code == Reason.SPLIT_BRAIN else RefusedError).exit_code, text)
 
-    def standby_off(self, event: e.StandbyOff) -> None:
+    def standby_off(self, event: e.PeerFenced) -> None:
         """End, because the standby's host is off. Another engine goes on with the guest, in a later term, so that no
         replica which comes back is activated. This counts only while the standby is silent, which is checked again
         here.
         """
         machine = self._machine
-        if machine.now - event.heard_ns > machine.policy.standby_timeout_ns and machine.awaits_standby:
+        if machine.now - event.last_contact_ns > machine.policy.peer_timeout_ns and machine.awaits_peer:
             machine.output.no_replica()
             self.finish(0, f"the secondary's host is off, {event.proof}", later_term=event.later_term)
 
@@ -211,8 +217,8 @@ class Ending:
         """End, and let the guest run on unprotected. `reason` is for the standby, `text` for people here."""
         if self._nobody_has_it():
             self.finish(code, text)
-        elif self._machine.state is not State.RETIRING:
-            self._say_last(e.SayRetire(reason), reason, code, text)
+        elif self._machine.state is not PrimaryState.RETIRING:
+            self._say_last(e.SendInvalidate(reason), reason, code, text)
 
     # ------------------------------------------------------------ steps
 
@@ -225,31 +231,35 @@ class Ending:
             self._writes_until = machine.now + LAST_WRITES_NS
             if machine.policy.disks:
                 self._next.guest_ended(machine.now)
-        if self._next.phase is not Phase.LAST or machine.state not in COPYING or self._has_last_writes():
+        if self._next.phase is not CapturePhase.LAST or machine.state not in REPLICATING or self._has_last_writes():
             return False
         return machine.now < self._writes_until
 
     def _has_last_writes(self) -> bool:
         """Return whether the standby has all that the guest has written to its disks before it ended."""
-        return self._next.phase is Phase.LAST and self._next.drained and not self._machine.in_flight
+        return self._next.phase is CapturePhase.LAST and self._next.drained and not self._machine.in_flight
 
     def _nobody_has_it(self) -> bool:
         """Return whether certainly no standby has a replica: it was proved gone, or there never was one."""
         machine = self._machine
-        return machine.state in (State.UNPROTECTED, State.CONNECTING) and not machine.output.replicated
+        return machine.state in (PrimaryState.UNPROTECTED, PrimaryState.CONNECTING) and not machine.output.replicated
 
-    def _say_last(self, word: e.SayRetire | e.SayEnd, reason: str, code: int, text: str) -> None:
+    def _say_last(self, word: e.SendInvalidate | e.SendEnd, reason: str, code: int, text: str) -> None:
         machine = self._machine
-        machine.enter(State.RETIRING, reason)
-        deadline = machine.now + machine.policy.retire_timeout_ns
+        machine.enter(PrimaryState.RETIRING, reason)
+        deadline = machine.now + machine.policy.invalidate_timeout_ns
         self.retirement = Retirement(word, code, text, machine.output.shut, deadline, machine.now)
         machine.do(word)
 
     def finish(
-        self, code: int, text: str, unanswered: e.SayRetire | e.SayEnd | None = None, later_term: int | None = None
+        self,
+        code: int,
+        text: str,
+        unanswered: e.SendInvalidate | e.SendEnd | None = None,
+        later_term: int | None = None,
     ) -> None:
-        self._machine.enter(State.OVER, text)
-        self._machine.do(e.Finish(code, text, unanswered, later_term))
+        self._machine.enter(PrimaryState.OVER, text)
+        self._machine.do(e.Exit(code, text, unanswered, later_term))
 
 
 # -------------------------------------------------------------------- invalidate
@@ -276,10 +286,10 @@ class Dismissal:
     stays held until it is heard, or is known to be off.
     """
 
-    def __init__(self, machine: Protection) -> None:
+    def __init__(self, machine: PrimaryMachine) -> None:
         self._machine = machine
-        self._limit = HoldLimit()
-        self._disk = RemoteDisk()
+        self._limit = OutputDelayLimit()
+        self._disk = NetworkDiskDetector()
         self.word: Word | None = None  # set while the standby is to drop this session's replica
 
     @property
@@ -293,7 +303,7 @@ class Dismissal:
         machine.open(f"{word.why}, and the replica was retired")
         if word.unobeyed:
             self._disk.opened(machine.now)
-        machine.begin_anew(word.after, word.rest_ns)
+        machine.mark_all(word.after, word.rest_ns)
 
     # ------------------------------------------------------------ why it happens
 
@@ -304,16 +314,16 @@ class Dismissal:
     def tick(self, waiting_ns: int) -> None:
         """Have the replica dropped if output has waited for too long. Repeat an order that has no answer."""
         machine = self._machine
-        if not machine.standby_up:
+        if not machine.peer_up:
             return
         if self.word is not None:
-            if machine.now - self.word.said_ns > machine.policy.ask_every_ns:
+            if machine.now - self.word.said_ns > machine.policy.retry_interval_ns:
                 self._repeat(self.word)
         elif (
-            machine.state in COPYING
+            machine.state in REPLICATING
             and machine.output.shut
             and self._limit.is_reached(
-                waiting_ns, machine.policy.hold_limit_ns, machine.pacer.interval.least_ns, machine.now
+                waiting_ns, machine.policy.max_output_delay_ns, machine.scheduler.interval.least_ns, machine.now
             )
         ):
             why = "the guest's answers had waited for longer than --hold-limit"
@@ -339,7 +349,7 @@ class Dismissal:
 
     def guest_stopped_late(self) -> None:
         """Give the guest up if that proves that its own disk is on the network."""
-        if self._disk.is_proved(self._machine.policy.hold_limit_ns, self._machine.now):
+        if self._disk.is_proved(self._machine.policy.max_output_delay_ns, self._machine.now):
             self._machine.ending.give_up(self._disk.TEXT, UnfitError.exit_code)
 
     # ------------------------------------------------------------ steps
@@ -352,33 +362,33 @@ class Dismissal:
         self._say(Word(why, self._limit.why, keep_pages=True, rest_ns=rest_ns, unobeyed=unobeyed))
 
     def _say(self, word: Word) -> None:
-        if self._machine.state not in (*COPYING, State.HOLDING):
+        if self._machine.state not in (*REPLICATING, PrimaryState.HOLDING):
             return  # retiring: it was told already; connecting: the replica is of a session that was given up
-        self._machine.enter(State.HOLDING, f"{word.why}: the secondary retires its replica first")
+        self._machine.enter(PrimaryState.HOLDING, f"{word.why}: the secondary retires its replica first")
         self.word = word
         self._repeat(word)
 
     def _repeat(self, word: Word) -> None:
         word.said_ns = self._machine.now
-        self._machine.do(e.SayRetire(word.why, word.keep_pages))
+        self._machine.do(e.SendInvalidate(word.why, word.keep_pages))
 
 
 # A standby without an epoch may be silent for so many times --standby-timeout. None of the guest's output waits for it,
 # and where answers are slow, as between hosts that have just booted, a copy that rests at each silence may never end.
-FIRST_COPY = 10
+FULL_SYNC_TIMEOUT_FACTOR = 10
 # ns between two sessions that the standby refuses because of its storage: first, and at most. Each attempt is logged.
 FIRST_RETRY_NS = 1_000_000_000
 LAST_RETRY_NS = 30_000_000_000
 
 
-class Protection:
+class PrimaryMachine:
     """Decides what the engine of one guest does next. Give each event to handle(), and carry out the instructions that
     it returns. Give it a Tick by deadline() at the latest. `state` and `reason` tell people how protection stands.
     """
 
     def __init__(
         self,
-        policy: Policy,
+        policy: PrimaryPolicy,
         first_epoch: int,
         now: int,
         *,
@@ -392,23 +402,23 @@ class Protection:
         `term`: the term in which the guest lives here.
         """
         self.policy = policy
-        self.state = State.UNPROTECTED if alone else State.CONNECTING
+        self.state = PrimaryState.UNPROTECTED if alone else PrimaryState.CONNECTING
         self.reason = alone or "waiting for the secondary"
         # The last epoch that was acked. Cleared when a full copy begins, and when the standby gives its replica up.
         self.acked_epoch: int | None = None
-        self.output = HeldOutput(shut=output_shut, replicated=replicated)
+        self.output = OutputCommit(shut=output_shut, replicated=replicated)
         # The standby has taken the session and is heard. Set by Welcomed, cleared by _lose_standby().
-        self.standby_up = False
+        self.peer_up = False
         self._dismissal = Dismissal(self)
         self._next = NextEpoch(policy, first_epoch, now)
         self.ending = Ending(self, self._next, term)
-        self.pacer = self._next.pacer
-        self._flights = Flights(policy.arenas)
+        self.scheduler = self._next.scheduler
+        self._in_flight = InFlightParts(policy.arenas)
         # Kinds of events that have raised an alarm. They may come ten times a second, so each raises the next one only
         # after an epoch was taken in a single pause, as it should be. Cleared by _staged().
-        self._told: set[type[e.Event]] = set()
+        self._told: set[type[e.PrimaryEvent]] = set()
         self._greeted_ns = now  # when the last SayHello went to a standby that was silent
-        self._loss = StandbyLoss(now)
+        self._loss = PeerFenceTimer(now)
         # When to request a new session after a refusal with the code `storage`; None: no refusal is pending.
         self._retry_ns: int | None = None
         self._retry_after_ns = FIRST_RETRY_NS  # doubles with each refusal; reset when a session begins
@@ -427,14 +437,18 @@ class Protection:
     @property
     def in_flight(self) -> int:
         """How many parts are staged and not acked."""
-        return len(self._flights)
+        return len(self._in_flight)
 
     @property
-    def awaits_standby(self) -> bool:
+    def awaits_peer(self) -> bool:
         """Whether an operator can let the guest go on, by confirming that the standby's host is off. This is so while a
         silent standby may have a replica.
         """
-        return self.output.replicated and not self.standby_up and self.state in (State.CONNECTING, State.HOLDING)
+        return (
+            self.output.replicated
+            and not self.peer_up
+            and self.state in (PrimaryState.CONNECTING, PrimaryState.HOLDING)
+        )
 
     def deadline(self) -> int | None:
         """Return when (ns, the driver's clock) the next Tick is wanted at the latest. None: any time will do."""
@@ -444,106 +458,109 @@ class Protection:
 
     # ------------------------------------------------------------ events
 
-    def handle(self, event: e.Event, now: int) -> list[e.Instruction]:
+    def handle(self, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
         """Take an event, and return the instructions that follow from it, in order. After a LiveRound or a Pause the
         next event has to be its answer.
         """
-        if self.state is State.OVER:
+        if self.state is PrimaryState.OVER:
             return []
         self.now, self._out = now, []
         self._loss.turned(now)
         self._understand(event)
-        if self.state in COPYING and (ship := self._flights.ship(now)):
-            self.do(ship)
+        if self.state in REPLICATING and (send := self._in_flight.send(now)):
+            self.do(send)
         # After an empty round the driver looks at its queue first: all rounds are empty if the standby has all pages.
-        if not (self._next.phase is Phase.LIVE and isinstance(event, e.Staged) and event.pages == 0):
+        if not (self._next.phase is CapturePhase.LIVE and isinstance(event, e.Staged) and event.pages == 0):
             self._stage()
         if wrong := contradiction(self.state, self._facts()):
             assert not failpoints.strict(), wrong
             self._distrust(wrong)
         return self._out
 
-    def _understand(self, event: e.Event) -> None:
+    def _understand(self, event: e.PrimaryEvent) -> None:
         match event:
             case e.Tick():
                 self._tick(event)
-            case e.Welcomed():
+            case e.HelloAcked():
                 self._welcomed(event)
             case e.Refused("storage", text):
                 self._wait_for_storage(text)
             case e.Refused():
                 self.ending.refused(event)
-            case e.KnownPages():
+            case e.DigestsReceived():
                 # The digests come only once, so they count during a silence, too.
-                if self._next.phase is Phase.WAITING and self.state in (State.SYNCING, State.HOLDING):
+                if self._next.phase is CapturePhase.WAITING and self.state in (
+                    PrimaryState.SYNCING,
+                    PrimaryState.HOLDING,
+                ):
                     self._next.copy()
                 self._next.stall.progressed(self.now)
             case e.Staged():
                 self._staged(event)
-            case e.Overflow():
+            case e.ArenaOverflow():
                 self._overflow(event)
             case e.StageFailed():
                 self._failed(event)
-            case e.WritesLost():
+            case e.WriteLogOverflow():
                 text = "the guest has written to its disks faster than the secondary took it: copying what it lacks"
                 self.tell(event, text)
-                self.enter(State.SYNCING, text)
+                self.enter(PrimaryState.SYNCING, text)
                 self._next.copy()
             case e.DisksDiffer(text, again):
-                if self.state is State.PROTECTED:
-                    self.enter(State.SYNCING, text)
+                if self.state is PrimaryState.PROTECTED:
+                    self.enter(PrimaryState.SYNCING, text)
                     self._next.copy()
                 if again:
                     self.do(e.Alarm(text))
-            case e.CameToRest():
-                self._next.came_to_rest(self.now)
+            case e.LateSuspend():
+                self._next.late_suspend(self.now)
                 self._dismissal.guest_stopped_late()
-            case e.EpochWanted(why):
-                self.pacer.ask(why, self.now)  # if no part can be staged now, the epoch starts as soon as one can
-                if why is Early.DISKS_FULL:
+            case e.CheckpointRequested(why):
+                self.scheduler.ask(why, self.now)  # if no part can be staged now, the epoch starts as soon as one can
+                if why is Trigger.DISKS_FULL:
                     self._next.disks_full(self.now, waits=self.acked_epoch is None and self.in_flight > 0)
-            case e.Shipped():
-                if self._flights.shipped(event.epoch, event.part, self.now):
+            case e.Sent():
+                if self._in_flight.delivered(event.epoch, event.part, self.now):
                     self._land()
-            case e.ShipFailed():
+            case e.SendFailed():
                 # Unless the part is acked, all of it is still in its arena, and the standby will say what it lacks.
-                if self._flights.shipped(event.epoch, event.part, self.now, whole=False) and not self._land():
+                if self._in_flight.delivered(event.epoch, event.part, self.now, whole=False) and not self._land():
                     text = f"shipping epoch {event.epoch} was cut short: {event.why}; will ship what is missing"
                     self.tell(event, text)
             case e.Acked():
-                if self._flights.acked(event.epoch, event.part):
+                if self._in_flight.acked(event.epoch, event.part):
                     self._land()
-            case e.Lacking():
-                if ship := self._flights.ship_again(event.epoch, event.part, event.ranges, self.now):
-                    self.do(ship)
-            case e.PutOff():
+            case e.FramesMissing():
+                if send := self._in_flight.resend(event.epoch, event.part, event.ranges, self.now):
+                    self.do(send)
+            case e.Deferred():
                 self._put_off(event)
             case e.ReplicaRejected():
                 self._rejected(event)
-            case e.ReplicaGivenUp():
-                if self.acked_epoch is not None and self.state in COPYING:
+            case e.ReplicaDropped():
+                if self.acked_epoch is not None and self.state in REPLICATING:
                     text = "the secondary had no room for a large copy beside its replica: none until that is whole"
                     self.do(e.Alarm(f"{text}; a larger --epoch-memory there avoids it"))
-                    self.enter(State.SYNCING, text)
+                    self.enter(PrimaryState.SYNCING, text)
                 self.acked_epoch = None
-            case e.Retired():
+            case e.Invalidated():
                 self._retired()
-            case e.RetireWanted():
+            case e.PeerShutdownRequested():
                 self._dismissal.standby_ends()
-            case e.StandbyOff():
+            case e.PeerFenced():
                 self.ending.standby_off(event)
-            case e.StandbyStays(why):
-                if why and self.awaits_standby:
+            case e.FenceFailed(why):
+                if why and self.awaits_peer:
                     self.reason = f"the secondary is silent, and its host could not be switched off: {why}"
                     self.tell(event, f"{self.reason}; its users get no answers, and it is tried again")
-            case e.StandbyGone():
+            case e.PeerExitChecked():
                 self._proof.looked(event)
             case e.GuestEnded(reason):
                 self.ending.guest_ended(reason)
             case e.Unprotectable(why):
-                if self.state is not State.RETIRING:
+                if self.state is not PrimaryState.RETIRING:
                     self.ending.give_up(why)
-            case e.StopAsked():
+            case e.StopRequested():
                 self.ending.retire("stopped by its operator", 0, "stopped: the guest runs unprotected")
 
     def _tick(self, event: e.Tick) -> None:
@@ -551,68 +568,70 @@ class Protection:
             self.ending.tick(self.ending.retirement)
             return
         if self._retry_ns is not None and self.now >= self._retry_ns:
-            self.begin_anew(self.reason)
-        silent = self._listen(event.heard_ns)
+            self.mark_all(self.reason)
+        silent = self._listen(event.last_contact_ns)
         self._watch_progress(event.sent)
-        if self._next.phase is not Phase.LAST:  # else END follows, which drops the replica, too
+        if self._next.phase is not CapturePhase.LAST:  # else END follows, which drops the replica, too
             self._dismissal.tick(event.waiting_ns)
-        due = self._loss.is_due(self.now, event.heard_ns, event.standoff)
-        if due and self.awaits_standby and event.waiting_ns:  # else nobody waits for the guest
-            self.do(e.FenceStandby())
+        due = self._loss.is_due(self.now, event.last_contact_ns, event.standoff)
+        if due and self.awaits_peer and event.waiting_ns:  # else nobody waits for the guest
+            self.do(e.FenceSecondary())
         if silent:
             self._proof.tick()
 
-    def _listen(self, heard_ns: int) -> bool:
+    def _listen(self, last_contact_ns: int) -> bool:
         """Note when the standby was last heard. Enter `holding` once it has been silent for too long, and say hello
         once it is heard again. Returns whether it has been silent for too long.
         """
-        silent_ns, limit_ns = self.now - heard_ns, self.policy.standby_timeout_ns
+        silent_ns, limit_ns = self.now - last_contact_ns, self.policy.peer_timeout_ns
         if silent_ns > limit_ns:
             self._next.stall.silent(self.now)
             self._dismissal.silent()
-        elif self.standby_up:
+        elif self.peer_up:
             self._next.stall.heard(self.now)
-        silent = silent_ns > limit_ns * (1 if self.acked_epoch is not None or self.output.shut else FIRST_COPY)
-        if self.standby_up and silent:
+        silent = silent_ns > limit_ns * (
+            1 if self.acked_epoch is not None or self.output.shut else FULL_SYNC_TIMEOUT_FACTOR
+        )
+        if self.peer_up and silent:
             self._lose_standby("the secondary is silent")
         elif (
-            not self.standby_up
-            and heard_ns
+            not self.peer_up
+            and last_contact_ns
             and silent_ns < limit_ns // 2
-            and self.state in (State.HOLDING, State.UNPROTECTED)
-            and self.now - self._greeted_ns > self.policy.ask_every_ns
+            and self.state in (PrimaryState.HOLDING, PrimaryState.UNPROTECTED)
+            and self.now - self._greeted_ns > self.policy.retry_interval_ns
         ):
             self._greeted_ns = self.now
-            self.do(e.SayHello(resume=True))
+            self.do(e.SendHello(resume=True))
         return silent
 
     def _watch_progress(self, sent: int) -> None:
-        head = self._flights.head
-        first_time = head is not None and head.sent and not head.shipped_ns
+        head = self._in_flight.head
+        first_time = head is not None and head.sent and not head.delivered_ns
         self._next.stall.sending(self.now, sent, first_time=first_time)
-        if self._next.phase is not Phase.WAITING and self._flights.free_arena is None:
-            self.pacer.blocked(self.now)
-        if self.state is State.PROTECTED and self._next.is_late(self.now):
-            self.enter(State.SYNCING, f"nothing since epoch {self.acked_epoch}: the next one takes long")
-        if self.standby_up and head and head.shipped:
-            if self.now - head.shipped_ns > self.policy.ack_timeout_ns:
+        if self._next.phase is not CapturePhase.WAITING and self._in_flight.free_arena is None:
+            self.scheduler.blocked(self.now)
+        if self.state is PrimaryState.PROTECTED and self._next.is_late(self.now):
+            self.enter(PrimaryState.SYNCING, f"nothing since epoch {self.acked_epoch}: the next one takes long")
+        if self.peer_up and head and head.delivered:
+            if self.now - head.delivered_ns > self.policy.ack_timeout_ns:
                 self._lose_standby(f"no ack of epoch {head.epoch} within the limit")
-            elif self.now - head.asked_ns > self.policy.ask_every_ns:
+            elif self.now - head.asked_ns > self.policy.retry_interval_ns:
                 self.do(head.ask(self.now))
         # While the standby says which pages it has, another limit counts (primary/send/sender.py).
-        copying = self._next.phase is not Phase.WAITING and self.state in COPYING
+        copying = self._next.phase is not CapturePhase.WAITING and self.state in REPLICATING
         if copying and self._next.stall.is_over(self.now):
             self.ending.give_up("no progress within --give-up-after")
 
-    def _welcomed(self, event: e.Welcomed) -> None:
-        self.standby_up = True
+    def _welcomed(self, event: e.HelloAcked) -> None:
+        self.peer_up = True
         self._next.stall.heard(self.now)
         if self.ending.retirement is not None:
             self.do(self.ending.retirement.say(self.now))  # the last word may have been lost with the connection
-        elif self.state is State.CONNECTING:
+        elif self.state is PrimaryState.CONNECTING:
             self._begin_session(event)
-        elif not event.same_standby:
-            self.begin_anew("a new secondary: copying all memory")
+        elif not event.same_process:
+            self.mark_all("a new secondary: copying all memory")
         elif self._dismissal.word is None:  # else the next tick repeats the order to drop the replica
             self._resume()
 
@@ -620,18 +639,18 @@ class Protection:
         """Let the guest run unprotected, and retry later: the standby has no replica, and its storage hangs or is too
         small.
         """
-        if self.state is State.RETIRING or self._retry_ns is not None:
+        if self.state is PrimaryState.RETIRING or self._retry_ns is not None:
             return
         if self._retry_after_ns == FIRST_RETRY_NS:
             self.do(e.Alarm(f"the guest is unprotected until the secondary's storage is usable: {text}"))
         if self.output.shut:
             self.open("the secondary has no replica")
         self.output.no_replica()
-        self.enter(State.CONNECTING, f"waiting for the secondary's storage: {text}")
+        self.enter(PrimaryState.CONNECTING, f"waiting for the secondary's storage: {text}")
         self._retry_ns = self.now + self._retry_after_ns
         self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
 
-    def _begin_session(self, event: e.Welcomed) -> None:
+    def _begin_session(self, event: e.HelloAcked) -> None:
         self._retry_after_ns = FIRST_RETRY_NS
         if not event.has_replica:
             if self.output.shut:
@@ -641,33 +660,33 @@ class Protection:
         self._next.number = max(self._next.number, event.last_epoch)
         self.acked_epoch = None
         self._abandon()
-        self.do(e.BeginAnew(bare=not event.has_image))
-        self.enter(State.SYNCING, self._dismissal.why_copying or "copying all memory")
+        self.do(e.StartFullSync(bare=not event.has_image))
+        self.enter(PrimaryState.SYNCING, self._dismissal.why_copying or "copying all memory")
         if event.has_image:
-            self.do(e.FetchKnown())
+            self.do(e.FetchDigests())
         else:
             self._next.copy()
 
     def _resume(self) -> None:
         """Go on with the parts in flight, because the standby is back with its memory intact."""
-        if self.state is State.HOLDING:
+        if self.state is PrimaryState.HOLDING:
             synced = self.acked_epoch is not None and not self._next.is_late(self.now)
-            self.enter(State.PROTECTED if synced else State.SYNCING, "the secondary is back")
-        self._flights.outlived(self.now)
-        head = self._flights.head
+            self.enter(PrimaryState.PROTECTED if synced else PrimaryState.SYNCING, "the secondary is back")
+        self._in_flight.reset_timers(self.now)
+        head = self._in_flight.head
         if head and head.sent:
             self.do(head.ask(self.now))
 
     def _staged(self, event: e.Staged) -> None:
-        epoch, part, final = self._next.number, self._next.part, self._next.phase is Phase.PAUSE
+        epoch, part, final = self._next.number, self._next.part, self._next.phase is CapturePhase.PAUSE
         self._next.staged(event, self.now)
         if final or event.pages or event.writes:
-            self._flights.take_off(Flight(event.arena, epoch, part, final, event.closed, self.now))
+            self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self.now))
         else:
             # Nothing to ship, but the arena owns the dirt of pages that the standby has already. No earlier epoch is in
             # flight that could settle this dirt, because a pause ends the use of what the standby has
             # (primary/memory/capture.py).
-            self.do(e.KeepDirt(event.arena))
+            self.do(e.RetainDirty(event.arena))
         if final:
             if part == 0:  # no live round was needed
                 self._told.clear()
@@ -681,8 +700,8 @@ class Protection:
         if event.waits:
             self._dismissal.guest_did_not_stop()
 
-    def _overflow(self, event: e.Overflow) -> None:
-        if self.state is State.PROTECTED:
+    def _overflow(self, event: e.ArenaOverflow) -> None:
+        if self.state is PrimaryState.PROTECTED:
             text = f"{event.dirty} dirty pages do not fit an arena of {self.policy.arena_pages}"
             held = ", its output held" if self.output.shut else ""
             self.tell(event, f"epoch {self.epoch}: {text}; copying while the guest runs{held}")
@@ -697,44 +716,44 @@ class Protection:
         """Finish the part on the wire, if it is acked and shipped: free its arena, and release the guest's output if
         the part ends an epoch. Returns False if it is not acked and shipped.
         """
-        head = self._flights.land()
+        head = self._in_flight.land()
         if head is None:
             return False
         self._next.stall.progressed(self.now)
         if not head.final:
-            self.do(e.KeepDirt(head.arena))
+            self.do(e.RetainDirty(head.arena))
             return True
         if head.closed is not None:
-            self.do(e.Release(head.closed))  # first, because users wait for it
-        self.do(e.Settle(head.arena, head.epoch))
+            self.do(e.ReleaseOutput(head.closed))  # first, because users wait for it
+        self.do(e.ClearDirty(head.arena, head.epoch))
         self.acked_epoch = head.epoch
         self._dismissal.acked()
-        self.pacer.interval.acked(self.now - head.staged_ns)
-        if self.state is State.SYNCING and not self._next.is_late(self.now):
-            self.enter(State.PROTECTED, "")
+        self.scheduler.interval.acked(self.now - head.staged_ns)
+        if self.state is PrimaryState.SYNCING and not self._next.is_late(self.now):
+            self.enter(PrimaryState.PROTECTED, "")
         return True
 
-    def _put_off(self, event: e.PutOff) -> None:
-        break_off = self._flights.put_off(event.epoch, event.part, self.now)
-        if break_off is None:
+    def _put_off(self, event: e.Deferred) -> None:
+        abort_part = self._in_flight.deferred(event.epoch, event.part, self.now)
+        if abort_part is None:
             return
-        self.do(break_off)
+        self.do(abort_part)
         if self.acked_epoch is not None:
             return  # a guest with a replica comes before those without, so this one waits for a moment only
         text = "the secondary's --epoch-memory is less than --arena and 3 MiB for each guest: they are copied in turns"
         self.tell(event, text)
-        if self.state is State.SYNCING:
+        if self.state is PrimaryState.SYNCING:
             self.reason = text
         self._next.stall.progressed(self.now)
 
     def _rejected(self, event: e.ReplicaRejected) -> None:
         # While connecting, the word is of a session that was given up. It may come from a new standby, and then says
         # nothing about the replica of the old one.
-        if self.state in (State.RETIRING, State.CONNECTING):
+        if self.state in (PrimaryState.RETIRING, PrimaryState.CONNECTING):
             return
         self.do(e.Alarm(f"the secondary retired its replica: {event.reason}; beginning again with a full copy"))
         self.open("the replica was retired")
-        self.begin_anew("beginning again after a failed audit")
+        self.mark_all("beginning again after a failed audit")
         self._next.stall.progressed(self.now)
 
     def _retired(self) -> None:
@@ -745,24 +764,24 @@ class Protection:
 
     # ------------------------------------------------------------ moves
 
-    def enter(self, state: State, reason: str) -> None:
+    def enter(self, state: PrimaryState, reason: str) -> None:
         """Change the state, and reset what has no meaning in the new one (states.py). No other code changes it."""
         self.state = state
         self.reason = reason
         self._retry_ns = None
-        if state is not State.HOLDING:
+        if state is not PrimaryState.HOLDING:
             self._dismissal.word = None
-        if state is not State.RETIRING:
+        if state is not PrimaryState.RETIRING:
             self.ending.retirement = None
-        if state in (State.CONNECTING, State.UNPROTECTED, State.RETIRING):
+        if state in (PrimaryState.CONNECTING, PrimaryState.UNPROTECTED, PrimaryState.RETIRING):
             self._abandon()
 
     def _facts(self) -> dict[str, bool]:
         """Return what is so now, for the check against the table in states.py."""
         return {
-            "the standby is heard": self.standby_up,
+            "the standby is heard": self.peer_up,
             "the standby drops its replica": self._dismissal.word is not None,
-            "parts may be staged": self._next.phase is not Phase.WAITING,
+            "parts may be staged": self._next.phase is not CapturePhase.WAITING,
             "parts are in flight": self.in_flight > 0,
             "an epoch of the session is acked": self.acked_epoch is not None,
             "a standby may have a replica": self.output.replicated,
@@ -786,9 +805,9 @@ class Protection:
         self.output.distrust()
         text = "beginning again with a full copy, after an error of checkpointd's own"
         self._out = [e.Alarm(f"{text}: {wrong}")]
-        self.begin_anew(text)
+        self.mark_all(text)
 
-    def tell(self, event: e.Event, text: str) -> None:
+    def tell(self, event: e.PrimaryEvent, text: str) -> None:
         """Raise an alarm, unless an event of this kind has raised one already (_told)."""
         if type(event) not in self._told:
             self.do(e.Alarm(text))
@@ -802,47 +821,47 @@ class Protection:
         for them, too, because it drops the records from which they are sent.
         """
         early = self.in_flight and (
-            self._next.copies_disks or (self._next.phase is Phase.PAUSE and self.acked_epoch is None)
+            self._next.copies_disks or (self._next.phase is CapturePhase.PAUSE and self.acked_epoch is None)
         )
-        if self.state not in COPYING or self._next.phase is Phase.WAITING or early:
+        if self.state not in REPLICATING or self._next.phase is CapturePhase.WAITING or early:
             return None
-        return self._flights.free_arena
+        return self._in_flight.free_arena
 
     def _stage(self) -> None:
         """Have the next part copied, in a live round or in a pause, if its time has come."""
         arena, making = self._next_arena(), self._next
         if arena is None or self.now < making.start:
             return
-        if making.phase is Phase.LIVE:
-            self.do(e.LiveRound(arena, making.number, making.part))
+        if making.phase is CapturePhase.LIVE:
+            self.do(e.Precopy(arena, making.number, making.part))
             return
-        if making.phase is not Phase.PAUSE:
-            self.do(e.DiskRound(arena, making.number, making.part, making.copies_disks, hurry=self.output.shut))
+        if making.phase is not CapturePhase.PAUSE:
+            self.do(e.CaptureDisks(arena, making.number, making.part, making.copies_disks, hurry=self.output.shut))
             return
-        self.pacer.start(self.now)
-        close = self._flights.unreleased < self.policy.output_depth
-        self.do(e.Pause(arena, making.number, making.part, close, self.output.shut))
+        self.scheduler.start(self.now)
+        close = self._in_flight.unreleased < self.policy.output_depth
+        self.do(e.Checkpoint(arena, making.number, making.part, close, self.output.shut))
 
     def _lose_standby(self, why: str) -> None:
-        self.standby_up = False
-        if self.state not in COPYING:
+        self.peer_up = False
+        if self.state not in REPLICATING:
             return
-        self.enter(State.HOLDING, why)
+        self.enter(PrimaryState.HOLDING, why)
         self.do(e.Alarm(f"{why}; the guest runs on, its output held" if self.output.shut else why))
-        self._told.discard(e.StandbyGone)
+        self._told.discard(e.PeerExitChecked)
         self._proof.lost()
 
     def _abandon(self) -> None:
         """Give up all parts in flight. Their pages are pending again, and the numbers of their epochs are never used
         again.
         """
-        self.do(e.Abandon())
-        self._flights.clear()
+        self.do(e.DiscardInFlight())
+        self._in_flight.clear()
         self._next.renumber()
-        self._next.phase = Phase.WAITING
+        self._next.phase = CapturePhase.WAITING
 
-    def begin_anew(self, reason: str, rest_ns: int = 0) -> None:
+    def mark_all(self, reason: str, rest_ns: int = 0) -> None:
         """Begin a new session, with a full copy that starts after `rest_ns`."""
-        self.enter(State.CONNECTING, reason)
+        self.enter(PrimaryState.CONNECTING, reason)
         self.do(e.NewSession())
         self._next.rest(self.now, rest_ns)

@@ -5,21 +5,21 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from checkpointd.primary.machine.scheduler import Pacer
+from checkpointd.primary.machine.scheduler import Scheduler
 
 if TYPE_CHECKING:
-    from checkpointd.primary.machine.events import Overflow, Staged, StageFailed
-    from checkpointd.primary.machine.policy import Policy
+    from checkpointd.primary.machine.events import ArenaOverflow, Staged, StageFailed
+    from checkpointd.primary.machine.policy import PrimaryPolicy
 
 
 # -------------------------------------------------------------------- precopy
 # Decides how long to copy a guest while it runs, before it is stopped for the rest. (Pure.)
 
 
-MOMENT = 65_536  # pages; copied in less than a tenth of a second
+MAX_FINAL_PAGES = 65_536  # pages; copied in less than a tenth of a second
 
 
-class LiveRounds:
+class PrecopyBudget:
     """Counts what the live rounds of one epoch have copied, and tells when to stop the guest.
 
     Each round leaves the pages that did not fit its arena, and those that the guest wrote meanwhile.
@@ -30,7 +30,7 @@ class LiveRounds:
         self.staged = 0  # pages, by all rounds
         self._most = most_pages
         # Stop the guest once so little is left. What it writes until it stands still has to fit as well.
-        self._wanted = min(arena_pages // 2, MOMENT)
+        self._wanted = min(arena_pages // 2, MAX_FINAL_PAGES)
         # Stop it with so much left if another round leaves no less, because the guest writes as fast as it is copied.
         self._bearable = arena_pages - arena_pages // 8
         self._left: int | None = None  # pages left by the last round; None: there was none
@@ -51,10 +51,10 @@ class LiveRounds:
 
 
 # ns; a copy of the disks that has recorded nothing since the last round is looked at again after so long.
-LOOK_AGAIN_NS = 10_000_000
+DISK_POLL_NS = 10_000_000
 # ns; if the recorder of writes to disks is half full and no pause may start for so long, it is emptied without one. The
 # guest may be unable to stop because it waits for room there.
-SOON_NS = 100_000_000
+WRITE_LOG_GRACE_NS = 100_000_000
 
 
 class StallTimer:
@@ -99,7 +99,7 @@ class StallTimer:
         return until - self._progress_ns > self._limit_ns
 
 
-class Phase(Enum):
+class CapturePhase(Enum):
     """How the next part is copied."""
 
     WAITING = auto()  # not at all: the standby has not said which pages it has
@@ -112,25 +112,25 @@ class Phase(Enum):
 class NextEpoch:
     """The epoch in the making. Call staged(), too_large() or failed() after each attempt to copy a part."""
 
-    def __init__(self, policy: Policy, number: int, now: int) -> None:
+    def __init__(self, policy: PrimaryPolicy, number: int, now: int) -> None:
         self.number = number
         self.part = 0  # the number of the epoch's next part
-        self.phase = Phase.WAITING
-        self.pacer = Pacer(policy.pace, now)
-        self.stall = StallTimer(now, policy.give_up_after_ns)
+        self.phase = CapturePhase.WAITING
+        self.scheduler = Scheduler(policy.pace, now)
+        self.stall = StallTimer(now, policy.stall_timeout_ns)
         self._policy = policy
         self._rounds = self._new_rounds()
         self._live_from = now  # no round starts earlier; set by a call that failed, and after an empty round
         # The next round begins a copy of the disks. Set by copy(), cleared once that round is staged.
         self.copies_disks = False
         self._to_copy = 0  # bytes of the disks that the last round has left to copy
-        self._after_disks = Phase.LIVE  # the phase that follows DISKS. Set with it
+        self._after_disks = CapturePhase.LIVE  # the phase that follows DISKS. Set with it
         self.drained = False  # all that the guest has written before its end is staged. Set in the phase LAST
 
     @property
     def start(self) -> int:
         """The earliest time for staging the next part."""
-        return self.pacer.next_start if self.phase is Phase.PAUSE else self._live_from
+        return self.scheduler.next_start if self.phase is CapturePhase.PAUSE else self._live_from
 
     @property
     def outrun(self) -> bool:
@@ -139,7 +139,7 @@ class NextEpoch:
 
     def is_late(self, now: int) -> bool:
         """Return whether the next epoch has been due for longer than --ack-timeout, so that the last one is old."""
-        since = self.pacer.overdue_since
+        since = self.scheduler.overdue_since
         return since is not None and now - since > self._policy.ack_timeout_ns
 
     def renumber(self) -> None:
@@ -150,80 +150,83 @@ class NextEpoch:
 
     def copy(self) -> None:
         """Copy what the standby lacks while the guest runs: first of its disks, if it has any, then of its memory."""
-        self.phase = Phase.DISKS if self._policy.disks else Phase.LIVE
+        self.phase = CapturePhase.DISKS if self._policy.disks else CapturePhase.LIVE
         self.copies_disks = self._policy.disks
-        self._after_disks = Phase.LIVE
+        self._after_disks = CapturePhase.LIVE
 
     def disks_full(self, now: int, *, waits: bool) -> None:
         """Have the writes to disks taken without a pause if none can start soon. `waits`: the next one waits for the
         acks of parts in flight.
         """
-        if self.phase is Phase.PAUSE and (waits or self.pacer.next_start - now > SOON_NS):
-            self.phase, self._after_disks = Phase.DISKS, Phase.PAUSE
+        if self.phase is CapturePhase.PAUSE and (waits or self.scheduler.next_start - now > WRITE_LOG_GRACE_NS):
+            self.phase, self._after_disks = CapturePhase.DISKS, CapturePhase.PAUSE
             self._live_from = now
 
     def guest_ended(self, now: int) -> None:
         """Take what the guest has written to its disks since the last part. It can do nothing else any more."""
-        relieved = self.phase is Phase.DISKS and self._after_disks is Phase.PAUSE  # see disks_full()
-        if relieved or self.phase in (Phase.LIVE, Phase.PAUSE):  # else its disks are not copied, and never will be
-            self.phase = Phase.LAST
+        relieved = self.phase is CapturePhase.DISKS and self._after_disks is CapturePhase.PAUSE  # see disks_full()
+        if relieved or self.phase in (
+            CapturePhase.LIVE,
+            CapturePhase.PAUSE,
+        ):  # else its disks are not copied, and never will be
+            self.phase = CapturePhase.LAST
             self._live_from = now
 
     def staged(self, event: Staged, now: int) -> None:
         """Note that the next part was staged, and decide whether the one after it is copied live or in a pause."""
-        if self.phase in (Phase.DISKS, Phase.LAST):
+        if self.phase in (CapturePhase.DISKS, CapturePhase.LAST):
             self._disks_staged(event, now)
             return
         self.stall.progressed(now)
-        if self.phase is Phase.PAUSE:
+        if self.phase is CapturePhase.PAUSE:
             self.renumber()
-            self.pacer.taken(now, event.pause_ns, event.pages / self._policy.arena_pages)
+            self.scheduler.taken(now, event.pause_ns, event.pages / self._policy.arena_pages)
             return
         self.part += event.pages > 0 or event.writes > 0
         # Once the rounds are used up the guest is stopped anyway: the rest fits now, or protection is given up.
         if self._rounds.enough(event.pages - event.gone, event.left) or self._rounds.used_up:
-            self.phase = Phase.PAUSE
+            self.phase = CapturePhase.PAUSE
 
     def _disks_staged(self, event: Staged, now: int) -> None:
         if event.writes or event.to_copy < self._to_copy:
             self.stall.progressed(now)
         if not event.writes:
-            self._live_from = now + LOOK_AGAIN_NS
+            self._live_from = now + DISK_POLL_NS
         self.part += event.writes > 0
         self.copies_disks = False
         self._to_copy = event.to_copy
-        if self.phase is Phase.LAST:
+        if self.phase is CapturePhase.LAST:
             self.drained = not event.writes
         elif not event.to_copy:
             self.phase = self._after_disks
             self._live_from = now
 
-    def too_large(self, event: Overflow, now: int) -> None:
+    def too_large(self, event: ArenaOverflow, now: int) -> None:
         """Go back to live rounds, because the dirty pages did not fit the arena of a pause."""
         self.stall.progressed(now)
-        self.pacer.too_large(now, event.dirty / self._policy.arena_pages)
-        self.phase = Phase.LIVE
+        self.scheduler.too_large(now, event.dirty / self._policy.arena_pages)
+        self.phase = CapturePhase.LIVE
 
     def failed(self, event: StageFailed, now: int) -> None:
         """Plan the next attempt after one interval or later, because a live round or a pause has failed."""
-        self.pacer.failed(now, event.pause_ns, event.trying_ns)
-        self._live_from = now + self.pacer.interval.least_ns
+        self.scheduler.failed(now, event.pause_ns, event.trying_ns)
+        self._live_from = now + self.scheduler.interval.least_ns
         if event.trying_ns:
-            self.stall.excuse(self.pacer.next_start - now)  # nothing is tried until then
+            self.stall.excuse(self.scheduler.next_start - now)  # nothing is tried until then
 
     def rest(self, now: int, rest_ns: int) -> None:
         """Let no live round start for `rest_ns`."""
         self._live_from = now + rest_ns
         self.stall.excuse(rest_ns)
 
-    def came_to_rest(self, now: int) -> None:
+    def late_suspend(self, now: int) -> None:
         """Bring the next epoch forward: the guest has stopped late, after its pause had given up, and can be stopped
         again.
         """
-        expected = self.pacer.next_start
-        self.pacer.came_to_rest(now)
-        self.stall.excuse(self.pacer.next_start - expected)  # less than failed() excused
+        expected = self.scheduler.next_start
+        self.scheduler.late_suspend(now)
+        self.stall.excuse(self.scheduler.next_start - expected)  # less than failed() excused
 
-    def _new_rounds(self) -> LiveRounds:
+    def _new_rounds(self) -> PrecopyBudget:
         policy = self._policy
-        return LiveRounds(policy.arena_pages, policy.max_live_rounds * max(policy.ram_pages, 1))
+        return PrecopyBudget(policy.arena_pages, policy.max_live_rounds * max(policy.ram_pages, 1))

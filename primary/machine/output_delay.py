@@ -7,23 +7,23 @@ from __future__ import annotations
 
 # The limit is at least so many intervals. An answer waits for one interval and an ack when all is well, and one epoch
 # may be late.
-LEAST_INTERVALS = 3
+MIN_INTERVALS = 3
 # ns; a standby that is heard again has so long to send the acks that it owes.
-BACK_NS = 1_000_000_000
+RECONNECT_GRACE_NS = 1_000_000_000
 # ns; once a guest was protected for so long, the next wait has nothing to do with the last one.
-STEADY_NS = 60_000_000_000
+BACKOFF_RESET_NS = 60_000_000_000
 # ns; the guest runs unprotected for so long after the second wait in a row, and twice as long after each further one.
-REST_NS = 60_000_000_000
-LONGEST_REST_NS = 960_000_000_000
+BACKOFF_NS = 60_000_000_000
+MAX_BACKOFF_NS = 960_000_000_000
 # ns; a disk on the network answers within milliseconds once its requests leave, and the guest stops. The engine looks
 # twenty times a second whether it has.
-MOMENT_NS = 1_000_000_000
-MOMENT_SHARE = 5  # of --hold-limit, if that is longer: it is set where hosts are slow
+PROMPT_SUSPEND_NS = 1_000_000_000
+PROMPT_SUSPEND_DIVISOR = 5  # of --hold-limit, if that is longer: it is set where hosts are slow
 # ns; a guest whose disk is on the network shows it twice within this time.
-AGAIN_NS = 600_000_000_000
+RECURRENCE_NS = 600_000_000_000
 
 
-class HoldLimit:
+class OutputDelayLimit:
     """Tells when the guest's output has waited for too long, and how long protection rests after that.
 
     At the limit the standby drops its replica, all output leaves, and all memory is copied again. If each copy ends so,
@@ -49,19 +49,19 @@ class HoldLimit:
 
     def is_reached(self, waiting_ns: int, limit_ns: int, interval_ns: int, now: int) -> bool:
         """Return whether output has waited for too long. `waiting_ns`: how long. `limit_ns`: --hold-limit; 0: none."""
-        if not limit_ns or waiting_ns <= max(limit_ns, LEAST_INTERVALS * interval_ns):
+        if not limit_ns or waiting_ns <= max(limit_ns, MIN_INTERVALS * interval_ns):
             return False
-        return self._silent_ns is None or now - self._silent_ns > BACK_NS
+        return self._silent_ns is None or now - self._silent_ns > RECONNECT_GRACE_NS
 
     def reached(self, cause: str, remedy: str, now: int) -> int:
         """Note that output opens because of `cause`. Return for how long no memory is copied after that (ns)."""
-        steady = self._protected_ns is not None and now - self._protected_ns >= STEADY_NS
+        steady = self._protected_ns is not None and now - self._protected_ns >= BACKOFF_RESET_NS
         self._protected_ns = None
         self._in_a_row = 1 if steady else self._in_a_row + 1
         if self._in_a_row == 1:
             self.why = f"copying all memory again, because {cause}"
             return 0
-        rest_ns = min(REST_NS << (self._in_a_row - 2), LONGEST_REST_NS)
+        rest_ns = min(BACKOFF_NS << (self._in_a_row - 2), MAX_BACKOFF_NS)
         self.why = (
             f"unprotected for {rest_ns // 1_000_000_000} s before all memory is copied again, because {cause}, "
             f"{self._in_a_row} times in a row: {remedy}"
@@ -69,7 +69,7 @@ class HoldLimit:
         return rest_ns
 
 
-class RemoteDisk:
+class NetworkDiskDetector:
     """Finds out whether the guest's own disk is on the network (iSCSI, NBD, RBD), which cannot be protected.
 
     Linux stops for an epoch once its tasks are frozen. A task that waits for such a disk cannot be frozen, and its
@@ -97,7 +97,7 @@ class RemoteDisk:
         A guest that was only slow to stop may do so at that moment by chance. So it has to happen twice.
         """
         opened, self._opened_ns = self._opened_ns, None
-        if opened is None or now - opened > max(MOMENT_NS, limit_ns // MOMENT_SHARE):
+        if opened is None or now - opened > max(PROMPT_SUSPEND_NS, limit_ns // PROMPT_SUSPEND_DIVISOR):
             return False
         seen, self._seen_ns = self._seen_ns, now
-        return seen is not None and now - seen < AGAIN_NS
+        return seen is not None and now - seen < RECURRENCE_NS

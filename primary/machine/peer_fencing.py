@@ -21,7 +21,7 @@ RETRY_NS: Final = 1_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Standoff:
+class FenceSchedule:
     """Two hosts that do not hear each other, each of which may have the other one switched off."""
 
     contact: Contact  # the last one
@@ -29,7 +29,7 @@ class Standoff:
     uptime_ns: int  # now, by the clock of `contact`, which also counts the time that this host has slept
 
 
-class StandbyLoss:
+class PeerFenceTimer:
     """Tells when it is time to have the standby's host switched off.
 
     The engine has to listen in vain for as long as the standby's whole turn takes. Until then the standby may still
@@ -51,9 +51,9 @@ class StandbyLoss:
             self._listens_ns = now_ns
         self._turned_ns = now_ns
 
-    def is_due(self, now_ns: int, heard_ns: int, standoff: Standoff | None) -> bool:
-        """Return whether the standby's host has to be switched off now. Call this at each tick. `heard_ns`: when the
-        standby was last heard, by the clock of `now_ns`. `standoff`: None, if nothing can switch its host off.
+    def is_due(self, now_ns: int, last_contact_ns: int, standoff: FenceSchedule | None) -> bool:
+        """Return whether the standby's host has to be switched off now. Call this at each tick. `last_contact_ns`: when
+        the standby was last heard, by the clock of `now_ns`. `standoff`: None, if nothing can switch its host off.
         """
         if standoff is None:
             return False
@@ -61,7 +61,7 @@ class StandbyLoss:
         if self._slept_ns is not None and slept_ns - self._slept_ns > STALL_NS:
             self._listens_ns = now_ns
         self._slept_ns = slept_ns
-        silent_ns = now_ns - max(heard_ns, self._listens_ns)
+        silent_ns = now_ns - max(last_contact_ns, self._listens_ns)
         due = (
             silent_ns >= standoff.turns.standby_ns
             and now_ns - self._tried_ns >= RETRY_NS

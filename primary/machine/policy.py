@@ -6,64 +6,66 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.config import ROUND_TRIPS_LOST
-from checkpointd.primary.machine.scheduler import LONGEST_NS, AddedLatency, Fixed, OnDemand, PauseShare
+from checkpointd.primary.machine.scheduler import LONGEST_NS, AddedLatency, Fixed, MaxOverhead, OnDemand
 
 if TYPE_CHECKING:
     from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.primary.machine.scheduler import Pace
+    from checkpointd.primary.machine.scheduler import IntervalPolicy
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class PrimaryPolicy:
     """What the state machine has to know of the options, the guest and its output buffer. Times are nanoseconds."""
 
-    pace: Pace
+    pace: IntervalPolicy
     arenas: int
     arena_pages: int  # pages that one arena takes
     ram_pages: int  # pages that the guest has
     output_depth: int  # how many closed epochs the output buffer can tell apart
-    run_without_standby: bool  # --standby-loss run
-    standby_timeout_ns: int
+    continue_on_peer_loss: bool  # --standby-loss run
+    peer_timeout_ns: int
     ack_timeout_ns: int
-    give_up_after_ns: int
-    hold_limit_ns: int  # the guest's output waits for an ack at most so long (--hold-limit); 0: without limit
+    stall_timeout_ns: int
+    max_output_delay_ns: int  # the guest's output waits for an ack at most so long (--hold-limit); 0: without limit
     max_live_rounds: int  # how many times over the guest's memory may be copied live, for one epoch
     disks: bool = False  # the guest has disks that are part of its epochs
     # A standby may take so long to retire its replica before the engine ends without its answer. Retiring has to wait
     # for one commit at most.
-    retire_timeout_ns: int = 5_000_000_000
+    invalidate_timeout_ns: int = 5_000_000_000
     # A question without an answer is repeated so often, because a connection that breaks loses what was in it.
-    ask_every_ns: int = 500_000_000
+    retry_interval_ns: int = 500_000_000
     # So often the engine checks whether a silent standby's process has exited. One check may hold the loop for 1 s.
-    look_every_ns: int = 5_000_000_000
+    exit_check_interval_ns: int = 5_000_000_000
 
-    def allowing_for(self, round_trip_ns: int) -> Policy:
-        """Return this policy, with a `standby_timeout_ns` of at least a few round trips: one lost packet must not make
+    def allowing_for(self, round_trip_ns: int) -> PrimaryPolicy:
+        """Return this policy, with a `peer_timeout_ns` of at least a few round trips: one lost packet must not make
         a distant secondary count as silent.
         """
         least_ns = ROUND_TRIPS_LOST * round_trip_ns
-        return self if least_ns <= self.standby_timeout_ns else replace(self, standby_timeout_ns=least_ns)
+        return self if least_ns <= self.peer_timeout_ns else replace(self, peer_timeout_ns=least_ns)
 
 
-def policy_of(options: PrimaryOptions, info: DomainInfo, output_depth: int, arena_pages: int, *, disks: bool) -> Policy:
-    return Policy(
-        pace=pace_of(options),
+def primary_policy(
+    options: PrimaryOptions, info: DomainInfo, output_depth: int, arena_pages: int, *, disks: bool
+) -> PrimaryPolicy:
+    return PrimaryPolicy(
+        pace=interval_policy(options),
         arenas=options.arenas,
         arena_pages=arena_pages,
         ram_pages=info.ram_pages,
         output_depth=output_depth,
-        run_without_standby=options.standby_loss == "run",
-        standby_timeout_ns=options.standby_timeout,
+        continue_on_peer_loss=options.standby_loss == "run",
+        peer_timeout_ns=options.standby_timeout,
         ack_timeout_ns=options.ack_timeout,
-        give_up_after_ns=options.give_up_after,
-        hold_limit_ns=options.hold_limit,
+        stall_timeout_ns=options.give_up_after,
+        max_output_delay_ns=options.hold_limit,
         max_live_rounds=options.max_live_rounds,
         disks=disks,
     )
 
 
-def pace_of(options: PrimaryOptions) -> Pace:
+def interval_policy(options: PrimaryOptions) -> IntervalPolicy:
     """Return the interval that the user has set, or the target by which it is chosen."""
     # The interval stays below the limits for an ack and for progress, because each takes an epoch.
     longest = min(LONGEST_NS, options.ack_timeout, options.give_up_after // 2)
@@ -73,6 +75,6 @@ def pace_of(options: PrimaryOptions) -> Pace:
     if options.interval is not None:
         return Fixed(options.interval)
     if options.pause_share is not None:
-        return PauseShare(options.pause_share, longest)
+        return MaxOverhead(options.pause_share, longest)
     assert options.added_latency is not None, "--interval auto has one of the two targets"
     return AddedLatency(options.added_latency, longest)

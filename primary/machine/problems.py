@@ -5,14 +5,14 @@ from __future__ import annotations
 import shlex
 
 from checkpointd.daemon.history import utc
-from checkpointd.primary.machine.states import State
+from checkpointd.primary.machine.states import PrimaryState
 
 # ns; users who wait longer for an answer take the guest for dead. With a long interval, three intervals count instead.
-NO_ANSWERS = 3_000_000_000
+OUTPUT_BLOCKED_NS = 3_000_000_000
 
 
 def trouble(
-    state: State,
+    state: PrimaryState,
     reason: str,
     *,
     since: float,
@@ -32,19 +32,19 @@ def trouble(
     and `now`, in seconds since 1970.
     """
     why = ""
-    if state is not State.PROTECTED:
+    if state is not PrimaryState.PROTECTED:
         why = f"{state}: {reason}" if reason else str(state)
-        if not heard and state is State.SYNCING:  # a first copy waits for it a little longer
+        if not heard and state is PrimaryState.SYNCING:  # a first copy waits for it a little longer
             why += "; but the secondary is silent"
     # The acknowledgement that began the state `protected` has released output, so only a delay since then is a problem.
-    counted_ns = min(waiting_ns, (now - since) * 1e9) if state is State.PROTECTED else waiting_ns
-    waits = counted_ns >= max(NO_ANSWERS, 3 * interval_ns)
+    counted_ns = min(waiting_ns, (now - since) * 1e9) if state is PrimaryState.PROTECTED else waiting_ns
+    waits = counted_ns >= max(OUTPUT_BLOCKED_NS, 3 * interval_ns)
     if waits:
         blocked = f"its users get no answers since {utc(now - waiting_ns / 1e9)}"
         why = f"{blocked}; {why or 'no epoch was acknowledged since'}"
     if waits and heard:
         return f"{why}. They do once the secondary has a whole epoch{', or after --hold-limit' * limited}"
-    if waits or (state is State.HOLDING and not heard):
+    if waits or (state is PrimaryState.HOLDING and not heard):
         off = f"make sure that its host is off, and run here: checkpointd standalone {shlex.quote(guest)} --force"
         if fences:
             return (

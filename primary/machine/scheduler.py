@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 # The bounds of --interval auto, which are those of --interval TIME.
 SHORTEST_NS = 5_000_000
 LONGEST_NS = 10_000_000_000
-BEGIN_NS = 100_000_000  # the first interval of --interval auto, before any epoch has told what it takes
+INITIAL_NS = 100_000_000  # the first interval of --interval auto, before any epoch has told what it takes
 # --interval auto aims at this share of its target. Epochs vary about their mean, and the target is not to be passed.
-AIM = 0.9
+TARGET_MARGIN = 0.9
 # Weight of the newest epoch in what the next ones are expected to take. The last ten make up nine tenths of it.
-NEWEST = 0.2
+EWMA_WEIGHT = 0.2
 # --interval auto fills an arena up to this share. Pages that do not fit are copied in live rounds, and output is held
 # meanwhile. A burst may double the dirty pages.
-FULL = 0.6
+MAX_FILL = 0.6
 # An epoch that starts late by up to this share of the interval does not move the next one. Threads always wake a little
 # late, and the mean interval would otherwise be longer than was asked for.
-PUNCTUAL = 0.1
+JITTER_TOLERANCE = 0.1
 # Linux tries for so long to freeze its tasks before it suspends (/sys/power/pm_freeze_timeout). The tasks stand still
 # meanwhile. If one cannot be frozen, all run again and the suspend request is forgotten.
 FREEZE_NS = 20_000_000_000
@@ -36,17 +36,17 @@ FREEZE_NS = 20_000_000_000
 GROWTH = 1.25
 # --on-demand: an epoch starts so long after the first packet. That packet is often only TCP's acknowledgement of a
 # request. The answer follows within a moment, and one epoch has both.
-MOMENT_NS = 1_000_000
+COALESCE_NS = 1_000_000
 # --on-demand: after a quiet time so many epochs may follow the first one at once. A new connection takes up to four
 # round trips until its first answer is there (TCP, TLS, the request). Each would otherwise take an interval.
-SAVED = 3
+BURST_EPOCHS = 3
 # --interval auto leaves the interval alone if it would change by less than this share, or it would follow every chance.
-NEAR = 0.05
+DEADBAND = 0.05
 
 
 class Interval:
-    """The time from the start of one epoch to the next. Here it is fixed, and the methods do nothing. `Chosen`
-    overrides them, and learns from what they are told.
+    """The time from the start of one epoch to the next. Here it is fixed, and the methods do nothing.
+    `AdaptiveInterval` overrides them, and learns from what they are told.
     """
 
     def __init__(self, ns: int) -> None:
@@ -80,7 +80,7 @@ class Fixed:
 
 
 @dataclass(frozen=True, slots=True)
-class PauseShare:
+class MaxOverhead:
     """--interval auto --pause-share: the guest stands still for at most this share of the time.
 
     The interval grows faster than it shrinks, because an interval that is too short takes processor time from the
@@ -91,7 +91,9 @@ class PauseShare:
     longest_ns: int = LONGEST_NS
 
     def begin(self) -> Interval:
-        return Chosen(lambda pause, ack: pause / (AIM * self.share), (1 / 1.1, 1.25), self.longest_ns)
+        return AdaptiveInterval(
+            lambda pause, ack: pause / (TARGET_MARGIN * self.share), (1 / 1.1, 1.25), self.longest_ns
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +109,8 @@ class AddedLatency:
     longest_ns: int = LONGEST_NS
 
     def begin(self) -> Interval:
-        return Chosen(
-            lambda pause, ack: max(2 * (AIM * self.latency_ns - pause - ack), pause + ack),
+        return AdaptiveInterval(
+            lambda pause, ack: max(2 * (TARGET_MARGIN * self.latency_ns - pause - ack), pause + ack),
             (1 / 1.5, 1.1),
             self.longest_ns,
         )
@@ -126,20 +128,20 @@ class OnDemand:
     limit_ns: int = LONGEST_NS  # --pause-share makes neither time longer than this
 
     def begin(self) -> Interval:
-        return Demanded(self)
+        return OnDemandInterval(self)
 
 
-Pace: TypeAlias = Fixed | PauseShare | AddedLatency | OnDemand  # the user's choice about the interval
+IntervalPolicy: TypeAlias = Fixed | MaxOverhead | AddedLatency | OnDemand  # the user's choice about the interval
 
 
-class Chosen(Interval):
+class AdaptiveInterval(Interval):
     """An interval that changes in small steps, by how long the last epochs' pauses and acks took."""
 
     def __init__(self, wanted: Callable[[float, float], float], steps: tuple[float, float], longest_ns: int) -> None:
         """`wanted` returns the interval that suits epochs whose pause and ack take so long. `steps`: the least and the
         greatest factor by which one epoch changes the interval.
         """
-        super().__init__(min(BEGIN_NS, longest_ns))
+        super().__init__(min(INITIAL_NS, longest_ns))
         self._wanted = wanted
         self._shrink, self._grow = steps
         self._longest = longest_ns
@@ -151,15 +153,15 @@ class Chosen(Interval):
         self._pause = _follow(self._pause, pause_ns)
         wanted = self._wanted(self._pause, self._ack)
         if fill:
-            wanted = min(wanted, self._exact * FULL / fill)
-        if abs(wanted - self._exact) > NEAR * self._exact:
+            wanted = min(wanted, self._exact * MAX_FILL / fill)
+        if abs(wanted - self._exact) > DEADBAND * self._exact:
             self._move(min(max(wanted, self._exact * self._shrink), self._exact * self._grow))
 
     def overflowed(self, fill: float) -> None:
         """Shrink the interval, but to no less than a quarter: all memory may be dirty for once, when the guest's map
         changed.
         """
-        self._move(self._exact * max(FULL / max(fill, 1.0), 0.25))
+        self._move(self._exact * max(MAX_FILL / max(fill, 1.0), 0.25))
 
     def acked(self, ack_ns: int) -> None:
         self._ack = _follow(self._ack or None, ack_ns)
@@ -169,7 +171,7 @@ class Chosen(Interval):
         self.ns = round(self._exact)
 
 
-class Demanded(Interval):
+class OnDemandInterval(Interval):
     """The interval of a guest that is paused on demand: `ns` while nothing waits, `least_ns` while output does.
 
     What a guest writes in a long interval has to be sent before its next answer leaves. So `ns` grows from the shortest
@@ -198,17 +200,17 @@ class Demanded(Interval):
         self._after = _follow(self._after, after_ns)
         self._fill = _follow(self._fill, fill)
         if self._pace.share is not None:
-            bound = min(self._pause / (AIM * self._pace.share), self._pace.limit_ns)
+            bound = min(self._pause / (TARGET_MARGIN * self._pace.share), self._pace.limit_ns)
             self._least = max(self._pace.least_ns, round(bound))
         wanted = min(self._pace.longest_ns, self.ns * GROWTH)
         if self._fill:
-            wanted = min(wanted, self._after * FULL / self._fill)
+            wanted = min(wanted, self._after * MAX_FILL / self._fill)
         if self._ack is not None and self._ack > self._fastest:
             wanted = min(wanted, self._after * self._pace.least_ns / 2 / (self._ack - self._fastest))
         self._move(wanted)
 
     def overflowed(self, fill: float) -> None:
-        self._move(self.ns * max(FULL / max(fill, 1.0), 0.25))
+        self._move(self.ns * max(MAX_FILL / max(fill, 1.0), 0.25))
 
     def acked(self, ack_ns: int) -> None:
         self._fastest = min(self._fastest, ack_ns)
@@ -219,33 +221,33 @@ class Demanded(Interval):
 
 
 def _follow(expected: float | None, seen: float) -> float:
-    return seen if expected is None else expected + NEWEST * (seen - expected)
+    return seen if expected is None else expected + EWMA_WEIGHT * (seen - expected)
 
 
-class Early(StrEnum):
+class Trigger(StrEnum):
     """Why an epoch is wanted before the interval is over."""
 
     TOO_LARGE = "too-large"  # the last one did not fit an arena, and live rounds have made it smaller
-    CAME_TO_REST = "came-to-rest"  # the guest obeyed a suspend request late, and can be stopped again
+    LATE_SUSPEND = "came-to-rest"  # the guest obeyed a suspend request late, and can be stopped again
     OUTPUT_FULL = "output-full"  # the buffer of the guest's output is half full; what it cannot hold is dropped
     DISKS_FULL = "disks-full"  # the recorder of writes to disks is half full; once it is full, the guest's writes wait
     OUTPUT_WAITS = "output-waits"  # the guest has sent a packet, which leaves after the next epoch (--on-demand)
 
 
-class Pacer:
+class Scheduler:
     """Decides when the next epoch starts. For each attempt at an epoch call start(), and then taken(), too_large() or
     failed().
 
     An epoch that starts late moves the next one, so that lateness is never made up in a burst.
     """
 
-    def __init__(self, pace: Pace, now: int) -> None:
+    def __init__(self, pace: IntervalPolicy, now: int) -> None:
         self.interval = pace.begin()
         self.next_start = now
         # Since when an epoch has been due that could not be taken. Set by too_large(), failed() and blocked(), cleared
         # by taken(); None: no epoch is overdue.
         self.overdue_since: int | None = None
-        self.early = dict.fromkeys(Early, 0)  # how often ask() has moved an epoch forward, by reason
+        self.early = dict.fromkeys(Trigger, 0)  # how often ask() has moved an epoch forward, by reason
         self._started = now  # the last attempt
         self._after = 0  # how long after the attempt before it
         self._runs_until = now  # ask() lets no epoch start earlier
@@ -254,16 +256,16 @@ class Pacer:
         # interval. While epochs are rarer it falls behind the clock, so that up to SAVED epochs may follow at once.
         self._saved_from = now
         # When the guest was asked to suspend by a pause that gave up waiting for it. Set by failed(), cleared by
-        # came_to_rest() and by the next attempt; None: no such request is open.
+        # late_suspend() and by the next attempt; None: no such request is open.
         self._unobeyed: int | None = None
 
-    def ask(self, why: Early, now: int) -> None:
+    def ask(self, why: Trigger, now: int) -> None:
         """Start the next epoch early: now, or once the guest has run for as long as it last stood still. Epochs that
         start only because output waits are at least `interval.least_ns` apart on average.
         """
         earliest = max(now, self._runs_until)
-        if why is Early.OUTPUT_WAITS:
-            earliest = max(now + MOMENT_NS, self._answers_from, self._saved_from)
+        if why is Trigger.OUTPUT_WAITS:
+            earliest = max(now + COALESCE_NS, self._answers_from, self._saved_from)
         if earliest < self.next_start:
             self.early[why] += 1
             self.next_start = earliest
@@ -272,11 +274,11 @@ class Pacer:
         """Note that an attempt at an epoch begins, and plan the next one."""
         self._after, self._started = now - self._started, now
         self._unobeyed = None
-        punctual = now - self.next_start <= PUNCTUAL * self.interval.least_ns
+        punctual = now - self.next_start <= JITTER_TOLERANCE * self.interval.least_ns
         since = self.next_start if punctual else now
         self.next_start = since + self.interval.ns
         least = self.interval.least_ns
-        self._saved_from = max(self._saved_from + least, now - (SAVED - 1) * least)
+        self._saved_from = max(self._saved_from + least, now - (BURST_EPOCHS - 1) * least)
 
     def taken(self, now: int, pause_ns: int, fill: float) -> None:
         """Note that the epoch is taken, and let the guest run before the next one. `fill`: see Interval.paused()."""
@@ -296,7 +298,7 @@ class Pacer:
         self.interval.overflowed(fill)
         self._overdue(now)
         self._runs_until = now
-        self.ask(Early.TOO_LARGE, now)
+        self.ask(Trigger.TOO_LARGE, now)
 
     def failed(self, now: int, pause_ns: int = 0, trying_ns: int = 0) -> None:
         """Plan the next attempt after one interval. This one took nothing, and the guest stood still for `pause_ns`.
@@ -314,14 +316,14 @@ class Pacer:
             self.next_start = self._runs_until = max(self.next_start, self._unobeyed + 2 * FREEZE_NS)
         self._answers_from = self.next_start
 
-    def came_to_rest(self, now: int) -> None:
+    def late_suspend(self, now: int) -> None:
         """Plan an early epoch, because the guest has obeyed a suspend request late and can be stopped again. Before
         that it runs for as long as it stood still.
         """
         asked, self._unobeyed = self._unobeyed, None
         if asked is not None and now < self.next_start:
             self._runs_until = now + (now - asked)
-            self.ask(Early.CAME_TO_REST, now)
+            self.ask(Trigger.LATE_SUSPEND, now)
 
     def blocked(self, now: int) -> None:
         """Note that no epoch can be taken now, because no arena is free."""

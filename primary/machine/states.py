@@ -5,13 +5,13 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from checkpointd.primary.machine.events import OpenOutput
+from checkpointd.primary.machine.events import UnplugOutput
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 
-class State(StrEnum):
+class PrimaryState(StrEnum):
     CONNECTING = "connecting"  # a new session was asked for, and no standby has taken it
     SYNCING = "syncing"  # the standby has no epoch of this session, or its last one is old
     PROTECTED = "protected"  # the standby can run the guest from a recent epoch
@@ -21,7 +21,10 @@ class State(StrEnum):
     OVER = "over"
 
 
-COPYING = (State.SYNCING, State.PROTECTED)  # the states in which parts are staged and shipped; the standby is heard
+REPLICATING = (
+    PrimaryState.SYNCING,
+    PrimaryState.PROTECTED,
+)  # the states in which parts are staged and shipped; the standby is heard
 
 # What is so in each state; "." stands for either. The state machine checks this after every event.
 #                                         connecting syncing protected holding unprotected retiring over
@@ -36,12 +39,12 @@ _TABLE = {
     "the last word is said":             "no         no      no        no      no          yes      no",
 }  # fmt: skip
 FACTS = {
-    fact: {state: word == "yes" for state, word in zip(State, row.split(), strict=True) if word != "."}
+    fact: {state: word == "yes" for state, word in zip(PrimaryState, row.split(), strict=True) if word != "."}
     for fact, row in _TABLE.items()
 }
 
 
-def contradiction(state: State, facts: Mapping[str, bool]) -> str:
+def contradiction(state: PrimaryState, facts: Mapping[str, bool]) -> str:
     """Return the first of `facts` that cannot be so in this state, as text; "" if there is none."""
     for fact, so in facts.items():
         if FACTS[fact].get(state, so) != so:
@@ -53,7 +56,7 @@ def contradiction(state: State, facts: Mapping[str, bool]) -> str:
 # Knows whether the guest's output is held, and whether all of it may open. (Pure.)
 
 
-class HeldOutput:
+class OutputCommit:
     """The guest's output, which is held until its epoch is acked.
 
     All of it may open only while no standby has a replica. Otherwise a failover would take back what the guest's users
@@ -83,8 +86,8 @@ class HeldOutput:
         """
         self.replicated = False
 
-    def open(self, why: str) -> OpenOutput:
+    def open(self, why: str) -> UnplugOutput:
         """Return the instruction to let all output out. Call no_replica() first."""
         assert not self.replicated, "a standby may have a replica, and would take back what now leaves"
         self.shut = False
-        return OpenOutput(why)
+        return UnplugOutput(why)

@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 # Digests are collected for 5 s, and then wait for as long: a disk that takes longer for a request is in trouble itself.
 WAIT_NS = 5_000_000_000
-MOST = 1024 * AUDIT_ENTRY.size  # bytes of digests sent at once: the secondary compares them in half a ms
+MAX_BATCH_BYTES = 1024 * AUDIT_ENTRY.size  # bytes of digests sent at once: the secondary compares them in half a ms
 
 
-class Audit:
+class AuditQueue:
     """Keeps the digests that pauses have taken, and says which of them to send with an epoch."""
 
     def __init__(self, nr_pfns: int, unlogged: Container[int] = (), *, wait_ns: int = WAIT_NS) -> None:
@@ -46,7 +46,7 @@ class Audit:
         """Return whether epoch() would keep digests that a pause takes now. If not, the pause need not take any."""
         if key is not self._key or not self._waiting or now - self._last >= self._wait_ns:
             return True
-        return len(self._waiting) < MOST and now - self._first <= self._wait_ns
+        return len(self._waiting) < MAX_BATCH_BYTES and now - self._first <= self._wait_ns
 
     def epoch(self, taken: bytes, key: DigestKey, now: int) -> bytes:
         """Return the AUDIT entries to send with an epoch. Call changed() with the epoch's dirty pages first. `taken`:
@@ -65,7 +65,7 @@ class Audit:
             self._forget()
         if not self._waiting:
             self._first = now
-        if len(self._waiting) < MOST and now - self._first <= self._wait_ns:
+        if len(self._waiting) < MAX_BATCH_BYTES and now - self._first <= self._wait_ns:
             self._waiting += taken
             self._last = now
         return due

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.primary.memory.audit import Audit
+from checkpointd.primary.memory.audit import AuditQueue
 from checkpointd.primary.memory.dirty import DirtySet
 from checkpointd.wire.compression import Codec
 from checkpointd.wire.frames import Kind
@@ -50,7 +50,7 @@ class Frame:
     digest: bytes  # b"" unless frames are sealed
 
 
-class EpochTaker:
+class MemoryCapture:
     """Copies one guest's dirty pages into arenas, in a pause or while it runs, and makes frames of them. Owns the
     arenas, the dirty set and the mapping cache. Only the epoch loop's thread may use it.
     """
@@ -87,18 +87,18 @@ class EpochTaker:
         self._sealed: list[list[Frame]] = [[] for _ in range(arenas)]
         self._codec = Codec()
         self._round_cursor = 0
-        self._audit = Audit(nr_pfns, unlogged)
+        self._audit = AuditQueue(nr_pfns, unlogged)
         self._audit_cursor = 0
         # The guest may still obey a suspend that nobody waits for: that of a pause that was given up, or, at first, of
-        # an earlier engine that has died. look_after() clears it once the guest has stopped, or will not.
+        # an earlier engine that has died. maintain() clears it once the guest has stopped, or will not.
         self._may_stop_yet = True
-        self._came = False  # the guest has stopped so, and look_after() has not returned True since
+        self._came = False  # the guest has stopped so, and maintain() has not returned True since
 
     def take(
-        self, index: int, outputs: Sequence[int] = (), *, stay: bool = False, at_most_ns: int | None = None
+        self, index: int, outputs: Sequence[int] = (), *, stay: bool = False, timeout_ns: int | None = None
     ) -> CaptureResult:
         """Pause the guest and copy all dirty pages into arena `index`. With `stay` the guest stays suspended.
-        `outputs` are closed at the same instant: addresses, as native.pause() takes them. `at_most_ns`: the guest has
+        `outputs` are closed at the same instant: addresses, as native.pause() takes them. `timeout_ns`: the guest has
         to stop within this time, if it is shorter than the usual one.
         """
         arena = self.arenas[index]
@@ -112,7 +112,7 @@ class EpochTaker:
             arena,
             key=self.key,
             audit_cursor=self._audit_cursor,
-            suspend_timeout_ns=min(self._suspend_timeout_ns, at_most_ns or self._suspend_timeout_ns),
+            suspend_timeout_ns=min(self._suspend_timeout_ns, timeout_ns or self._suspend_timeout_ns),
             outputs=outputs,
             stay=stay,
             helpers=self._helpers,
@@ -148,11 +148,11 @@ class EpochTaker:
             self._seal(index, [])
         return outcome
 
-    def take_nothing(self, index: int) -> None:
+    def clear_frames(self, index: int) -> None:
         """Leave arena `index` empty: its part has no memory."""
         self._sealed[index] = []
 
-    def look_after(self) -> bool:
+    def maintain(self) -> bool:
         """Let a guest run on that has stopped too late, after its pause had given up: there may be no next pause. Then
         unmap pages that the guest has ballooned out: as long as the engine maps them, Xen counts them as the guest's,
         which then cannot grow. Call this now and then between pauses.

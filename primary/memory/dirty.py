@@ -14,7 +14,7 @@ class DirtySet:
 
     No bit is lost, because the native call moves bits from `pending` to `carried` and undoes that if it fails; keep()
     copies before it clears; settle() is called only at the ack of an epoch's final part, when `unsettled` holds nothing
-    of a later epoch, because parts are acked in the order they were staged; and give_back() collects all bits.
+    of a later epoch, because parts are acked in the order they were staged; and requeue_all() collects all bits.
     """
 
     def __init__(self, nr_pfns: int, arenas: int) -> None:
@@ -22,7 +22,7 @@ class DirtySet:
         self.carried = [Bitmap(nr_pfns) for _ in range(arenas)]
         self.unsettled = Bitmap(nr_pfns)
 
-    def begin_anew(self) -> None:
+    def mark_all(self) -> None:
         """Make every page pending, because no earlier dirty log is trusted."""
         self.pending.fill()
 
@@ -33,7 +33,7 @@ class DirtySet:
         self.unsettled.update(self.carried[arena])
         self.carried[arena].clear()
 
-    def take_back(self, arena: int) -> None:
+    def requeue(self, arena: int) -> None:
         """Make the pages in `arena` pending again, because their part will not be sent."""
         self.pending.update(self.carried[arena])
         self.carried[arena].clear()
@@ -45,9 +45,9 @@ class DirtySet:
         self.carried[arena].clear()
         self.unsettled.clear()
 
-    def give_back(self) -> None:
+    def requeue_all(self) -> None:
         """Make the pages of all parts in flight pending again, because none of these parts will be acked."""
         for arena in range(len(self.carried)):
-            self.take_back(arena)
+            self.requeue(arena)
         self.pending.update(self.unsettled)
         self.unsettled.clear()

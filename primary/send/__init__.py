@@ -1,6 +1,6 @@
-"""Sends staged parts to the standby, on a thread of its own, and makes them smaller before where that pays."""
+"""Sends staged parts to the secondary on a dedicated thread, and compresses them if that saves time."""
 
-from checkpointd.primary.send.compressor import reducer_of
-from checkpointd.primary.send.sender import Known, Session, Shipper
+from checkpointd.primary.send.compressor import create_compressor
+from checkpointd.primary.send.sender import ReplicaDigests, Sender, SendSession
 
-__all__ = ["Known", "Session", "Shipper", "reducer_of"]
+__all__ = ["ReplicaDigests", "SendSession", "Sender", "create_compressor"]

@@ -34,12 +34,12 @@ LATE = 2.0  # no part counts as slower than so many times the mean: a link that 
 PAUSE, LONGEST_PAUSE = 16, 1024  # parts that go as they are after a refusal; twice as many each time, up to the second
 
 
-class ReducePolicy(Protocol):
+class CompressionPolicy(Protocol):
     """Tells the reducer what to do with the part under way, and learns from how long that took and what it saved."""
 
     every: int  # one page in so many is looked at for changes; 1: all of them
     compress: bool  # compress the next frame
-    as_it_is: bool  # look for changes as usual, but send the part unreduced, to learn what the wire costs
+    calibrating: bool  # look for changes as usual, but send the part unreduced, to learn what the wire costs
     skip: bool  # do not even look for changes, and send the part unreduced
 
     def begin(self, *, final: bool) -> None:
@@ -82,12 +82,12 @@ class _Refusals:
         self._pause = min(2 * self._pause, LONGEST_PAUSE)
 
 
-class ReduceAlways:
+class AlwaysCompress:
     """The policy of --reduce always: both stages are on, however long they take."""
 
     every = 1
     compress = True
-    as_it_is = False
+    calibrating = False
 
     def __init__(self) -> None:
         self.skip = False
@@ -165,13 +165,13 @@ class _Stage:
         return spent < (1 - self._left.value) * wire * (1 if on else SURE)
 
 
-class ReduceWherePaid:
+class AdaptiveCompression:
     """The policy of --reduce auto: each stage is on while it pays."""
 
     def __init__(self) -> None:
         self.every = 1
         self.compress = False
-        self.as_it_is = False
+        self.calibrating = False
         self.skip = False
         self._refusals = _Refusals()
         # The codec. `_on`: it is used for every frame. `_trying`: it is off, and tried on the first frame of this part.
@@ -191,11 +191,11 @@ class ReduceWherePaid:
         self._changes.begin()
         self._codec.begin()
         self.skip = self._refusals.begin()
-        self.as_it_is = self._parts >= self._learn_at
-        if self.as_it_is:
+        self.calibrating = self._parts >= self._learn_at
+        if self.calibrating:
             self.every = min(self.every, SAMPLE)  # a small set of pages may have had none in the sample
-        self._trying = not self._on and not self.as_it_is and self._parts >= self._try_at
-        self.compress = (self._on or self._trying) and not self.as_it_is
+        self._trying = not self._on and not self.calibrating and self._parts >= self._try_at
+        self.compress = (self._on or self._trying) and not self.calibrating
 
     def changed(self, nbytes: int, left: int, ns: int) -> None:
         self._changes.add(nbytes, left, ns)
@@ -208,7 +208,7 @@ class ReduceWherePaid:
     def sent(self, staged: int, nbytes: int, ns: int) -> None:
         if nbytes >= LEAST_LEARNT and nbytes >= staged * 15 // 16 and self._parts:  # the first part has to connect, too
             self._learn(ns / nbytes)
-        elif self.as_it_is:
+        elif self.calibrating:
             self._learn_at = self._parts + LEARN_EVERY  # this part is too small, and the next one will be, too
         self._judge_codec()
         self._parts += 1

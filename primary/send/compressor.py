@@ -4,8 +4,8 @@ Only the shipper's thread uses this, frame by frame, so that libzmq sends one fr
 
 The history holds pages as the standby has them once everything that was shipped has arrived. That is certain, because a
 part is shipped only after the part before it was acked. Whatever else happens to a part, such as being abandoned or
-asked for again, leads to distrust(), which empties the history. If the history is wrong all the same, the standby sees
-that by the digest of the staged pages, which travels along, and asks for the part again.
+asked for again, leads to invalidate_cache(), which empties the history. If the history is wrong all the same, the
+standby sees that by the digest of the staged pages, which travels along, and asks for the part again.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import PageCache, body_size
-from checkpointd.primary.send.compression_policy import ReduceAlways, ReduceWherePaid
+from checkpointd.primary.send.compression_policy import AdaptiveCompression, AlwaysCompress
 from checkpointd.wire.compression import CHANGES, ZSTD, Codec, Reduced
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, Kind
 
@@ -23,26 +23,26 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.primary.memory.capture import Frame
-    from checkpointd.primary.send.compression_policy import ReducePolicy
+    from checkpointd.primary.send.compression_policy import CompressionPolicy
     from checkpointd.wire.frames import BytesLike
 
 LEAST_CODED = 512  # bytes; a smaller frame is one packet, compressed or not
 GAIN = 16  # a frame is reduced only if that saves at least one byte in so many, because the standby has to undo it
 
 
-def reducer_of(mode: str, history: int) -> Reducer | None:
+def create_compressor(mode: str, history: int) -> Compressor | None:
     """Return the reducer that --reduce asks for; None: off. `history`: how many bytes it may keep of what the standby
     has (--delta-history). Raises CheckpointdError if there is no memory for that.
     """
     if mode == "off":
         return None
-    return Reducer(ReduceAlways() if mode == "always" else ReduceWherePaid(), history)
+    return Compressor(AlwaysCompress() if mode == "always" else AdaptiveCompression(), history)
 
 
-class Reducer:
+class Compressor:
     """Makes the frames of each part smaller before they are sent, as far as its policy wants that."""
 
-    def __init__(self, policy: ReducePolicy, history: int, clock: Callable[[], int] = time.monotonic_ns) -> None:
+    def __init__(self, policy: CompressionPolicy, history: int, clock: Callable[[], int] = time.monotonic_ns) -> None:
         """`history`: how many bytes may be kept of pages as the standby has them. Memory is taken as pages come. Raises
         CheckpointdError if there is no memory.
         """
@@ -64,7 +64,7 @@ class Reducer:
         self._staged += frame.payload.nbytes
         reduced, started = None, self._clock()
         if self.policy.skip:
-            pass  # the history is empty: distrust() came before, and nothing has been looked at since
+            pass  # the history is empty: invalidate_cache() came before, and nothing has been looked at since
         elif frame.kind is Kind.PAGES:
             reduced = self._pages(frame)
         elif frame.kind in (Kind.ZERO, Kind.GONE):
@@ -77,13 +77,13 @@ class Reducer:
         """Note that the part has arrived, `ns` after begin()."""
         self.policy.sent(self._staged, self._left, ns - self._spent)
 
-    def distrust(self) -> None:
+    def invalidate_cache(self) -> None:
         """Forget which pages the standby has, because that is no longer certain."""
         self._history.clear()
 
     def refused(self) -> None:
         """Reduce nothing for some time, because the standby has asked for a whole part again."""
-        self.distrust()
+        self.invalidate_cache()
         self.policy.refused()
 
     def close(self) -> None:
@@ -96,7 +96,7 @@ class Reducer:
         if policy.compress and len(body) >= LEAST_CODED:
             content = self._compress(body)
             flags |= ZSTD if content is not body else 0
-        if not flags or policy.as_it_is or len(content) > length - length // GAIN:
+        if not flags or policy.calibrating or len(content) > length - length // GAIN:
             return None
         return Reduced(frame.digest, length, len(body), flags, content).pack()
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from checkpointd.native.library import reserve
-from checkpointd.primary.machine.events import Ship, ShipFailed, Shipped
+from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.control_client import REDIAL_MS
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from checkpointd.native import DigestKey
     from checkpointd.primary.memory.capture import Frame
-    from checkpointd.primary.send.compressor import Reducer
+    from checkpointd.primary.send.compressor import Compressor
     from checkpointd.wire.bulk_client import BulkLink
 
 log = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ DIGESTS_TIMEOUT = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class SendSession:
     """What the shipper has to know of a session to make its frames."""
 
     number: int
@@ -57,14 +57,14 @@ class Session:
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    session: Session
-    ship: Ship
+    session: SendSession
+    send: SendPart
     frames: list[Frame]
 
 
 @dataclass(frozen=True, slots=True)
 class _Fetch:
-    session: Session
+    session: SendSession
     nr_pfns: int
 
 
@@ -78,56 +78,56 @@ class _AbandonedError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
-    """The answer to fetch_known(): what pages the secondary holds already."""
+class ReplicaDigests:
+    """The answer to fetch_digests(): what pages the secondary holds already."""
 
     digests: mmap.mmap | None  # 16 bytes for each pfn, all zero where it has no page; None: it did not tell
 
 
-class Shipper:
+class Sender:
     """Runs the shipping thread, and gives it its jobs.
 
-    On that thread `report` is called with the outcome of each job: Shipped, ShipFailed or Known. `fatal` is called with
+    On that thread `report` is called with the outcome of each job: Shipped, SendFailed or Known. `fatal` is called with
     an error that must end the daemon.
     """
 
     def __init__(
         self,
         link: BulkLink,
-        report: Callable[[Shipped | ShipFailed | Known], None],
+        report: Callable[[Sent | SendFailed | ReplicaDigests], None],
         fatal: Callable[[BaseException], None],
         count_sent: Callable[[int, int], None],
-        reducer: Reducer | None = None,
+        compressor: Compressor | None = None,
     ) -> None:
         """`count_sent` is called for each frame, with the bytes that were staged and those that went out for them."""
         self._link = link
         self._report = report
         self._fatal = fatal
         self._count_sent = count_sent
-        self._reducer = reducer
+        self._compressor = compressor
         # Bytes of payload, since the start: what went out, and what that was before it was reduced.
         self.sent_bytes = self.staged_bytes = 0
         self._jobs: queue.SimpleQueue[_Job | _Fetch | _Abandon | None] = queue.SimpleQueue()
         self._abandoning = threading.Event()  # set by abandon(), cleared by the thread once it has obeyed
-        self._broken_off: tuple[int, int] | None = None  # epoch and part that break_off() has named
+        self._broken_off: tuple[int, int] | None = None  # epoch and part that abort_part() has named
         self._thread = threading.Thread(target=self._run, name="shipper", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
-    def ship(self, session: Session, ship: Ship, frames: list[Frame]) -> None:
-        self._jobs.put(_Job(session, ship, frames))
+    def send(self, session: SendSession, send: SendPart, frames: list[Frame]) -> None:
+        self._jobs.put(_Job(session, send, frames))
 
     @property
     def confirmed_bytes(self) -> int:
         """How many bytes have arrived at the secondary since the engine's start. Any thread may read this."""
         return self._link.confirmed
 
-    def break_off(self, epoch: int, part: int) -> None:
+    def abort_part(self, epoch: int, part: int) -> None:
         """Send no more frames of this part, if it is being shipped, except the one that ends it."""
         self._broken_off = (epoch, part)
 
-    def fetch_known(self, session: Session, nr_pfns: int) -> None:
+    def fetch_digests(self, session: SendSession, nr_pfns: int) -> None:
         self._jobs.put(_Fetch(session, nr_pfns))
 
     def abandon(self, timeout: float) -> bool:
@@ -165,56 +165,56 @@ class Shipper:
             self._fatal(error)
         finally:
             self._link.close()
-            if self._reducer is not None:
-                self._reducer.close()
+            if self._compressor is not None:
+                self._compressor.close()
 
     def _distrust(self) -> None:
         """Make the reducer forget which pages the standby has, because that is no longer certain."""
-        if self._reducer is not None:
-            self._reducer.distrust()
+        if self._compressor is not None:
+            self._compressor.invalidate_cache()
 
     def _perform(self, job: _Job | _Fetch) -> None:
         try:
             if isinstance(job, _Fetch):
-                self._report(Known(self._fetch(job)))
+                self._report(ReplicaDigests(self._fetch(job)))
             else:
                 self._ship(job)
-                self._report(Shipped(job.ship.epoch, job.ship.part))
+                self._report(Sent(job.send.epoch, job.send.part))
         except _AbandonedError:
             pass
         except CheckpointdError as error:
             self._link.close()  # the secondary will miss what is half sent, and say so
             if isinstance(job, _Fetch):
                 log.warning("no page digests from the secondary (%s): copying every page", error)
-                self._report(Known(None))
+                self._report(ReplicaDigests(None))
             else:
-                self._report(ShipFailed(job.ship.epoch, job.ship.part, str(error)))
+                self._report(SendFailed(job.send.epoch, job.send.part, str(error)))
 
     def _ship(self, job: _Job) -> None:
-        ship, started = job.ship, time.monotonic_ns()
-        self._broken_off = None  # break_off() meant an earlier attempt
-        again = ship.ranges is not None
+        send, started = job.send, time.monotonic_ns()
+        self._broken_off = None  # abort_part() meant an earlier attempt
+        again = send.ranges is not None
         if again:
             self._distrust()
-            if ship.ranges == EVERYTHING and self._reducer is not None:
-                self._reducer.refused()
-        elif self._reducer is not None:
-            self._reducer.begin(final=ship.final)
+            if send.ranges == EVERYTHING and self._compressor is not None:
+                self._compressor.refused()
+        elif self._compressor is not None:
+            self._compressor.begin(final=send.final)
         for sequence, frame in enumerate(job.frames):
-            if self._broken_off == (ship.epoch, ship.part):
+            if self._broken_off == (send.epoch, send.part):
                 break
-            if ship.ranges is None or any(first <= sequence <= last for first, last in ship.ranges):
+            if send.ranges is None or any(first <= sequence <= last for first, last in send.ranges):
                 self._check_abandoned()
                 failpoints.point("ship.frame")
-                self._ship_frame(job, frame, sequence, as_it_is=again)
+                self._ship_frame(job, frame, sequence, calibrating=again)
         nbytes = sum(frame.payload.nbytes for frame in job.frames)
         failpoints.point("ship.end")
-        end = PartEnd(len(job.frames), ship.final, nbytes).pack()
+        end = PartEnd(len(job.frames), send.final, nbytes).pack()
         self._send(seal(self._header(job, Kind.PART_END, len(job.frames)), end, job.session.key), end)
         self._wait_for(self._link.flush)
-        if self._reducer is not None and not again:
+        if self._compressor is not None and not again:
             # A part waits for a round trip, whatever its size: that is no cost of its bytes.
-            self._reducer.sent(max(0, time.monotonic_ns() - started - self._link.round_trip_ns))
+            self._compressor.sent(max(0, time.monotonic_ns() - started - self._link.round_trip_ns))
         failpoints.point("ship.shipped")
 
     def _wait_for(self, done: Callable[[float], bool]) -> None:
@@ -232,11 +232,11 @@ class Shipper:
                 why = self._link.trouble or "the secondary does not read"
                 raise CheckpointdError(f"nothing has arrived for {waited:.0f} s: {why}")
 
-    def _ship_frame(self, job: _Job, frame: Frame, sequence: int, *, as_it_is: bool) -> None:
+    def _ship_frame(self, job: _Job, frame: Frame, sequence: int, *, calibrating: bool) -> None:
         length = frame.payload.nbytes
         reduced = None
-        if self._reducer is not None and not as_it_is:
-            reduced = self._reducer.reduce(frame)
+        if self._compressor is not None and not calibrating:
+            reduced = self._compressor.reduce(frame)
         if reduced is None:
             header = self._header(job, frame.kind, sequence)
             header = replace(header, length=length, digest=frame.digest)
@@ -247,8 +247,8 @@ class Shipper:
 
     @staticmethod
     def _header(job: _Job, kind: Kind, sequence: int) -> Header:
-        session, ship = job.session, job.ship
-        return Header(kind, session.number, session.term, ship.epoch, ship.part, sequence)
+        session, send = job.session, job.send
+        return Header(kind, session.number, session.term, send.epoch, send.part, sequence)
 
     def _send(self, header: Header, payload: bytes | memoryview, *, staged: int | None = None) -> None:
         """Send one frame, and count its bytes. `staged`: how many bytes of an arena it stands for; None: as many as it

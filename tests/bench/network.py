@@ -26,19 +26,19 @@ from checkpointd.bench.interleave import Figure, Spread
 from checkpointd.bench.scenarios import Size
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.net.buffer import NetworkOutput
-from checkpointd.primary.machine.scheduler import Early, Fixed, OnDemand, Pacer
+from checkpointd.primary.machine.scheduler import Fixed, OnDemand, Scheduler, Trigger
 from tests.support.rigs.network import GUEST, Network
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from checkpointd.bench.machine import Machine
-    from checkpointd.primary.machine.scheduler import Pace
+    from checkpointd.primary.machine.scheduler import IntervalPolicy
 
 TEXT = "what users feel while output is held: requests and throughput over TCP"
 
 MS: Final = 1_000_000
-PACES: Final[dict[str, Pace | None]] = {
+PACES: Final[dict[str, IntervalPolicy | None]] = {
     "not held": None,
     "25 ms": Fixed(25 * MS),
     "100 ms": Fixed(100 * MS),
@@ -181,7 +181,7 @@ def _buffer(net: Network, most: int) -> None:
 
 
 @contextmanager
-def _held(net: Network, pace: Pace | None) -> Iterator[None]:
+def _held(net: Network, pace: IntervalPolicy | None) -> Iterator[None]:
     """Hold what the guest sends for a `with` block, and release it as an engine with this pace would. None: let it
     pass.
     """
@@ -206,11 +206,11 @@ def _held(net: Network, pace: Pace | None) -> Iterator[None]:
 class _Epochs(threading.Thread):
     """Ends epochs of the output and releases them, as an engine does."""
 
-    def __init__(self, output: NetworkOutput, pace: Pace) -> None:
+    def __init__(self, output: NetworkOutput, pace: IntervalPolicy) -> None:
         super().__init__(daemon=True)
         self._output = output
         self._on_demand = isinstance(pace, OnDemand)
-        self._pacer = Pacer(pace, time.monotonic_ns())
+        self._pacer = Scheduler(pace, time.monotonic_ns())
         self._stopped = False
 
     def stop(self) -> None:
@@ -235,4 +235,4 @@ class _Epochs(threading.Thread):
         waits = [self._output.fileno()] if self._on_demand else []
         if select.select(waits, [], [], min(seconds, 0.1))[0]:
             os.eventfd_read(waits[0])
-            self._pacer.ask(Early.OUTPUT_WAITS, time.monotonic_ns())
+            self._pacer.ask(Trigger.OUTPUT_WAITS, time.monotonic_ns())

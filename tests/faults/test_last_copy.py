@@ -29,7 +29,7 @@ def between_turns(engine: Engine) -> tuple[threading.Event, threading.Event]:
 
     def held() -> None:
         observe()
-        if service._events.empty() and service._figures.committed == engine.epoch - 1:
+        if service._events.empty() and service._stats.committed == engine.epoch - 1:
             stands.set()
             assert go_on.wait(LIMIT)
 

@@ -19,7 +19,7 @@ from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
 from checkpointd.hypervisor.embedded.output import EmbeddedOutput
 from checkpointd.net.base import OutputStats
 from checkpointd.primary import service
-from checkpointd.primary.machine.scheduler import SAVED
+from checkpointd.primary.machine.scheduler import BURST_EPOCHS
 from checkpointd.secondary.machine.events import OutOfSpace
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError
@@ -66,7 +66,7 @@ def test_dropped_output_is_an_alarm_once_for_each_burst(
     before, raised = alarms(), []
     with caplog.at_level("ERROR", "checkpointd"):
         for dropped in (3, 5, 5, 6):  # a burst of two looks, a quiet one, another burst
-            engine.service._figures.output(OutputStats(9, 900, 1000, dropped, 0, shut=True), {"vif4.0": dropped})
+            engine.service._stats.output(OutputStats(9, 900, 1000, dropped, 0, shut=True), {"vif4.0": dropped})
             raised.append(alarms() - before)
     assert raised == [1, 1, 1, 2]
     assert "dropped 3 packets of vif4.0" in caplog.text
@@ -88,7 +88,7 @@ def test_a_guest_that_sends_all_the_time_is_paused_on_demand_no_more_often_than_
     first, start = engine.epoch, time.monotonic()
     for _ in range(30):
         client.incr("key")  # its answer leaves with an epoch, and then the next request comes
-    assert engine.epoch - first <= (time.monotonic() - start) / 0.05 + SAVED + 2
+    assert engine.epoch - first <= (time.monotonic() - start) / 0.05 + BURST_EPOCHS + 2
     assert engine.service.status()["early_epochs"]["output-waits"] > 0
 
 
@@ -258,7 +258,7 @@ def test_a_guest_balloons_while_it_is_protected(pair: Pair) -> None:
 def test_a_mapping_budget_smaller_than_the_guest(pair: Pair) -> None:
     guest, standby, engine = pair.protected("dirty:512@20", memory=8 * MIB, mapping_budget=2 * MIB, audit_pages=64)
     engine.acked_beyond(2048 // 64 + 1)  # a whole round of the audit
-    stats = engine.service._taker.mappings.stats()
+    stats = engine.service._memory.mappings.stats()
     assert stats.evicted > 0
     assert stats.mapped_bytes <= 2 * MIB
     assert standby.replica(guest).equal
@@ -271,9 +271,9 @@ def test_a_history_smaller_than_what_the_guest_writes(pair: Pair) -> None:
         "dirty:512@4", memory=8 * MIB, reduce="always", delta_history=MIB, audit_pages=64
     )
     engine.acked_beyond(2048 // 64 + 1)
-    shipper = engine.service._shipper
-    assert shipper._reducer is not None
-    assert shipper._reducer._history.capacity < 512
+    shipper = engine.service._sender
+    assert shipper._compressor is not None
+    assert shipper._compressor._history.capacity < 512
     assert shipper.sent_bytes < shipper.staged_bytes  # by how much depends on the guest's steps in each epoch
     assert standby.replica(guest).equal
     assert not standby.alarm(guest)
@@ -378,7 +378,7 @@ def test_a_returning_engine_sends_only_what_differs(pair: Pair) -> None:
     until(lambda: engine.thread.over, "the engine's end")
     failpoints.arm("")
     engine.stop()
-    sent = engine.service._shipper.sent_bytes
+    sent = engine.service._sender.sent_bytes
     assert sent > 1500 * PAGE
     toolstack.pause(guest.info)  # it changes no more
     step = toolstack.look(guest.info).step
@@ -388,7 +388,7 @@ def test_a_returning_engine_sends_only_what_differs(pair: Pair) -> None:
     found = standby.replica(guest)
     assert found.equal
     assert found.step == step
-    assert 0 < engine.service._shipper.sent_bytes < sent
+    assert 0 < engine.service._sender.sent_bytes < sent
 
 
 # -------------------------------------------------------------------- the network
@@ -410,21 +410,21 @@ def test_a_cut_shorter_than_the_silence_resumes_the_session(pair: Pair) -> None:
             held = engine.epoch
             engine.gate.hold(lambda header: header.epoch == held and header.kind is Kind.PART_END)
         until(lambda: engine.gate.waiting, "an epoch held at its end")
-        on_wire = engine.machine._flights.head
+        on_wire = engine.machine._in_flight.head
         assert on_wire is not None
-        frames = len(engine.service._taker.frames(on_wire.arena))
+        frames = len(engine.service._memory.frames(on_wire.arena))
         driver = standby.driver(guest)
         until(lambda: driver._intake.assembler and len(driver._intake.assembler._making.frames) == frames, "its frames")
         first.cut()
         second.cut()
         until(lambda: not engine.service._control.connected, "the loss of the connection")
-        sent = engine.service._shipper.sent_bytes
+        sent = engine.service._sender.sent_bytes
         first.mend()
         second.mend()
         engine.gate.hold(lambda header: header.epoch > held)
         until(lambda: engine.acked == held, "the ack of the epoch that was cut")
         assert engine.service._peer.session is session
-        assert engine.service._shipper.sent_bytes - sent < PAGE
+        assert engine.service._sender.sent_bytes - sent < PAGE
         engine.gate.let_go()
         engine.committed()
         assert standby.replica(guest).equal
@@ -470,7 +470,7 @@ def test_a_daemon_that_dies_by_a_bug_leaves_a_report(pair: Pair, monkeypatch: py
     def bug(*_: object, **__: object) -> None:
         raise ZeroDivisionError("planted")
 
-    monkeypatch.setattr(engine.service._taker, "take", bug)
+    monkeypatch.setattr(engine.service._memory, "take", bug)
     until(lambda: engine.thread.over, "the engine's end")
     standby.service._acceptor.post(bug)
     until(lambda: standby.thread.over, "the standby's end")

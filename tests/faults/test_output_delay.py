@@ -37,16 +37,16 @@ def test_epochs_that_do_not_get_through_cost_the_users_no_more_than_the_limit(pa
 def test_the_copy_that_follows_sends_only_what_has_changed(pair: Pair) -> None:
     # What the guest writes fits an arena.
     guest, standby, engine = pair.protected("dirty:800@20", 8 << 20, hold_limit=500 * MS)
-    sent = engine.service._shipper.sent_bytes
+    sent = engine.service._sender.sent_bytes
     toolstack.pause(guest.info)  # it changes no more
     engine.committed()
-    before = engine.service._shipper.sent_bytes
+    before = engine.service._sender.sent_bytes
     # The guest sends nothing, so this stands in for a packet that waits.
-    engine.service._figures.output_waiting = lambda: 0 if "holding" in engine.states else 10_000 * MS  # type: ignore[method-assign]
+    engine.service._stats.output_waiting = lambda: 0 if "holding" in engine.states else 10_000 * MS  # type: ignore[method-assign]
     until(lambda: "holding" in engine.states, "the end of the wait")
     engine.wait("protected")
     engine.committed()
-    assert engine.service._shipper.sent_bytes - before < sent / 10
+    assert engine.service._sender.sent_bytes - before < sent / 10
     assert standby.replica(guest).equal
 
 

@@ -16,9 +16,9 @@ from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import Answer, Checker
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.hypervisor.embedded.replay import replay
-from checkpointd.primary.machine import Protection
-from checkpointd.primary.machine.events import Event, Pause, Settle, ShipFailed, Staged
-from checkpointd.primary.machine.inflight import Flights
+from checkpointd.primary.machine import PrimaryMachine
+from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEvent, SendFailed, Staged
+from checkpointd.primary.machine.inflight import InFlightParts
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.memory.dirty import DirtySet
 from checkpointd.secondary.receive.content import CONTEXT, DEVICES, PAGES, REDUCED, Part
@@ -104,7 +104,7 @@ def _dirty_pages(guest: Guest) -> list[int]:
 def test_a_history_of_pages_that_the_standby_does_not_have(pair: Pair, planted: bool) -> None:
     """Found by the digest of what was staged, before anything is taken in; the part then comes as it is."""
     guest, standby, engine = pair.protected("dirty:64@50", reduce="always")
-    reducer = engine.service._shipper._reducer
+    reducer = engine.service._sender._compressor
     assert reducer is not None
     reduce = reducer.reduce
 
@@ -134,17 +134,17 @@ def test_an_arena_free_at_the_ship_and_not_at_the_ack(
     """Found by the native call, which refuses an arena whose epoch is not acked."""
     guest, standby, engine = pair.protected("dirty:16@50")
     acks = standby.acks(guest)
-    shipped = Flights.shipped
+    delivered = InFlightParts.delivered
 
-    def too_early(self: Flights, epoch: int, part: int, now: int, *, whole: bool = True) -> bool:
-        known = shipped(self, epoch, part, now, whole=whole)
+    def too_early(self: InFlightParts, epoch: int, part: int, now: int, *, whole: bool = True) -> bool:
+        known = delivered(self, epoch, part, now, whole=whole)
         if acks.lose:
             assert self.head is not None
             self._free.append(self.head.arena)
         return known
 
     if planted:
-        monkeypatch.setattr(Flights, "shipped", too_early)
+        monkeypatch.setattr(InFlightParts, "delivered", too_early)
     with engine.at_rest():
         acks.lose = True
     if planted:
@@ -162,7 +162,7 @@ def test_an_arena_free_at_the_ship_and_not_at_the_ack(
 def test_an_arena_overwritten_before_it_is_sent(pair: Pair, planted: bool) -> None:
     """Below the native check: two epochs are staged into the same memory. Found by the digest of what was staged."""
     guest, standby, engine = pair.protected("dirty:16@200", reduce="off")  # as it lies in the arena
-    taker = engine.service._taker
+    taker = engine.service._memory
     with engine.at_rest():
         held = engine.epoch
         engine.gate.hold(lambda header: header.kind is Kind.PAGES and header.epoch == held)
@@ -191,20 +191,20 @@ def test_dirt_dropped_after_a_failed_ship(
     """
     guest, standby, engine = pair.protected(audit_pages=audit_pages)
 
-    understand = Protection._understand
+    understand = PrimaryMachine._understand
 
-    def landed(self: Protection, event: Event) -> None:
-        if not isinstance(event, ShipFailed):
+    def landed(self: PrimaryMachine, event: PrimaryEvent) -> None:
+        if not isinstance(event, SendFailed):
             understand(self, event)
             return
-        head = self._flights.head
+        head = self._in_flight.head
         assert head is not None
-        head.acked = head.shipped = True
-        self._flights.land()
-        self.do(Settle(head.arena, head.epoch))
+        head.acked = head.delivered = True
+        self._in_flight.land()
+        self.do(ClearDirty(head.arena, head.epoch))
 
     if planted:
-        monkeypatch.setattr(Protection, "_understand", landed)
+        monkeypatch.setattr(PrimaryMachine, "_understand", landed)
     with engine.at_rest():
         guest.consume("writer 1 set key value")
         failpoints.arm("ship.end=fail")
@@ -223,8 +223,8 @@ def test_dirt_dropped_with_a_lost_session(pair: Pair, planted: bool, monkeypatch
     """A session ends with an epoch in flight, and the next one trusts the old log. The oracle misses its pages."""
     guest, standby, engine = pair.protected(audit_pages=0)
     if planted:
-        monkeypatch.setattr(DirtySet, "begin_anew", lambda _: None)
-        monkeypatch.setattr(DirtySet, "give_back", _drop)
+        monkeypatch.setattr(DirtySet, "mark_all", lambda _: None)
+        monkeypatch.setattr(DirtySet, "requeue_all", _drop)
     with engine.at_rest():
         guest.consume("writer 1 set key value")
         held = engine.epoch
@@ -304,15 +304,15 @@ def test_output_released_before_its_ack(pair: Pair, planted: bool) -> None:
     client, checked = guest.client("writer"), "writer.key"
     checker.answer("set", checked, "old", client.set(checked, "old"))
     if planted:
-        pause = engine.service._stager.pause
+        pause = engine.service._checkpointer.pause
 
-        def leaking(step: Pause) -> Event:
+        def leaking(step: Checkpoint) -> PrimaryEvent:
             staged = pause(step)
             if isinstance(staged, Staged) and staged.closed is not None:
                 engine.domain.output.release(staged.closed)
             return staged
 
-        engine.service._stager.pause = leaking  # type: ignore[method-assign]  # the plant
+        engine.service._checkpointer.pause = leaking  # type: ignore[method-assign]  # the plant
     with engine.at_rest():
         held = engine.epoch
         engine.gate.hold(lambda header: header.epoch >= held)

@@ -112,7 +112,7 @@ def test_copy_after_an_interruption_reads_and_sends_only_the_remainder(
         link = standby.acks(guest)
         link.mute = True
         with monkeypatch.context() as patch:
-            patch.setattr(machine, "FIRST_COPY", 0)  # the timeout expires at once
+            patch.setattr(machine, "FULL_SYNC_TIMEOUT_FACTOR", 0)  # the timeout expires at once
             until(lambda: engine.machine.state != "syncing", "the engine's timeout")
     else:
         engine.gate.let_go = lambda: None  # type: ignore[method-assign]  # nothing more may leave

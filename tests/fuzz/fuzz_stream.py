@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.stream import bodies
 from checkpointd.stream.libxl import Emulator, LibxlHeader, LibxlType, XlHeader, pack_xenstore
-from checkpointd.stream.reader import BrokenStreamError, Event, Reader, Record
+from checkpointd.stream.reader import BrokenStreamError, Record, StreamEvent, StreamReader
 from checkpointd.stream.records import Layer, RecordType
 from checkpointd.stream.verify import verify
 from checkpointd.stream.writer import encode, headers, record
@@ -150,10 +150,10 @@ def join(parts: Iterable[tuple[str, bytes]]) -> bytes:
 # -- the target ------------------------------------------------------------------------------------
 
 
-def read(chunks: Iterable[bytes]) -> tuple[list[Event], str | None]:
+def read(chunks: Iterable[bytes]) -> tuple[list[StreamEvent], str | None]:
     """All events of a stream, and the fault that ended them, if there was one."""
-    reader = Reader()
-    events: list[Event] = []
+    reader = StreamReader()
+    events: list[StreamEvent] = []
     try:
         for chunk in chunks:
             events.extend(reader.feed(chunk))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.stream.libxl import LibxlType
-from checkpointd.stream.reader import Event, Reader, Record
+from checkpointd.stream.reader import Record, StreamEvent, StreamReader
 from checkpointd.stream.records import Layer, RecordType
 from checkpointd.stream.verify import Verifier
 from checkpointd.stream.writer import encode
@@ -28,11 +28,11 @@ class Rebuilt:
     devices: bytes  # the state of the device model in that epoch, an EMULATOR_CONTEXT record; b"": it has none
 
 
-def checked(chunks: Iterable[BytesLike]) -> Iterator[Event]:
+def checked(chunks: Iterable[BytesLike]) -> Iterator[StreamEvent]:
     """Yield the events of a stream, and check that Xen's receivers would take it. Raises StreamError at the first
     fault. How the stream ends is not checked: it may stop within an epoch.
     """
-    reader, verifier = Reader(), Verifier()
+    reader, verifier = StreamReader(), Verifier()
     for chunk in chunks:
         for event in reader.feed(chunk):
             verifier.event(event)

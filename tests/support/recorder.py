@@ -15,24 +15,24 @@ from pathlib import Path
 
 from checkpointd.hypervisor.base import Domain, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.snapshot.writer import Capture, Limits, NotTakenError
+from checkpointd.snapshot.writer import CaptureFailedError, CaptureLimits, SnapshotWriter
 
-LIMITS = Limits(arena=64 << 20, mapping_budget=1 << 30, suspend_timeout_ns=60_000_000_000, max_live_rounds=10)
+LIMITS = CaptureLimits(arena=64 << 20, mapping_budget=1 << 30, suspend_timeout_ns=60_000_000_000, max_live_rounds=10)
 POLL_INTERVAL = 0.05  # s; as in the primary's epoch loop
 
 
 def record(
-    domain: Domain, path: Path, interval: float, done: Callable[[int], bool], limits: Limits = LIMITS
+    domain: Domain, path: Path, interval: float, done: Callable[[int], bool], limits: CaptureLimits = LIMITS
 ) -> list[int]:
     """Write an epoch every `interval` s until `done(epoch count)`. Return the file offset at which each epoch ends."""
     ends: list[int] = []
-    with path.open("wb") as file, closing(Capture(domain, file.write, limits)) as capture:
+    with path.open("wb") as file, closing(SnapshotWriter(domain, file.write, limits)) as capture:
         capture.begin()
         while not done(len(ends)):
             due = time.monotonic() + interval
             try:
                 capture.take()
-            except NotTakenError as error:
+            except CaptureFailedError as error:
                 sys.stderr.write(f"retrying: {error}\n")
             else:
                 capture.write_tail()
@@ -42,7 +42,7 @@ def record(
                 due = time.monotonic() + interval
             while (remaining := due - time.monotonic()) > 0:
                 time.sleep(min(remaining, POLL_INTERVAL))
-                capture.look_after()
+                capture.maintain()
     return ends
 
 

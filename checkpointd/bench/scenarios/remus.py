@@ -12,7 +12,7 @@ from checkpointd.bench.engine import BenchError
 from checkpointd.bench.interleave import Goal, compare, in_turns
 from checkpointd.bench.running import Calls, measured
 from checkpointd.bench.scenarios import Size
-from checkpointd.snapshot.writer import Capture, Limits
+from checkpointd.snapshot.writer import CaptureLimits, SnapshotWriter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -29,7 +29,7 @@ SETTLING = 3  # first epochs of a turn, which do not count: they have what the f
 INTERVAL = 0.2  # s from the end of an epoch to the next one: so long the guest runs, whoever stops it
 LIMIT = 600.0  # s for a turn; in software emulation an epoch takes seconds
 LESS = Goal(0.1)  # ours to that of xl remus, counting only the time beyond a suspend and resume
-LIMITS = Limits(arena=64 << 20, mapping_budget=1 << 30, suspend_timeout_ns=60_000_000_000, max_live_rounds=10)
+LIMITS = CaptureLimits(arena=64 << 20, mapping_budget=1 << 30, suspend_timeout_ns=60_000_000_000, max_live_rounds=10)
 
 
 def run(size: Size, machine: Machine, which: Which) -> Iterator[Figure]:
@@ -89,13 +89,13 @@ def _checkpointd(guest: Guest, stops: Stops, epochs: int) -> None:
         subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as sink,
     ):
         assert sink.stdin is not None, "it is a pipe"
-        capture = Capture(domain, sink.stdin.write, LIMITS)
+        capture = SnapshotWriter(domain, sink.stdin.write, LIMITS)
 
         def epoch() -> None:
             capture.take()
             capture.write_tail()
             capture.seal()
-            capture.look_after()
+            capture.maintain()
 
         try:
             capture.begin()

@@ -15,11 +15,11 @@ from checkpointd.bench import sink
 from checkpointd.bench.interleave import Goal, compare, in_turns
 from checkpointd.bench.scenarios import Size
 from checkpointd.native import DigestKey
-from checkpointd.primary.machine.events import Ship, Shipped
+from checkpointd.primary.machine.events import SendPart, Sent
 from checkpointd.primary.memory.capture import Frame
-from checkpointd.primary.send import Session, Shipper
-from checkpointd.primary.send.compression_policy import WARM, ReduceWherePaid
-from checkpointd.primary.send.compressor import Reducer
+from checkpointd.primary.send import Sender, SendSession
+from checkpointd.primary.send.compression_policy import WARM, AdaptiveCompression
+from checkpointd.primary.send.compressor import Compressor
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.keys import loopback_pair
@@ -55,7 +55,7 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
         if kind in LIMITS:
             flow = sink.flow(kind, nbytes)
         else:
-            flow = _flow(records, parts, Reducer(ReduceWherePaid(), HISTORY) if kind == "ours" else None)
+            flow = _flow(records, parts, Compressor(AdaptiveCompression(), HISTORY) if kind == "ours" else None)
         costs[kind].append(flow.cost)
         return flow.rate
 
@@ -75,7 +75,7 @@ def _record(number: int, kind: int) -> bytes:
     return struct.pack("<IIII", 1, 8 + len(words) + len(data), PAGES, 0) + words + data
 
 
-def _flow(records: list[list[bytes]], parts: int, reducer: Reducer | None) -> sink.Flow:
+def _flow(records: list[list[bytes]], parts: int, reducer: Compressor | None) -> sink.Flow:
     """Ship all parts, and return how fast that was and what it cost. The time runs from the order to ship the first
     part that counts until the last one has arrived. The parts before open the connection, and teach the reducer what
     there is to learn.
@@ -83,20 +83,20 @@ def _flow(records: list[list[bytes]], parts: int, reducer: Reducer | None) -> si
     size = sum(map(len, records[0]))
     nbytes = (FIRST + parts) * (size + PART_END)
     events: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    session = Session(1, 0, DigestKey(bytes(32)))
+    session = SendSession(1, 0, DigestKey(bytes(32)))
     frames = [[Frame(Kind.PAGES, memoryview(one), session.key.digest(one)) for one in kind] for kind in records]
     with tempfile.TemporaryDirectory() as directory, new_context() as context:
         near, far = loopback_pair(Path(directory))
         with sink.process("ours", nbytes, str(far.directory)) as (port, key, printed):
             link = BulkLink(context, Endpoint("127.0.0.1", key.encode(), bulk_port=port), near.own())
-            shipper = Shipper(link, events.put, events.put, lambda staged, nbytes: None, reducer)
+            shipper = Sender(link, events.put, events.put, lambda staged, nbytes: None, reducer)
             shipper.start()
             for part in range(FIRST + parts):
                 if part == FIRST:
                     began, spent = time.monotonic(), time.process_time_ns()
-                shipper.ship(session, Ship(0, part + 1, 0, final=True), frames[part % 2])
+                shipper.send(session, SendPart(0, part + 1, 0, final=True), frames[part % 2])
                 done = events.get(timeout=PATIENCE)
-                assert done == Shipped(part + 1, 0), done
+                assert done == Sent(part + 1, 0), done
             taken, spent = time.monotonic() - began, time.process_time_ns() - spent
             shipper.close()
             cost = spent / (parts * size) + int(printed.readline()) / nbytes

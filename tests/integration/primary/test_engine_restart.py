@@ -21,7 +21,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.native import CaptureResult
 from checkpointd.primary import main, service
-from checkpointd.primary.memory.capture import EpochTaker
+from checkpointd.primary.memory.capture import MemoryCapture
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util.errors import NoSuchDomainError, RefusedError
 from checkpointd.wire import messages
@@ -74,7 +74,7 @@ def test_a_pause_voids_what_is_known(pair: Pair, tmp_path: Path) -> None:
     hypervisor = EmbeddedHypervisor("primary", tmp_path / "run")
     with closing(hypervisor.attach(guest.info.domid)) as domain:
         nr_pfns = domain.info.nr_pfns
-        taker = EpochTaker(
+        taker = MemoryCapture(
             domain.table,
             nr_pfns,
             native.DigestKey(bytes(32)),
@@ -86,7 +86,7 @@ def test_a_pause_voids_what_is_known(pair: Pair, tmp_path: Path) -> None:
         )
         with closing(taker):
             domain.enable_dirty_log()
-            taker.dirty.begin_anew()
+            taker.dirty.mark_all()
             taker.known = bytearray(nr_pfns * native.DIGEST_SIZE)
             assert taker.take(0).status == 0
             assert taker.known is None
@@ -151,14 +151,14 @@ def test_words_of_a_session_that_was_given_up_are_not_about_the_next(
     engine.wait("protected")
     service = engine.service
     busy, go = threading.Event(), threading.Event()
-    take = service._taker.take
+    take = service._memory.take
 
     def held(*arguments: Any, **options: Any) -> CaptureResult:
         busy.set()
         assert go.wait(LIMIT)
         return take(*arguments, **options)
 
-    service._taker.take = held  # type: ignore[method-assign]  # keeps the loop busy
+    service._memory.take = held  # type: ignore[method-assign]  # keeps the loop busy
     assert busy.wait(LIMIT)
     me = standby.service._around.identity
     welcome = messages.Welcome(service._peer.session.number, 1, 1, 1, False, 1 << 30, me, 1, 1)

@@ -23,7 +23,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.records import Context
-from checkpointd.snapshot.save import After, Save, Saved, run_save
+from checkpointd.snapshot.save import AfterSave, SaveOptions, SaveResult, run_save
 from checkpointd.stream.files import read_chunks
 from checkpointd.stream.verify import Shape, verify
 from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError, StreamError, UsageError
@@ -42,12 +42,12 @@ def run_dir(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def save(run_dir: Path) -> Callable[..., Saved]:
+def save(run_dir: Path) -> Callable[..., SaveResult]:
     """Saves into FILE in `run_dir`; options are Save's, and `progress`."""
 
-    def run(info: DomainInfo, progress: Callable[[int, int], None] = nothing, **options: Any) -> Saved:
+    def run(info: DomainInfo, progress: Callable[[int, int], None] = nothing, **options: Any) -> SaveResult:
         options = {"target": str(run_dir / "guest.save"), "domid": info.domid, **options}
-        return run_save(Save(run_dir=run_dir, **options), progress)
+        return run_save(SaveOptions(run_dir=run_dir, **options), progress)
 
     return run
 
@@ -79,7 +79,7 @@ def left(directory: Path) -> list[str]:
 
 
 def test_a_guest_is_saved_while_it_works(
-    primary: Side, save: Callable[..., Saved], run_dir: Path, transports: list[UdpTransport]
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path, transports: list[UdpTransport]
 ) -> None:
     info = primary.guest(pages=2048)
     client = client_of(info, transports)
@@ -104,10 +104,10 @@ def test_a_guest_is_saved_while_it_works(
 
 
 def test_a_guest_that_is_to_be_paused_is_as_it_is_in_the_file(
-    primary: Side, save: Callable[..., Saved], run_dir: Path
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path
 ) -> None:
     info = primary.guest("dirty:200@50", pages=1024)
-    save(info, after=After.PAUSE)
+    save(info, after=AfterSave.PAUSE)
     view = toolstack.look(info)
     step = same_as_oracle(run_dir / "guest.save", info, primary)
     assert (view.paused, view.step, view.engine) == (True, step, False)
@@ -121,16 +121,16 @@ def test_a_guest_that_is_to_be_paused_is_as_it_is_in_the_file(
     wait_step(info, step + 1)
 
 
-def test_save_with_destroy_destroys_guest(primary: Side, save: Callable[..., Saved], run_dir: Path) -> None:
+def test_save_with_destroy_destroys_guest(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
     info = primary.guest("dirty:200@50", pages=1024)
-    save(info, after=After.DESTROY)
+    save(info, after=AfterSave.DESTROY)
     wait_exit(info.host.pid)
     assert primary.hypervisor.domains() == []
     same_as_oracle(run_dir / "guest.save", info, primary)
 
 
 def test_a_guest_that_could_not_be_destroyed_does_not_go_on_beside_its_image(
-    primary: Side, save: Callable[..., Saved], run_dir: Path, monkeypatch: pytest.MonkeyPatch
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "checkpointd.hypervisor.embedded.hypervisor.EmbeddedHypervisor.destroy",
@@ -138,26 +138,26 @@ def test_a_guest_that_could_not_be_destroyed_does_not_go_on_beside_its_image(
     )
     info = primary.guest("dirty:200@50", pages=1024)
     with pytest.raises(HypervisorError, match="it hangs"):
-        save(info, after=After.DESTROY)
+        save(info, after=AfterSave.DESTROY)
     view = toolstack.look(info)
     assert view.paused
     assert view.step == same_as_oracle(run_dir / "guest.save", info, primary)
 
 
 def test_a_guest_that_has_grown_beyond_its_configuration_is_not_saved(
-    primary: Side, save: Callable[..., Saved], run_dir: Path, monkeypatch: pytest.MonkeyPatch
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No domain could be built from the image, and the guest would be gone."""
     info = primary.guest("dirty:200@50", pages=1024)
     monkeypatch.setattr(EmbeddedDomain, "configuration", lambda _: SavedConfig("{}", 100))
     with pytest.raises(HypervisorError, match=r"has grown .* save it once more"):
-        save(info, after=After.DESTROY)
+        save(info, after=AfterSave.DESTROY)
     assert left(run_dir) == []
     assert not toolstack.look(info).paused
 
 
 def test_pages_that_the_guest_gave_back_are_not_in_the_image(
-    primary: Side, save: Callable[..., Saved], run_dir: Path
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path
 ) -> None:
     info = primary.guest(pages=1024)
     out = list(range(600, 800))
@@ -181,9 +181,9 @@ def small_files() -> Iterator[Callable[[int], None]]:
     resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-@pytest.mark.parametrize("after", After)
+@pytest.mark.parametrize("after", AfterSave)
 def test_a_full_disk_leaves_no_file_and_a_running_guest(
-    primary: Side, save: Callable[..., Saved], run_dir: Path, small_files: Callable[[int], None], after: After
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path, small_files: Callable[[int], None], after: AfterSave
 ) -> None:
     info = primary.guest("dirty:20@50", pages=1024)
     small_files(1024 * PAGE_SIZE // 2)
@@ -194,7 +194,7 @@ def test_a_full_disk_leaves_no_file_and_a_running_guest(
 
 
 def test_a_failure_after_the_last_pause_leaves_a_running_guest(
-    primary: Side, save: Callable[..., Saved], run_dir: Path, monkeypatch: pytest.MonkeyPatch
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worst moment: all is copied, the guest stands still, and then the file cannot be made."""
     info = primary.guest("dirty:20@50", pages=1024)
@@ -206,13 +206,13 @@ def test_a_failure_after_the_last_pause_leaves_a_running_guest(
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(StreamError, match="No space left"):
-        save(info, after=After.DESTROY)
+        save(info, after=AfterSave.DESTROY)
     assert left(run_dir) == []
     wait_step(info, standing[0] + 2)
 
 
 def test_a_guest_that_outruns_the_copy_is_told_and_runs_on(
-    primary: Side, save: Callable[..., Saved], run_dir: Path
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path
 ) -> None:
     info = primary.guest("dirty:900@1000", pages=1024)
 
@@ -227,7 +227,7 @@ def test_a_guest_that_outruns_the_copy_is_told_and_runs_on(
     same_as_oracle(run_dir / "guest.save", info, primary)
 
 
-def test_a_guest_that_ends_leaves_no_file(primary: Side, save: Callable[..., Saved], run_dir: Path) -> None:
+def test_a_guest_that_ends_leaves_no_file(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
     info = primary.guest(pages=1024)
     with pytest.raises(HypervisorError, match="the guest has ended"):
         save(info, lambda done, total: wait_exit(info.host.pid, signal.SIGKILL), arena=1 << 20)
@@ -245,7 +245,7 @@ def deadly(request: pytest.FixtureRequest) -> Iterator[signal.Signals]:
 
 
 def test_a_signal_leaves_no_file_and_a_running_guest(
-    primary: Side, save: Callable[..., Saved], run_dir: Path, deadly: signal.Signals
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path, deadly: signal.Signals
 ) -> None:
     info = primary.guest("dirty:20@50", pages=1024)
     with pytest.raises(SystemExit) as ended:
@@ -255,7 +255,9 @@ def test_a_signal_leaves_no_file_and_a_running_guest(
     wait_step(info, toolstack.look(info).step + 2)
 
 
-def test_a_file_that_exists_is_replaced_only_by_force(primary: Side, save: Callable[..., Saved], run_dir: Path) -> None:
+def test_a_file_that_exists_is_replaced_only_by_force(
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path
+) -> None:
     info = primary.guest()
     path = run_dir / "guest.save"
     path.write_bytes(b"precious")
@@ -267,7 +269,7 @@ def test_a_file_that_exists_is_replaced_only_by_force(primary: Side, save: Calla
 
 
 def test_too_little_room_is_told_beforehand(
-    primary: Side, save: Callable[..., Saved], run_dir: Path, monkeypatch: pytest.MonkeyPatch
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     info = primary.guest(pages=2048)
     real = os.statvfs(run_dir)
@@ -300,14 +302,14 @@ def test_standard_output_gets_the_stream(primary: Side, run_dir: Path) -> None:
     same_as_oracle(run_dir / "out", info, primary)
 
 
-def test_a_guest_is_not_destroyed_for_what_a_pipe_may_lose(primary: Side, save: Callable[..., Saved]) -> None:
+def test_a_guest_is_not_destroyed_for_what_a_pipe_may_lose(primary: Side, save: Callable[..., SaveResult]) -> None:
     info = primary.guest(pages=16)
     with pytest.raises(UsageError, match="--destroy needs a file"):
-        save(info, target="-", after=After.DESTROY)
+        save(info, target="-", after=AfterSave.DESTROY)
     assert primary.hypervisor.find(uuid=info.uuid) == info
 
 
-def test_compressed_to_save_room(primary: Side, save: Callable[..., Saved], run_dir: Path) -> None:
+def test_compressed_to_save_room(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
     info = primary.guest(pages=1024)
     path = run_dir / "guest.save.zst"
     saved = save(info, target=str(path))
@@ -315,7 +317,7 @@ def test_compressed_to_save_room(primary: Side, save: Callable[..., Saved], run_
     same_as_oracle(path, info, primary)
 
 
-def test_the_file_says_what_guest_it_is(primary: Side, save: Callable[..., Saved], run_dir: Path) -> None:
+def test_the_file_says_what_guest_it_is(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
     info = primary.guest()
     save(info)
     with (run_dir / "guest.save").open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
@@ -324,7 +326,7 @@ def test_the_file_says_what_guest_it_is(primary: Side, save: Callable[..., Saved
     assert config["checkpointd"]["uuid"] == info.uuid
 
 
-def test_a_second_engine_is_refused(primary: Side, save: Callable[..., Saved]) -> None:
+def test_a_second_engine_is_refused(primary: Side, save: Callable[..., SaveResult]) -> None:
     info = primary.guest()
     domain = primary.hypervisor.attach(info.domid)
     try:

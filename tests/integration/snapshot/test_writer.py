@@ -12,7 +12,7 @@ from checkpointd import native
 from checkpointd.demo.proof import Snapshot
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.records import Context
-from checkpointd.snapshot.writer import Capture
+from checkpointd.snapshot.writer import SnapshotWriter
 from checkpointd.stream.verify import verify
 from checkpointd.util.errors import ProtectionLostError
 from tests.support import recorder
@@ -55,7 +55,7 @@ def test_arena_overflow_at_every_pause_aborts(primary: Side) -> None:
 
     with (
         closing(primary.hypervisor.attach(info.domid)) as domain,
-        closing(Capture(domain, slow_write, replace(LIMITS, max_live_rounds=3))) as capture,
+        closing(SnapshotWriter(domain, slow_write, replace(LIMITS, max_live_rounds=3))) as capture,
     ):
         capture.begin()
         with pytest.raises(ProtectionLostError, match="larger --arena"):

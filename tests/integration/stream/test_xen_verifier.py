@@ -19,7 +19,7 @@ import pytest
 from checkpointd.stream import writer
 from checkpointd.stream.convert import Converter
 from checkpointd.stream.libxl import LIBXL_IDENT, XL_MAGIC, Emulator, EmulatorId, LibxlType
-from checkpointd.stream.reader import Event, Record
+from checkpointd.stream.reader import Record, StreamEvent
 from checkpointd.stream.records import OPTIONAL, PAGE_SIZE, Layer, RecordType
 from checkpointd.stream.remus import RemusStream
 from checkpointd.stream.verify import Report, Shape, verify
@@ -220,7 +220,7 @@ def test_xen_accepts_what_we_convert(name: str, version: int, xen: XenVerifier, 
     assert code == 0, output
 
 
-def falsely_rejected(report: Report, events: list[Event]) -> bool:
+def falsely_rejected(report: Report, events: list[StreamEvent]) -> bool:
     """Is there a reason for which Xen's verifier rejects what Xen's receivers take?"""
     records = [event.content for event in events if isinstance(event.content, Record)]
     return (

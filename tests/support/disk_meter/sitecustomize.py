@@ -29,9 +29,9 @@ def _meter_reads(name: str) -> None:
 
 def _install() -> None:
     from checkpointd.block.tracking.change_log import ChangeLog
-    from checkpointd.primary.disk.capture import DiskTaker
+    from checkpointd.primary.disk.capture import DiskCapture
 
-    take, reopen = DiskTaker.take, ChangeLog.reopen
+    take, reopen = DiskCapture.take, ChangeLog.reopen
 
     def metered_take(*arguments: Any) -> int:
         nbytes = take(*arguments)
@@ -44,8 +44,8 @@ def _install() -> None:
 
     _meter_reads("pread")
     _meter_reads("preadv")
-    DiskTaker.take = metered_take  # type: ignore[method-assign, assignment]  # the meter
-    DiskTaker.scrub = lambda *_: ([], 0)  # type: ignore[method-assign]  # not part of a resync
+    DiskCapture.take = metered_take  # type: ignore[method-assign, assignment]  # the meter
+    DiskCapture.scrub = lambda *_: ([], 0)  # type: ignore[method-assign]  # not part of a resync
     if os.environ.get("DISK_METER_PLANT"):
         ChangeLog.reopen = forgetful_reopen  # type: ignore[method-assign, assignment]  # the plant
 

@@ -18,7 +18,7 @@ from checkpointd.daemon.config import CommonOptions, DaemonOptions, ExporterOpti
 from checkpointd.daemon.history import Change
 from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import Setting
-from checkpointd.primary.machine import State as PrimaryState
+from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
 from tests.support.docs.command_line import commands, options, whole

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import REGION_BYTES, WriteLog, format_memory
-from checkpointd.primary.disk.checksums import Comparison
+from checkpointd.primary.disk.checksums import RegionComparer
 from checkpointd.wire.messages import IN_MEMORY, Regions, RegionsWanted
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from checkpointd.block.tracking.tracker import Tracker
     from checkpointd.hypervisor.base import Disks
     from checkpointd.native import DigestKey
-    from checkpointd.primary.disk.checksums import Read
+    from checkpointd.primary.disk.checksums import LocalChecksums
 
 HEAD = struct.Struct("<IIQQQ")
 
@@ -120,16 +120,16 @@ class FakeReader:
     """Reads disks for a comparison when a test wants it: read_some()."""
 
     def __init__(self) -> None:
-        self.calls: list[Callable[[], Read | None]] = []
+        self.calls: list[Callable[[], LocalChecksums | None]] = []
 
-    def do(self, call: Callable[[], Read | None]) -> None:
+    def do(self, call: Callable[[], LocalChecksums | None]) -> None:
         self.calls.append(call)
 
     def close(self) -> None:
         pass
 
 
-class FakeComparison(Comparison):
+class FakeComparison(RegionComparer):
     """Compares a guest's disks with a standby's, which answers when a test wants it."""
 
     def __init__(self, disks: Disks, key: DigestKey) -> None:

@@ -34,7 +34,7 @@ from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.primary import machine as protection
-from checkpointd.primary.service import Ending, PrimaryService
+from checkpointd.primary.service import ExitStatus, PrimaryService
 from checkpointd.secondary import machine as standby
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
@@ -210,9 +210,9 @@ class Acks:
 class _Thread:
     """A service in a thread of its own: its states, and what became of it."""
 
-    def __init__(self, name: str, run: Callable[[], Ending | None]) -> None:
+    def __init__(self, name: str, run: Callable[[], ExitStatus | None]) -> None:
         self._run = run
-        self.ending: Ending | None = None
+        self.ending: ExitStatus | None = None
         self.error: BaseException | None = None
         self._thread = threading.Thread(target=self._main, name=name)
 
@@ -390,7 +390,7 @@ class Engine:
             )
             block = records.reserve_epochs(guest.info.uuid)
             self.gate = Gate(context, endpoint, own.own())
-            self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(protection.State))
+            self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(protection.PrimaryState))
             self.service = PrimaryService(
                 PrimaryOptions(
                     domid=guest.info.domid,
@@ -421,8 +421,8 @@ class Engine:
             self.states: list[str] = []
             self.service.on_state = lambda change: self.states.append(change.state)
             self._between = threading.Lock()
-            self._take = self.service._taker.take
-            self.service._taker.take = self._taken  # type: ignore[method-assign]  # the tap
+            self._take = self.service._memory.take
+            self.service._memory.take = self._taken  # type: ignore[method-assign]  # the tap
             self.thread = _Thread("engine", self.service.run)
             self.thread.start()
             self._stack = stack.pop_all()
@@ -455,7 +455,7 @@ class Engine:
             time.sleep(POLL)
 
     @property
-    def machine(self) -> protection.Protection:
+    def machine(self) -> protection.PrimaryMachine:
         return self.service._machine
 
     @property
@@ -478,7 +478,7 @@ class Engine:
         """Wait until all that the guest has done until now is in the replica."""
         wanted = self.epoch + 1  # the one in the making may have been harvested already
         until(
-            lambda: (self.service._figures.committed or 0) >= wanted or self.thread.over,
+            lambda: (self.service._stats.committed or 0) >= wanted or self.thread.over,
             f"the commit of epoch {wanted}; {self.service.status()}",
         )
         assert not self.thread.over, f"the engine ended: {self.thread.ending or self.thread.error!r}"

@@ -7,7 +7,7 @@ from typing import Any
 
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.policy import Policy
+from checkpointd.primary.machine.policy import PrimaryPolicy
 from checkpointd.primary.machine.scheduler import Fixed
 
 MS = 1_000_000
@@ -15,47 +15,47 @@ PAGES = 6
 ARENA_PAGES = 3
 
 
-BASE = Policy(
+BASE = PrimaryPolicy(
     pace=Fixed(100 * MS),
     arenas=2,
     arena_pages=ARENA_PAGES,
     ram_pages=PAGES,
     output_depth=8,
-    run_without_standby=False,
-    standby_timeout_ns=1000 * MS,
+    continue_on_peer_loss=False,
+    peer_timeout_ns=1000 * MS,
     ack_timeout_ns=5000 * MS,
-    give_up_after_ns=60_000 * MS,
-    hold_limit_ns=5000 * MS,
+    stall_timeout_ns=60_000 * MS,
+    max_output_delay_ns=5000 * MS,
     max_live_rounds=30,
 )
 
 
-def welcomed(**changes: Any) -> p.Protection:
-    machine = p.Protection(replace(BASE, **changes), 1, 0)
-    machine.handle(e.Welcomed(same_standby=False, has_image=False), 0)
+def welcomed(**changes: Any) -> p.PrimaryMachine:
+    machine = p.PrimaryMachine(replace(BASE, **changes), 1, 0)
+    machine.handle(e.HelloAcked(same_process=False, has_image=False), 0)
     return machine
 
 
-def protected(**changes: Any) -> p.Protection:
+def protected(**changes: Any) -> p.PrimaryMachine:
     """A machine that has just had its first epoch acked."""
     machine = welcomed(**changes)
     if machine.policy.disks:  # the standby has all of them
         machine.handle(e.Staged(0, 0), 0)
     steps = machine.handle(e.Staged(0, 0, 0), 0)
-    (pause,) = [step for step in steps if isinstance(step, e.Pause)]
+    (pause,) = [step for step in steps if isinstance(step, e.Checkpoint)]
     machine.handle(e.Staged(pause.arena, 1, 0, closed=1), 0)
-    machine.handle(e.Shipped(pause.epoch, pause.part), 0)
+    machine.handle(e.Sent(pause.epoch, pause.part), 0)
     machine.handle(e.Acked(pause.epoch, pause.part), 0)
-    assert machine.state is p.State.PROTECTED
+    assert machine.state is p.PrimaryState.PROTECTED
     return machine
 
 
-def ship_next(machine: p.Protection) -> e.Pause:
+def ship_next(machine: p.PrimaryMachine) -> e.Checkpoint:
     """The epoch after that of protected(), at 100 ms; its ack has not come."""
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
-    machine.handle(e.Shipped(pause.epoch, pause.part), 100 * MS)
+    machine.handle(e.Sent(pause.epoch, pause.part), 100 * MS)
     return pause
 
 

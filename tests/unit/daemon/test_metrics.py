@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from checkpointd.daemon.collector import NOT_MEANT, PROTECTED
 from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, SecondaryMetrics, StandbyMetrics
 from checkpointd.net.base import OutputStats
-from checkpointd.primary.machine import State as PrimaryState
+from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
 

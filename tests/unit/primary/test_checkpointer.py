@@ -8,8 +8,8 @@ from unittest.mock import Mock, call
 import pytest
 
 from checkpointd.native import DigestKey
-from checkpointd.primary.checkpointer import Stager
-from checkpointd.primary.disk.capture import DiskTaker
+from checkpointd.primary.checkpointer import Checkpointer
+from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.machine import events as e
 from tests.support.fakes.disks import FakeDisks, records
 
@@ -25,8 +25,8 @@ def test_output_is_held_before_a_pause_closes_it(*, held: bool) -> None:
     order = Mock()
     order.take.return_value = Mock(resume_status=0, status=0, closed=[7], pages=1, zeros=0, gone=0)
     order.output.table = 1
-    stager = Stager(Mock(output=order.output), order, None, Mock(), Mock(), Mock(), hold_limit_ns=0)
-    staged = stager.pause(e.Pause(0, 1, 0, close_output=True, held=held))
+    stager = Checkpointer(Mock(output=order.output), order, None, Mock(), Mock(), Mock(), max_output_delay_ns=0)
+    staged = stager.pause(e.Checkpoint(0, 1, 0, close_output=True, held=held))
     assert isinstance(staged, e.Staged)
     assert staged.closed == 7
     assert order.mock_calls[0] == call.output.hold()
@@ -40,12 +40,14 @@ def disks() -> Iterator[FakeDisks]:
     made.close()
 
 
-def staged_with(disks: FakeDisks, output_closed: list[int], *, status: int = 0) -> tuple[e.Event, Mock, Stager]:
+def staged_with(
+    disks: FakeDisks, output_closed: list[int], *, status: int = 0
+) -> tuple[e.PrimaryEvent, Mock, Checkpointer]:
     """Take an epoch of a guest with this disk, whose output was open. Returns what came of it, and all calls."""
     order = Mock()
     order.key = DigestKey(bytes(32))
     order.frames.return_value = []
-    taker = DiskTaker(disks, 1, Mock(), Mock())
+    taker = DiskCapture(disks, 1, Mock(), Mock())
     taker.copy()
     disks.write(0, 0, b"x" * 4096)
 
@@ -56,8 +58,8 @@ def staged_with(disks: FakeDisks, output_closed: list[int], *, status: int = 0) 
     order.take = take
     domain = Mock(output=order.output)
     domain.ended.return_value = None
-    stager = Stager(domain, order, taker, Mock(), Mock(), Mock(), hold_limit_ns=0)
-    return stager.pause(e.Pause(0, 1, 0, close_output=bool(output_closed))), order, stager
+    stager = Checkpointer(domain, order, taker, Mock(), Mock(), Mock(), max_output_delay_ns=0)
+    return stager.pause(e.Checkpoint(0, 1, 0, close_output=bool(output_closed))), order, stager
 
 
 @pytest.mark.parametrize("output_closed", [[7], []], ids=["held", "cannot-be-held"])
@@ -80,11 +82,17 @@ def test_an_epoch_whose_writes_are_lost_is_undone(disks: FakeDisks) -> None:
     assert disks.recorder.lost
     order = Mock()
     order.take.return_value = Mock(resume_status=0, status=0, closed=(disks.recorder.close_epoch(), 7), still_ns=0)
-    stager = Stager(
-        Mock(output=order.output), order, DiskTaker(disks, 1, Mock(), Mock()), Mock(), Mock(), Mock(), hold_limit_ns=0
+    stager = Checkpointer(
+        Mock(output=order.output),
+        order,
+        DiskCapture(disks, 1, Mock(), Mock()),
+        Mock(),
+        Mock(),
+        Mock(),
+        max_output_delay_ns=0,
     )
-    assert stager.pause(e.Pause(0, 1, 0, close_output=True)) == e.WritesLost()
-    assert order.mock_calls[-2:] == [call.dirty.take_back(0), call.output.open()]
+    assert stager.pause(e.Checkpoint(0, 1, 0, close_output=True)) == e.WriteLogOverflow()
+    assert order.mock_calls[-2:] == [call.dirty.requeue(0), call.output.open()]
 
 
 def test_a_failed_pause_that_has_closed_only_the_disks_leaves_the_output_open(disks: FakeDisks) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha.fencing.windows import Contact, uptime_ns
-from checkpointd.primary.fencer import StandbyFence
+from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import events as e
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from checkpointd.wire.messages import Welcome
@@ -41,18 +41,18 @@ class Site:
             peer_address="192.0.2.2",
         )
         self.peer = SimpleNamespace(welcome=WELCOME)
-        self.told: SimpleQueue[e.Event] = SimpleQueue()
+        self.told: SimpleQueue[e.PrimaryEvent] = SimpleQueue()
         options = PrimaryOptions(domid=4, standby_loss="run", standby_fence_command=command or None)
-        self.fence = StandbyFence(options, INFO, 3, cast("Any", self.peer), cast("Any", self.link), self.told.put)
+        self.fence = SecondaryFencer(options, INFO, 3, cast("Any", self.peer), cast("Any", self.link), self.told.put)
 
 
 def test_the_command_learns_of_the_standbys_host_and_its_success_leads_to_a_later_term() -> None:
     site = Site(*WORKS)
     site.fence.begin()
     off = site.told.get(timeout=30)
-    assert isinstance(off, e.StandbyOff)
+    assert isinstance(off, e.PeerFenced)
     assert off.later_term == 5
-    assert off.heard_ns == site.link.last_heard_ns
+    assert off.last_contact_ns == site.link.last_heard_ns
     assert off.proof.endswith(": 192.0.2.2 b0 ()")
 
 
@@ -60,7 +60,7 @@ def test_a_command_that_fails_says_so() -> None:
     site = Site(*FAILS)
     site.fence.begin()
     stays = site.told.get(timeout=30)
-    assert isinstance(stays, e.StandbyStays)
+    assert isinstance(stays, e.FenceFailed)
     assert "--standby-fence-command /bin/sh for 192.0.2.2 failed (exit code 1)" in stays.why
 
 
@@ -75,7 +75,7 @@ def test_a_standby_that_is_heard_before_the_command_begins_is_left_alone(monkeyp
 
     monkeypatch.setattr(site.fence._call, "begin", late)
     site.fence.begin()
-    assert site.told.get(timeout=30) == e.StandbyStays("")
+    assert site.told.get(timeout=30) == e.FenceFailed("")
 
 
 def test_the_command_is_broken_off_once_the_standby_is_heard(tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_the_command_is_broken_off_once_the_standby_is_heard(tmp_path: Path) -> 
     site.fence.begin()
     until(begun.exists, "the command's beginning")
     site.link.last_heard_ns += 1
-    assert site.told.get(timeout=10) == e.StandbyStays("")
+    assert site.told.get(timeout=10) == e.FenceFailed("")
 
 
 def test_nobody_is_switched_off_for_a_connection_that_is_dead_alone() -> None:

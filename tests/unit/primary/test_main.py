@@ -203,10 +203,10 @@ def test_the_key_of_this_machines_own_secondary_is_none_of_another_ones(tmp_path
     loopback_pair(tmp_path / "keys")
     options = PrimaryOptions(domid=4, state_dir=tmp_path, run_dir=tmp_path, secondary=Endpoint("standby.lan", 1, 2))
     with pytest.raises(KeyFileError, match=r"standby\.lan"):
-        main.initiator_keys(options)
+        main.client_keys(options)
     key = KeyStore(tmp_path / "other").own().public
     KeyStore(tmp_path / "keys" / "primary").trust("B", key)
-    assert main.initiator_keys(options)[1].key == key
+    assert main.client_keys(options)[1].key == key
 
 
 def test_a_metrics_port_that_nobody_asked_for_costs_no_protection(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def test_an_epoch_that_is_synced_is_told_once_and_gives_nothing_up() -> None:
     for message in echo(None), echo(7), echo(8, 7), echo(9, 7), echo(9, 9), echo(None, 9):
         word = peer.hear(session, message)
         given_up = word and peer.understand(word)
-        assert (given_up == e.ReplicaGivenUp()) == (message.committed_epoch is None and bool(told))
+        assert (given_up == e.ReplicaDropped()) == (message.committed_epoch is None and bool(told))
     assert told[:2] == [7, 9]
 
 

@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 from checkpointd.cli.status import of_output
 from checkpointd.net.base import OutputStats
-from checkpointd.primary.stats import Figures, OutputHold
+from checkpointd.primary.stats import OutputDelay, PrimaryStats
 
 
 def test_each_epoch_is_held_from_its_close_to_its_release() -> None:
-    hold = OutputHold(0)
+    hold = OutputDelay(0)
     for number, now in ((7, 100), (8, 200), (9, 300)):
         hold.closed(number, now)
     assert hold.released(8) == [100, 200]
@@ -19,7 +19,7 @@ def test_each_epoch_is_held_from_its_close_to_its_release() -> None:
 
 
 def test_what_is_held_waits_since_the_last_epoch_that_left() -> None:
-    hold = OutputHold(0)
+    hold = OutputDelay(0)
     hold.closed(1, 100)
     assert hold.waiting(150) == 0  # nobody has sent anything
     hold.seen(3, 160)
@@ -30,14 +30,14 @@ def test_what_is_held_waits_since_the_last_epoch_that_left() -> None:
 
 
 def test_a_guest_that_was_silent_for_long_lets_nobody_wait() -> None:
-    hold = OutputHold(0)
+    hold = OutputDelay(0)
     hold.seen(0, 4000)
     hold.seen(1, 4500)
     assert hold.waiting(4600) == 600
 
 
 def test_nothing_waits_once_output_is_open() -> None:
-    hold = OutputHold(0)
+    hold = OutputDelay(0)
     hold.closed(1, 100)
     hold.seen(5, 200)
     hold.opened(300)
@@ -47,7 +47,7 @@ def test_nothing_waits_once_output_is_open() -> None:
 
 def test_output_repair_raises_one_alarm_and_shows_in_status() -> None:
     metrics = Mock()
-    figures = Figures(metrics, 1)
+    figures = PrimaryStats(metrics, 1)
     for repairs in (0, 1, 1):
         figures.output(OutputStats(0, 0, 1, 0, 0, shut=True, repairs=repairs), {})
     metrics.alarm.assert_called_once_with()

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from checkpointd.primary.machine.events import EpochWanted
-from checkpointd.primary.machine.scheduler import Early
-from checkpointd.primary.triggers import OutputWatch
+from checkpointd.primary.machine.events import CheckpointRequested
+from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.triggers import TriggerThread
 
 SOON = 30.0  # s; it takes microseconds
 
@@ -23,12 +23,12 @@ def waits() -> Iterator[int]:
 
 
 def test_each_signal_asks_for_one_epoch(waits: int) -> None:
-    reported: queue.SimpleQueue[EpochWanted | OSError] = queue.SimpleQueue()
+    reported: queue.SimpleQueue[CheckpointRequested | OSError] = queue.SimpleQueue()
     os.eventfd_write(waits, 1)  # before anybody looks
-    watch = OutputWatch({waits: Early.OUTPUT_WAITS}, reported.put)
+    watch = TriggerThread({waits: Trigger.OUTPUT_WAITS}, reported.put)
     watch.start()
     for _ in range(3):
-        assert reported.get(timeout=SOON) == EpochWanted(Early.OUTPUT_WAITS)
+        assert reported.get(timeout=SOON) == CheckpointRequested(Trigger.OUTPUT_WAITS)
         os.eventfd_write(waits, 1)
     assert reported.get(timeout=SOON)
     watch.close()
@@ -37,9 +37,9 @@ def test_each_signal_asks_for_one_epoch(waits: int) -> None:
 
 def test_an_output_that_cannot_be_watched_is_told(waits: int) -> None:
     """Without this error answers would wait for the longest interval, and nobody would know why."""
-    reported: queue.SimpleQueue[EpochWanted | OSError] = queue.SimpleQueue()
+    reported: queue.SimpleQueue[CheckpointRequested | OSError] = queue.SimpleQueue()
     file = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
-    watch = OutputWatch({file: Early.OUTPUT_WAITS}, reported.put)
+    watch = TriggerThread({file: Trigger.OUTPUT_WAITS}, reported.put)
     watch.start()
     assert isinstance(reported.get(timeout=SOON), OSError)
     watch.close()
@@ -47,16 +47,16 @@ def test_an_output_that_cannot_be_watched_is_told(waits: int) -> None:
 
 
 def test_it_can_be_closed_before_it_has_started(waits: int) -> None:
-    OutputWatch({waits: Early.OUTPUT_WAITS}, print).close()
+    TriggerThread({waits: Trigger.OUTPUT_WAITS}, print).close()
 
 
 def test_it_tells_which_signal_has_come(waits: int) -> None:
-    reported: queue.SimpleQueue[EpochWanted | OSError] = queue.SimpleQueue()
+    reported: queue.SimpleQueue[CheckpointRequested | OSError] = queue.SimpleQueue()
     disks = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-    watch = OutputWatch({waits: Early.OUTPUT_WAITS, disks: Early.DISKS_FULL}, reported.put)
+    watch = TriggerThread({waits: Trigger.OUTPUT_WAITS, disks: Trigger.DISKS_FULL}, reported.put)
     watch.start()
-    for fd, why in (disks, Early.DISKS_FULL), (waits, Early.OUTPUT_WAITS):
+    for fd, why in (disks, Trigger.DISKS_FULL), (waits, Trigger.OUTPUT_WAITS):
         os.eventfd_write(fd, 1)
-        assert reported.get(timeout=SOON) == EpochWanted(why)
+        assert reported.get(timeout=SOON) == CheckpointRequested(why)
     watch.close()
     os.close(disks)

@@ -17,13 +17,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from checkpointd.native import DigestKey
-from checkpointd.primary.machine.events import Ship, ShipFailed, Shipped
-from checkpointd.primary.machine.next_epoch import LiveRounds
+from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
+from checkpointd.primary.machine.next_epoch import PrecopyBudget
 from checkpointd.primary.memory import capture
 from checkpointd.primary.memory.audit import WAIT_NS
-from checkpointd.primary.memory.capture import EpochTaker, Frame
+from checkpointd.primary.memory.capture import Frame, MemoryCapture
 from checkpointd.primary.memory.dirty import DirtySet
-from checkpointd.primary.send import Known, Session, Shipper, sender
+from checkpointd.primary.send import ReplicaDigests, Sender, SendSession, sender
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util.errors import CheckpointdError, StuckError
 from checkpointd.wire import frames
@@ -39,8 +39,8 @@ PATIENCE = 30.0  # s
 # -------------------------------------------------------------------- epochs
 
 
-def taker_of(guest: Guest, audit_pages: int) -> EpochTaker:
-    return EpochTaker(
+def taker_of(guest: Guest, audit_pages: int) -> MemoryCapture:
+    return MemoryCapture(
         guest.table,
         guest.nr_pfns,
         KEY,
@@ -80,24 +80,24 @@ def test_clean_pages_are_audited_unless_a_later_log_has_them(
 def test_a_guest_that_stops_after_its_pause_was_given_up_goes_on(guest: Guest) -> None:
     """The standby is lost meanwhile, so there is no next pause whose end would resume the guest."""
     taker = taker_of(guest, audit_pages=0)
-    taker.look_after()
+    taker.maintain()
     assert guest.journal() == "Rp", "a dead engine may have asked it"
     guest.fail("suspend", error=errno.ETIMEDOUT, late=True)
     assert taker.take(0).step == "suspend"
     guest.journal()
-    taker.look_after()
-    taker.look_after()
+    taker.maintain()
+    taker.maintain()
     assert guest.journal() == "RpRp"
     assert taker.take(0).status == 0
     guest.journal()
-    taker.look_after()
+    taker.maintain()
     assert guest.journal() == "p"
     guest.fail("suspend", error=errno.EBUSY)
     assert taker.take(0).step == "suspend"
     guest.fail("resume", error=errno.ESHUTDOWN)  # it stands for somebody else
     guest.journal()
-    taker.look_after()
-    taker.look_after()
+    taker.maintain()
+    taker.maintain()
     assert guest.journal() == "Rpp"
     taker.close()
 
@@ -106,7 +106,7 @@ def test_a_guest_that_stops_after_its_pause_was_given_up_goes_on(guest: Guest) -
 
 
 @given(
-    st.lists(st.tuples(st.sampled_from(["stage", "keep", "settle", "give_back"]), st.sets(st.integers(0, PFNS - 1))))
+    st.lists(st.tuples(st.sampled_from(["stage", "keep", "settle", "requeue_all"]), st.sets(st.integers(0, PFNS - 1))))
 )
 def test_a_bit_is_somewhere_until_its_epoch_is_settled(steps: list[tuple[str, set[int]]]) -> None:
     dirty = DirtySet(PFNS, 1)
@@ -125,15 +125,15 @@ def test_a_bit_is_somewhere_until_its_epoch_is_settled(steps: list[tuple[str, se
             case "settle":
                 owed -= set(carried) | set(dirty.unsettled)
                 dirty.settle(0)
-            case "give_back":
-                dirty.give_back()
+            case "requeue_all":
+                dirty.requeue_all()
                 assert set(dirty.pending) == owed
         assert set(dirty.pending) | set(carried) | set(dirty.unsettled) == owed
 
 
 def test_beginning_anew_owes_every_page() -> None:
     dirty = DirtySet(PFNS, 2)
-    dirty.begin_anew()
+    dirty.mark_all()
     assert dirty.pending.count() == PFNS
 
 
@@ -141,18 +141,18 @@ def test_beginning_anew_owes_every_page() -> None:
 
 
 def test_rounds_go_on_while_they_gain_and_until_half_an_arena_is_left() -> None:
-    rounds = LiveRounds(800, 10_000)
+    rounds = PrecopyBudget(800, 10_000)
     assert [rounds.enough(800, left) for left in (4000, 2000, 600, 401, 400)] == [False, False, False, False, True]
 
 
 def test_a_guest_that_writes_as_fast_as_it_is_copied_is_stopped_for_what_fits() -> None:
-    rounds = LiveRounds(800, 100_000)
+    rounds = PrecopyBudget(800, 100_000)
     assert [rounds.enough(800, left) for left in (4000, 701, 705, 690, 690)] == [False, False, False, False, True]
     assert not rounds.used_up
 
 
 def test_a_guest_that_writes_faster_than_it_is_copied_uses_the_rounds_up() -> None:
-    rounds = LiveRounds(800, 2000)
+    rounds = PrecopyBudget(800, 2000)
     for used_up in (False, False, True):
         assert not rounds.enough(800, 900)
         assert rounds.used_up is used_up
@@ -198,11 +198,11 @@ class FakeLink:
 class Bench:
     def __init__(self) -> None:
         self.link = FakeLink()
-        self.reports: queue.Queue[Shipped | ShipFailed | Known] = queue.Queue()
+        self.reports: queue.Queue[Sent | SendFailed | ReplicaDigests] = queue.Queue()
         self.fatal: queue.Queue[BaseException] = queue.Queue()
-        self.session = Session(7, 1, DigestKey(bytes(32)))
+        self.session = SendSession(7, 1, DigestKey(bytes(32)))
         self.staged = self.nbytes = 0
-        self.shipper = Shipper(self.link, self.reports.put, self.fatal.put, self._count)  # type: ignore[arg-type] # a fake
+        self.shipper = Sender(self.link, self.reports.put, self.fatal.put, self._count)  # type: ignore[arg-type] # a fake
         self.shipper.start()
 
     def _count(self, staged: int, nbytes: int) -> None:
@@ -211,7 +211,7 @@ class Bench:
 
     def known(self) -> mmap.mmap:
         report = self.reports.get(timeout=PATIENCE)
-        assert isinstance(report, Known)
+        assert isinstance(report, ReplicaDigests)
         assert report.digests is not None
         return report.digests
 
@@ -232,8 +232,8 @@ def bench() -> Iterator[Bench]:
 
 
 def test_a_part_goes_out_in_order_and_ends_with_its_sum(bench: Bench) -> None:
-    bench.shipper.ship(bench.session, Ship(0, 5, 1, final=True), bench.frames())
-    assert bench.reports.get(timeout=PATIENCE) == Shipped(5, 1)
+    bench.shipper.send(bench.session, SendPart(0, 5, 1, final=True), bench.frames())
+    assert bench.reports.get(timeout=PATIENCE) == Sent(5, 1)
     headers = [header for header, _ in bench.link.sent]
     assert [(h.kind, h.epoch, h.part, h.sequence) for h in headers] == [
         (Kind.PAGES, 5, 1, 0),
@@ -246,49 +246,49 @@ def test_a_part_goes_out_in_order_and_ends_with_its_sum(bench: Bench) -> None:
 
 
 def test_only_what_is_missing_is_shipped_again(bench: Bench) -> None:
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True, ranges=((1, 1),)), bench.frames())
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True, ranges=((1, 1),)), bench.frames())
     bench.reports.get(timeout=PATIENCE)
     assert [header.sequence for header, _ in bench.link.sent] == [1, 2]
 
 
 def test_of_a_part_that_is_broken_off_only_its_end_follows(bench: Bench) -> None:
     bench.link.room.clear()
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), bench.frames())
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     assert bench.link.tried.wait(PATIENCE)
-    bench.shipper.break_off(5, 0)
+    bench.shipper.abort_part(5, 0)
     bench.link.room.set()
-    assert bench.reports.get(timeout=PATIENCE) == Shipped(5, 0)
+    assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
     assert [header.sequence for header, _ in bench.link.sent] == [0, 2]
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True, ranges=EVERYTHING), bench.frames())
-    assert bench.reports.get(timeout=PATIENCE) == Shipped(5, 0)
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True, ranges=EVERYTHING), bench.frames())
+    assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
     assert [header.sequence for header, _ in bench.link.sent] == [0, 2, 0, 1, 2]
 
 
 def test_a_part_is_not_reported_before_all_of_it_has_arrived(bench: Bench) -> None:
     bench.link.free.clear()
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), bench.frames())
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     assert bench.link.waiting.wait(PATIENCE)
     assert bench.reports.empty()
     bench.link.free.set()
-    assert bench.reports.get(timeout=PATIENCE) == Shipped(5, 0)
+    assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
 
 
 def test_abandoning_interrupts_a_stuck_send_and_reports_nothing(bench: Bench) -> None:
     bench.link.room.clear()
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), bench.frames())
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     assert bench.link.tried.wait(PATIENCE)
     assert bench.shipper.abandon(PATIENCE)
     assert bench.link.closed == 1
     assert bench.reports.empty()
     bench.link.room.set()
-    bench.shipper.ship(bench.session, Ship(0, 6, 0, final=True), bench.frames())
-    assert bench.reports.get(timeout=PATIENCE) == Shipped(6, 0)
+    bench.shipper.send(bench.session, SendPart(0, 6, 0, final=True), bench.frames())
+    assert bench.reports.get(timeout=PATIENCE) == Sent(6, 0)
 
 
 def test_a_part_that_cannot_go_on_is_reported_and_its_connection_ends(bench: Bench) -> None:
     bench.link.send = Mock(side_effect=CheckpointdError("out of its bounds"))  # type: ignore[method-assign]
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), bench.frames())
-    assert bench.reports.get(timeout=PATIENCE) == ShipFailed(5, 0, "out of its bounds")
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert bench.reports.get(timeout=PATIENCE) == SendFailed(5, 0, "out of its bounds")
     assert bench.link.closed == 1
 
 
@@ -296,9 +296,9 @@ def test_a_part_of_which_nothing_arrives_any_more_is_cut_short(bench: Bench, mon
     """The next connection is a new one, on which the secondary says what it misses."""
     monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.SLICE)
     bench.link.free.clear()
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), bench.frames())
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     failed = bench.reports.get(timeout=PATIENCE)
-    assert isinstance(failed, ShipFailed)
+    assert isinstance(failed, SendFailed)
     assert "the secondary does not read" in failed.why
     assert bench.link.closed == 1
 
@@ -313,8 +313,8 @@ def test_a_slow_link_is_no_dead_one(bench: Bench, monkeypatch: pytest.MonkeyPatc
         return next(flushes)
 
     bench.link.flush = slowly  # type: ignore[method-assign]
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), bench.frames())
-    assert bench.reports.get(timeout=PATIENCE) == Shipped(5, 0)
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
     assert bench.shipper.confirmed_bytes == 11
 
 
@@ -328,8 +328,8 @@ def test_a_connection_may_take_as_long_as_its_handshake_may(bench: Bench, monkey
         return not bench.link.trouble and send(header, payload, timeout_s=timeout_s)
 
     bench.link.send = connecting  # type: ignore[method-assign]
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), bench.frames())
-    assert bench.reports.get(timeout=PATIENCE) == Shipped(5, 0)
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
 
 
 def test_abandoning_does_not_wait_for_the_rest_of_a_part(bench: Bench) -> None:
@@ -344,7 +344,7 @@ def test_abandoning_does_not_wait_for_the_rest_of_a_part(bench: Bench) -> None:
         return more.wait(PATIENCE)
 
     bench.link.send = one  # type: ignore[method-assign]
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), bench.frames())
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     assert seen.wait(PATIENCE)
     bench.shipper._abandoning.set()  # as abandon() begins
     more.set()
@@ -359,7 +359,7 @@ def test_digests_are_gathered_until_the_last_frame(bench: Bench) -> None:
         return frames.seal(Header(Kind.DIGESTS, 7, 1, flags=int(last)), payload, bench.session.key), payload
 
     bench.link.answers = [answer(0, 2, last=False), answer(2, 1, last=True)]
-    bench.shipper.fetch_known(bench.session, 4)
+    bench.shipper.fetch_digests(bench.session, 4)
     known = bench.known()
     assert known[:] == b"\1" * 32 + b"\3" * 16 + bytes(16)
 
@@ -372,7 +372,7 @@ def test_digests_take_memory_only_where_there_are_some(bench: Bench) -> None:
     header = frames.seal(Header(Kind.DIGESTS, 7, 1, flags=1), payload, bench.session.key)
     bench.link.answers = [(header, payload)]
     before = resource_usage(os.getpid()).anonymous_kib
-    bench.shipper.fetch_known(bench.session, 1 << 24)
+    bench.shipper.fetch_digests(bench.session, 1 << 24)
     known = bench.known()
     assert known[:17] == b"\1" * 16 + b"\0"
     assert resource_usage(os.getpid()).anonymous_kib - before < len(known) / 1024 / 4
@@ -382,21 +382,21 @@ def test_digests_that_do_not_fit_are_given_up(bench: Bench) -> None:
     payload = (4).to_bytes(8, "little") + bytes(16)
     header = frames.seal(Header(Kind.DIGESTS, 7, 1, flags=1), payload, bench.session.key)
     bench.link.answers = [(header, payload)]
-    bench.shipper.fetch_known(bench.session, 4)
-    assert bench.reports.get(timeout=PATIENCE) == Known(None)
+    bench.shipper.fetch_digests(bench.session, 4)
+    assert bench.reports.get(timeout=PATIENCE) == ReplicaDigests(None)
 
 
 def test_digests_for_which_there_is_no_memory_are_done_without(bench: Bench) -> None:
     """Every engine that came would end by it, as long as the standby has an image."""
-    bench.shipper.fetch_known(bench.session, 1 << 50)
-    assert bench.reports.get(timeout=PATIENCE) == Known(None)
+    bench.shipper.fetch_digests(bench.session, 1 << 50)
+    assert bench.reports.get(timeout=PATIENCE) == ReplicaDigests(None)
     assert bench.fatal.empty()
 
 
 def test_a_mistake_on_its_thread_is_fatal_not_silent() -> None:
     bench = Bench()
     bench.link.send = lambda *_, **__: 1 / 0  # type: ignore[assignment,method-assign]
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), bench.frames())
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     assert isinstance(bench.fatal.get(timeout=PATIENCE), ZeroDivisionError)
     bench.shipper.close()
 
@@ -484,7 +484,7 @@ class Reduced:
 
 @pytest.fixture
 def reducing(bench: Bench) -> Reduced:
-    bench.shipper._reducer = reducer = Reduced()  # type: ignore[assignment]  # a fake
+    bench.shipper._compressor = reducer = Reduced()  # type: ignore[assignment]  # a fake
     return reducer
 
 
@@ -497,8 +497,8 @@ def large(bench: Bench) -> list[Frame]:
 
 
 def test_a_reduced_part_counts_as_what_it_stands_for(bench: Bench, reducing: Reduced) -> None:
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), large(bench))
-    assert bench.reports.get(timeout=PATIENCE) == Shipped(5, 0)
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), large(bench))
+    assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
     assert [(header.kind, len(payload)) for header, payload in bench.link.sent] == [
         (Kind.REDUCED, 40),
         (Kind.ZERO, 80),
@@ -517,15 +517,15 @@ def test_what_is_shipped_again_goes_as_it_is(
     bench: Bench, reducing: Reduced, ranges: tuple[tuple[int, int], ...], told: list[str]
 ) -> None:
     """Pages travel unreduced the second time, because the engine does not know any more what the standby holds."""
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True, ranges=ranges), large(bench))
-    assert bench.reports.get(timeout=PATIENCE) == Shipped(5, 0)
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True, ranges=ranges), large(bench))
+    assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
     assert bench.link.sent[0][0].kind is Kind.PAGES
     assert reducing.told == told
 
 
 def test_an_abandoned_part_is_forgotten(bench: Bench, reducing: Reduced) -> None:
     bench.link.free.clear()
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), large(bench))
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), large(bench))
     assert bench.link.waiting.wait(PATIENCE)
     assert bench.shipper.abandon(PATIENCE)
     assert reducing.told == ["begin", "reduce", "reduce", "distrust"]
@@ -536,6 +536,6 @@ def test_a_part_that_was_cut_short_teaches_nothing(
 ) -> None:
     monkeypatch.setattr(sender, "SEND_TIMEOUT", 0.0)
     bench.link.free.clear()
-    bench.shipper.ship(bench.session, Ship(0, 5, 0, final=True), large(bench))
-    assert isinstance(bench.reports.get(timeout=PATIENCE), ShipFailed)
+    bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), large(bench))
+    assert isinstance(bench.reports.get(timeout=PATIENCE), SendFailed)
     assert reducing.told == ["begin", "reduce", "reduce"]

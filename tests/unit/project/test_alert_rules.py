@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.primary.machine import State as PrimaryState
+from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support.rigs.prometheus import DEPLOY, program
 

@@ -17,7 +17,7 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
-from checkpointd.primary.machine import State as PrimaryState
+from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support.rigs.prometheus import DEPLOY
 

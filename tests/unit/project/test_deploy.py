@@ -9,7 +9,7 @@ import pytest
 from checkpointd.cli.main import exit_codes
 from checkpointd.daemon import config, options
 from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
-from checkpointd.primary.machine import State as PrimaryState
+from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
 

@@ -10,7 +10,7 @@ import pytest
 
 from checkpointd.cli import main
 from checkpointd.daemon import runbook
-from checkpointd.primary.machine import State as PrimaryState
+from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
 from tests.support.docs import generate

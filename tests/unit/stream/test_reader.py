@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from checkpointd.stream import writer
-from checkpointd.stream.reader import BrokenStreamError, Event, Reader
+from checkpointd.stream.reader import BrokenStreamError, StreamEvent, StreamReader
 from checkpointd.stream.records import RECORD_HEADER, RECORD_MAX, Layer, RecordType
 from checkpointd.stream.verify import verify
 from tests.fuzz import fuzz_stream as fuzz
@@ -27,8 +27,8 @@ SAMPLES = fuzz.samples()
 repeatable = settings(derandomize=True, deadline=None)
 
 
-def read(data: bytes) -> list[Event]:
-    reader = Reader()
+def read(data: bytes) -> list[StreamEvent]:
+    reader = StreamReader()
     events = list(reader.feed(data))
     reader.finish()
     return events
@@ -82,13 +82,13 @@ def test_epochs_and_records_are_numbered_in_each_layer() -> None:
 
 def test_an_event_outlives_the_slice_it_came_in() -> None:
     slice_ = bytearray(fuzz.join(SAMPLES["hvm"]))
-    events = list(Reader().feed(slice_))
+    events = list(StreamReader().feed(slice_))
     slice_[:] = bytes(len(slice_))
     assert events == read(fuzz.join(SAMPLES["hvm"]))
 
 
 def test_octets_behind_the_end_are_counted_not_kept() -> None:
-    reader = Reader()
+    reader = StreamReader()
     list(reader.feed(fuzz.join(SAMPLES["hvm"]) + b"abc"))
     list(reader.feed(bytes(100)))
     reader.finish()
@@ -139,7 +139,7 @@ def test_where_reading_ends_and_why(data: bytes, complaint: str) -> None:
 
 
 def test_a_reader_that_has_given_up_stays_so() -> None:
-    reader = Reader()
+    reader = StreamReader()
     with pytest.raises(BrokenStreamError) as first:
         list(reader.feed(b"nonsense"))
     for again in (lambda: list(reader.feed(HVM)), reader.finish):
@@ -151,7 +151,7 @@ def test_a_reader_that_has_given_up_stays_so() -> None:
 # -- bounds ----------------------------------------------------------------------------------------
 
 
-def peak_of(reader: Reader, data: bytes) -> int:
+def peak_of(reader: StreamReader, data: bytes) -> int:
     """The memory in bytes that feeding `data` takes at most, beyond what was taken before."""
     tracemalloc.start()
     try:
@@ -165,7 +165,7 @@ def peak_of(reader: Reader, data: bytes) -> int:
 
 @pytest.mark.parametrize("length", [RECORD_MAX + 1, 0xFFFFFFFF])
 def test_a_length_beyond_the_limit_is_refused_before_memory_is_taken(length: int) -> None:
-    reader = Reader()
+    reader = StreamReader()
     list(reader.feed(HVM))
     tracemalloc.start()
     with pytest.raises(BrokenStreamError, match="the limit is 134217728"):
@@ -176,7 +176,7 @@ def test_a_length_beyond_the_limit_is_refused_before_memory_is_taken(length: int
 
 
 def test_memory_is_taken_for_what_has_come_not_for_what_is_announced() -> None:
-    reader = Reader()
+    reader = StreamReader()
     list(reader.feed(HVM))
     assert peak_of(reader, RECORD_HEADER.pack(RecordType.HVM_CONTEXT, RECORD_MAX)) < 64 << 10
     assert peak_of(reader, bytes(1 << 20)) < 4 << 20
@@ -185,14 +185,14 @@ def test_memory_is_taken_for_what_has_come_not_for_what_is_announced() -> None:
 def test_no_more_than_one_record_is_held() -> None:
     body = bytes(1 << 20)
     record = writer.record(RecordType.HVM_CONTEXT, body)
-    reader = Reader()
+    reader = StreamReader()
     list(reader.feed(HVM))
     # The one being assembled, the one its reader looks at, and what a growing bytearray has spare.
     assert peak_of(reader, record * 10) < 3 * len(body)
 
 
 def seconds_byte_by_byte(size: int) -> float:
-    reader = Reader()
+    reader = StreamReader()
     record = writer.record(RecordType.HVM_CONTEXT, bytes(size))
     list(reader.feed(HVM))
     started = time.process_time()
@@ -232,11 +232,11 @@ def test_the_mutants_are_of_both_kinds() -> None:
 
 
 def test_the_target_notices_a_reader_that_minds_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    feed = Reader.feed
+    feed = StreamReader.feed
 
-    def forgetful(self: Reader, data: bytes) -> Any:
+    def forgetful(self: StreamReader, data: bytes) -> Any:
         return feed(self, data if len(data) != 9 else data[:8])
 
-    monkeypatch.setattr(Reader, "feed", forgetful)
+    monkeypatch.setattr(StreamReader, "feed", forgetful)
     with pytest.raises(AssertionError, match="slices"):
         fuzz.run(200, seed=1)

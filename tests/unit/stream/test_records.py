@@ -126,7 +126,7 @@ def test_every_record_type_has_a_round_trip() -> None:
 def test_what_is_written_is_read_back(data: st.DataObject, kind: RecordType, version: int) -> None:
     body = data.draw(BODIES[kind])
     stream = writer.headers(DomainType.HVM, version=version) + writer.record(kind, body.pack())
-    parser = reader.Reader()
+    parser = reader.StreamReader()
     header, _domain, event = parser.feed(stream)
     parser.finish()
     assert header.content == ImageHeader(version)

@@ -8,7 +8,7 @@ import pytest
 
 from checkpointd.stream import bodies
 from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
-from checkpointd.stream.reader import Reader, Record
+from checkpointd.stream.reader import Record, StreamReader
 from checkpointd.stream.records import PAGE_SIZE, BytesLike, Layer, RecordType
 from checkpointd.stream.remus import RemusStream, seal
 from checkpointd.stream.verify import Shape, verify
@@ -44,7 +44,7 @@ class Output:
         return b"".join(self.pieces)
 
     def records(self) -> list[Record]:
-        events = list(Reader().feed(self.raw))
+        events = list(StreamReader().feed(self.raw))
         return [event.content for event in events if isinstance(event.content, Record)]
 
 

@@ -26,7 +26,7 @@ from checkpointd.hypervisor.xen.disks.nbd_client import Leg
 from checkpointd.hypervisor.xen.recovery.supervisor import Supervisor
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
-from checkpointd.primary.disk.resync import RegionCopy
+from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError, NativeError
 from checkpointd.util.proc import identify
@@ -136,7 +136,7 @@ class Guest:
     def copy_what_differs(self) -> int:
         """Begin a session with a shadow of which nobody knows what it lacks. Returns how many bytes were shipped."""
         comparison = FakeComparison(self.disks, KEY)
-        copy = RegionCopy(self.disks, comparison, lambda _: None)
+        copy = DiskResync(self.disks, comparison, lambda _: None)
         self.disks.recorder.begin()
         copy.begin(0)
         shipped = 0

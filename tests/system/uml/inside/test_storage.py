@@ -20,7 +20,7 @@ from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.xen.disks import config as specs
 from checkpointd.hypervisor.xen.disks import hotplug, nbd_client
 from checkpointd.native import DigestKey
-from checkpointd.primary.disk.resync import RegionCopy
+from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError
@@ -87,7 +87,7 @@ class Host:
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": size})
         with closing(MirroredDisks(info, self.run_dir, print)) as disks:
             shadow, comparison = ShadowDisk(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
-            copy = RegionCopy(disks, comparison, lambda _: None)
+            copy = DiskResync(disks, comparison, lambda _: None)
             disks.recorder.begin()
             copy.begin(0)
 

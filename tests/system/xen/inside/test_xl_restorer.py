@@ -28,7 +28,7 @@ from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica import Replica
 from checkpointd.stream.files import read_chunks
 from checkpointd.stream.libxl import XlHeader
-from checkpointd.stream.reader import Reader, Record
+from checkpointd.stream.reader import Record, StreamReader
 from checkpointd.stream.records import DomainHeader, ImageHeader, Layer, RecordType
 from checkpointd.stream.writer import encode
 from checkpointd.util.proc import boot_id
@@ -106,7 +106,7 @@ class Recorded:
         self._commit(first)
 
     def _read(self, file: Path) -> Iterator[Part]:
-        reader, made = Reader(), part(1)
+        reader, made = StreamReader(), part(1)
         for chunk in read_chunks(str(file)):
             for event in reader.feed(chunk):
                 content = event.content
@@ -258,7 +258,7 @@ def die(recording: Path, folder: Path, point: str) -> None:
 
 
 def _uuid(recording: Path) -> str:
-    for event in Reader().feed(recording.read_bytes()[: 1 << 16]):
+    for event in StreamReader().feed(recording.read_bytes()[: 1 << 16]):
         assert isinstance(event.content, XlHeader)
         config = event.content.config()
         assert isinstance(config, dict)

@@ -15,8 +15,8 @@ from checkpointd.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, Synced, WriteLog, WriteLogOverflowError
 from checkpointd.primary.disk import capture
-from checkpointd.primary.disk.capture import DiskTaker
-from checkpointd.primary.disk.resync import RegionCopy
+from checkpointd.primary.disk.capture import DiskCapture
+from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.wire.frames import ALIKE_ENTRY, Kind
 from checkpointd.wire.messages import SyncedDisks
 from checkpointd.wire.resync_state import SPANS_MAX, ResumePoint, Span
@@ -46,10 +46,10 @@ def guest() -> Iterator[FakeDisks]:
     made.close()
 
 
-def begun(guest: FakeDisks, there: SyncedDisks | None = NOTHING) -> DiskTaker:
+def begun(guest: FakeDisks, there: SyncedDisks | None = NOTHING) -> DiskCapture:
     """An engine that has begun a session, and copied what there was to copy."""
     comparison = FakeComparison(guest, KEY)
-    taker = DiskTaker(guest, 2, comparison, Mock())
+    taker = DiskCapture(guest, 2, comparison, Mock())
     taker.meet(there)
     taker.copy()
     while taker.to_copy:
@@ -61,7 +61,7 @@ def begun(guest: FakeDisks, there: SyncedDisks | None = NOTHING) -> DiskTaker:
     return taker
 
 
-def written(taker: DiskTaker, arena: int) -> list[tuple[int, int, bytes | int]]:
+def written(taker: DiskCapture, arena: int) -> list[tuple[int, int, bytes | int]]:
     return records([frame.payload for frame in taker.frames(arena) if frame.kind is Kind.WRITES])
 
 
@@ -92,7 +92,7 @@ def test_the_next_engine_copies_only_what_the_standby_has_not_synced(guest: Fake
 
     def asks(there: SyncedDisks | None) -> int:
         guest.detach()
-        taker = DiskTaker(guest, 2, FakeComparison(guest, KEY), Mock())
+        taker = DiskCapture(guest, 2, FakeComparison(guest, KEY), Mock())
         taker.meet(there)
         taker.copy()
         return taker.to_copy // REGION_BYTES
@@ -128,7 +128,7 @@ def test_regions_that_the_standby_has_already_are_named_and_not_sent(guest: Fake
     there = [bytearray(content) for content in guest.content]
     there[0][REGION_BYTES] ^= 1
     comparison = FakeComparison(guest, KEY)
-    taker = DiskTaker(guest, 2, comparison, Mock())
+    taker = DiskCapture(guest, 2, comparison, Mock())
     taker.meet(NOTHING)
     taker.copy()
     assert taker.to_copy == sum(SIZES)
@@ -143,7 +143,7 @@ def test_regions_that_the_standby_has_already_are_named_and_not_sent(guest: Fake
     assert [*ALIKE_ENTRY.iter_unpack(frame.payload)] == regions
 
 
-def point_of(taker: DiskTaker, arena: int) -> ResumePoint | None:
+def point_of(taker: DiskCapture, arena: int) -> ResumePoint | None:
     frames = [frame for frame in taker.frames(arena) if frame.kind is Kind.PROGRESS]
     return ResumePoint.unpack(bytes(frames[0].payload)) if frames else None
 
@@ -165,7 +165,7 @@ def large() -> Iterator[FakeDisks]:
 def interrupted(guest: FakeDisks, there: SyncedDisks, parts: int) -> tuple[int, SyncedDisks]:
     """Run a new engine for some parts of one region. Return how many regions it had to copy, and the next WELCOME."""
     guest.detach()
-    taker = DiskTaker(guest, 2, FakeComparison(guest, KEY), Mock())
+    taker = DiskCapture(guest, 2, FakeComparison(guest, KEY), Mock())
     taker.meet(there)
     taker.copy()
     left = taker.to_copy // REGION_BYTES
@@ -228,7 +228,7 @@ class Model(RuleBasedStateMachine):
     def begin(self) -> None:
         self.guest.detach()
         self.comparison = FakeComparison(self.guest, KEY)
-        self.taker = DiskTaker(self.guest, 2, self.comparison, Mock())
+        self.taker = DiskCapture(self.guest, 2, self.comparison, Mock())
         self.taker.meet(self.there)
         self.copies = True  # copy() has to come next
         # The arena of each part in flight; for a final part its epoch, and the guest's disks at that moment.
@@ -439,13 +439,13 @@ def interrupted_copy(model: Model) -> None:
     model.engine_follows(dies=True, whole=False, resumes=True)
 
 
-_begin = RegionCopy.begin
+_begin = DiskResync.begin
 PLANTED = {
     "a resume point counts regions that are only requested": Planted(
         WriteLog, "copy_from", property(lambda _: 3), interrupted_copy
     ),
     "a copy that was cut short counts as whole": Planted(
-        RegionCopy, "begin", lambda self, _: _begin(self, self._recorder.close_epoch()), writes_of_before
+        DiskResync, "begin", lambda self, _: _begin(self, self._recorder.close_epoch()), writes_of_before
     ),
     "regions are read before all writes are recorded": Planted(FakeDisks, "watch", lambda _: None, write_on_its_way),
     "digests count that came before records were lost": Planted(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from checkpointd.primary.disk.rate_limit import CATCH_UP_NS, CopyRate
-from checkpointd.primary.stats import DiskCopy
+from checkpointd.primary.disk.rate_limit import CATCH_UP_NS, ResyncRateLimit
+from checkpointd.primary.stats import ResyncProgress
 
 MIB = 1 << 20
 SECOND = 1_000_000_000
@@ -19,9 +19,9 @@ class Copy:
     def __init__(self, size: int, piece: int, rate: int | None = RATE) -> None:
         self.left, self.now = size, 7 * SECOND
         self._piece = piece
-        self._rate = CopyRate(rate)
+        self._rate = ResyncRateLimit(rate)
         self._rate.begin(size, self.now)
-        self.figures = DiskCopy(size, rate)
+        self.figures = ResyncProgress(size, rate)
 
     def run(self, ns: int, *, hurry: bool = False, stands: bool = False) -> int:
         """Copy for so long, and return how many bytes that were. `stands`: the link takes nothing."""

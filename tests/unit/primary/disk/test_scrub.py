@@ -10,7 +10,7 @@ import pytest
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
-from checkpointd.primary.disk.scrub import EVERY, LOOK_AGAIN, Region, Scrub, Synced
+from checkpointd.primary.disk.scrub import EVERY, LOOK_AGAIN, DurableEpoch, Region, Scrub
 from checkpointd.wire.messages import UNREADABLE, Regions
 from tests.support.fakes.disks import FakeComparison, FakeDisks
 
@@ -34,7 +34,7 @@ class Hosts:
         self.comparison = FakeComparison(self.guest, KEY)
         self.scrub = Scrub(self.guest.recorder, self.comparison)
         self.now, self.epoch = 0.0, 0
-        self.synced = Synced(0, 0)
+        self.synced = DurableEpoch(0, 0)
         self.sync()
 
     def sync(self) -> None:
@@ -42,7 +42,7 @@ class Hosts:
         self.epoch += 1
         closed = self.guest.recorder.close_epoch()
         self.guest.recorder.begin()
-        self.synced = Synced(self.epoch, closed)
+        self.synced = DurableEpoch(self.epoch, closed)
 
     def write(self, disk: int, at: int, data: bytes, *, late: bool = False) -> None:
         self.guest.write(disk, at, data, late=late)

@@ -8,42 +8,42 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.machine import LAST_WRITES_NS
-from checkpointd.primary.machine.scheduler import Early
+from checkpointd.primary.machine.scheduler import Trigger
 from tests.support.rigs.primary_machine import BASE, MS, kinds, protected
 
 GIB = 1 << 30
 SECOND = 1000 * MS
 
 
-def land(machine: p.Protection, step: e.DiskRound | e.LiveRound | e.Pause, now: int) -> list[e.Instruction]:
+def land(machine: p.PrimaryMachine, step: e.CaptureDisks | e.Precopy | e.Checkpoint, now: int) -> list[e.Instruction]:
     """Have the standby get a part that was staged."""
-    machine.handle(e.Shipped(step.epoch, step.part), now)
+    machine.handle(e.Sent(step.epoch, step.part), now)
     return machine.handle(e.Acked(step.epoch, step.part), now)
 
 
-def only(steps: list[e.Instruction]) -> e.DiskRound:
-    (found,) = [step for step in steps if isinstance(step, e.DiskRound)]
+def only(steps: list[e.Instruction]) -> e.CaptureDisks:
+    (found,) = [step for step in steps if isinstance(step, e.CaptureDisks)]
     return found
 
 
-def copying() -> tuple[p.Protection, e.DiskRound]:
+def copying() -> tuple[p.PrimaryMachine, e.CaptureDisks]:
     """A machine whose standby has nothing, and the first thing that it wants done."""
-    machine = p.Protection(replace(BASE, disks=True), 1, 0)
-    return machine, only(machine.handle(e.Welcomed(same_standby=False, has_image=False), 0))
+    machine = p.PrimaryMachine(replace(BASE, disks=True), 1, 0)
+    return machine, only(machine.handle(e.HelloAcked(same_process=False, has_image=False), 0))
 
 
 def test_the_disks_are_copied_before_the_memory() -> None:
     machine, step = copying()
     assert step.copy
-    assert kinds(machine.handle(e.Staged(step.arena, 0, to_copy=2 * GIB), 0)) == [e.KeepDirt], "nothing to send"
+    assert kinds(machine.handle(e.Staged(step.arena, 0, to_copy=2 * GIB), 0)) == [e.RetainDirty], "nothing to send"
     assert machine.deadline() == 10 * MS, "the copy has recorded nothing so far"
     step = only(machine.handle(e.Tick(), 10 * MS))
     assert not step.copy
     steps = machine.handle(e.Staged(step.arena, 0, writes=1 << 20, to_copy=GIB), 10 * MS)
-    assert kinds(steps) == [e.Ship, e.DiskRound], "the other arena takes what was recorded meanwhile"
+    assert kinds(steps) == [e.SendPart, e.CaptureDisks], "the other arena takes what was recorded meanwhile"
     steps = machine.handle(e.Staged(1, 0, writes=1 << 20, to_copy=0), 11 * MS)
     assert steps == [], "both arenas are in flight"
-    assert kinds(land(machine, step, 12 * MS)) == [e.KeepDirt, e.Ship, e.LiveRound]
+    assert kinds(land(machine, step, 12 * MS)) == [e.RetainDirty, e.SendPart, e.Precopy]
 
 
 def test_a_copy_keeps_to_the_users_rate_unless_the_guests_users_wait_for_it() -> None:
@@ -51,7 +51,7 @@ def test_a_copy_keeps_to_the_users_rate_unless_the_guests_users_wait_for_it() ->
     assert not step.hurry, "its output is open, since no standby has a replica"
     machine = protected(disks=True)
     machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert only(machine.handle(e.WritesLost(), 100 * MS)).hurry
+    assert only(machine.handle(e.WriteLogOverflow(), 100 * MS)).hurry
 
 
 def test_an_hour_of_copying_is_no_stall_but_a_copy_that_stands_still_is() -> None:
@@ -59,12 +59,12 @@ def test_an_hour_of_copying_is_no_stall_but_a_copy_that_stands_still_is() -> Non
     machine.handle(e.Staged(0, 0, to_copy=3600 * GIB), 0)
     for second in range(1, 3600):
         now = second * SECOND
-        assert kinds(machine.handle(e.Tick(now), now)) == [e.DiskRound]
+        assert kinds(machine.handle(e.Tick(now), now)) == [e.CaptureDisks]
         machine.handle(e.Staged(0, 0, to_copy=(3600 - second) * GIB), now)
     for second in range(3600, 3700):
         now = second * SECOND
         machine.handle(e.Tick(now), now)
-        if machine.state is not p.State.SYNCING:
+        if machine.state is not p.PrimaryState.SYNCING:
             break
         machine.handle(e.Staged(0, 0, to_copy=GIB), now)
     assert "no progress" in machine.reason
@@ -73,22 +73,22 @@ def test_an_hour_of_copying_is_no_stall_but_a_copy_that_stands_still_is() -> Non
 def test_lost_records_cost_a_copy_of_regions_and_no_copy_of_the_memory() -> None:
     machine = protected(disks=True)
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
     (lost,) = machine.handle(e.Tick(200 * MS), 200 * MS)
-    assert isinstance(lost, e.Pause)
-    assert kinds(machine.handle(e.WritesLost(), 200 * MS)) == [e.Alarm], "the copy waits for what is in flight"
-    assert machine.state is p.State.SYNCING
+    assert isinstance(lost, e.Checkpoint)
+    assert kinds(machine.handle(e.WriteLogOverflow(), 200 * MS)) == [e.Alarm], "the copy waits for what is in flight"
+    assert machine.state is p.PrimaryState.SYNCING
     assert "faster than the secondary took it" in machine.reason
     copy = only(land(machine, pause, 210 * MS))
     assert copy.copy
     steps = machine.handle(e.Staged(copy.arena, 0, writes=1, to_copy=0), 210 * MS)
-    assert kinds(steps) == [e.Ship]
-    assert kinds(machine.handle(e.Tick(210 * MS), 210 * MS)) == [e.LiveRound]
+    assert kinds(steps) == [e.SendPart]
+    assert kinds(machine.handle(e.Tick(210 * MS), 210 * MS)) == [e.Precopy]
     machine.handle(e.Staged(1, 0, 0), 210 * MS)
     land(machine, copy, 211 * MS)
     (pause,) = machine.handle(e.Tick(300 * MS), 300 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=3), 300 * MS)
     land(machine, pause, 301 * MS)
     assert str(machine.state) == "protected"
@@ -96,21 +96,21 @@ def test_lost_records_cost_a_copy_of_regions_and_no_copy_of_the_memory() -> None
 
 def test_a_record_that_is_half_full_asks_for_an_epoch_at_once() -> None:
     machine = protected(disks=True)
-    assert kinds(machine.handle(e.EpochWanted(Early.DISKS_FULL), 50 * MS)) == [e.Pause]
+    assert kinds(machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), 50 * MS)) == [e.Checkpoint]
 
 
 def test_a_guest_that_cannot_stop_because_it_waits_for_room_gets_some() -> None:
     """The guest's tasks wait for writes, the writes for room in the recorder, and the recorder for an ack."""
     machine = protected(disks=True)
-    assert kinds(machine.handle(e.Tick(100 * MS), 100 * MS)) == [e.Pause]
+    assert kinds(machine.handle(e.Tick(100 * MS), 100 * MS)) == [e.Checkpoint]
     machine.handle(e.StageFailed("suspend", trying_ns=2000 * MS), 2100 * MS)
     waits = machine.deadline()
     assert waits, "it is asked again"
     assert waits > 10_000 * MS, "it may be trying to stop until then"
-    step = only(machine.handle(e.EpochWanted(Early.DISKS_FULL), 2200 * MS))
+    step = only(machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), 2200 * MS))
     assert not step.copy
     machine.handle(e.Staged(step.arena, 0, writes=1 << 20), 2200 * MS)
-    assert e.KeepDirt in kinds(land(machine, step, 2201 * MS))
+    assert e.RetainDirty in kinds(land(machine, step, 2201 * MS))
     assert machine.deadline() == waits
 
 
@@ -119,12 +119,12 @@ def test_what_a_guest_writes_last_is_there_before_its_end_is_told() -> None:
     step = only(machine.handle(e.GuestEnded(EndReason.POWEROFF), 50 * MS))
     machine.handle(e.Staged(step.arena, 0, writes=1 << 20), 50 * MS)
     last = e.GuestEnded(EndReason.POWEROFF)
-    assert e.SayEnd not in kinds(machine.handle(last, 51 * MS))
+    assert e.SendEnd not in kinds(machine.handle(last, 51 * MS))
     machine.handle(e.Staged(1, 0), 51 * MS)
-    assert e.SayEnd not in kinds(machine.handle(last, 52 * MS)), "the standby does not have it"
+    assert e.SendEnd not in kinds(machine.handle(last, 52 * MS)), "the standby does not have it"
     land(machine, step, 60 * MS)
     steps = machine.handle(last, 60 * MS)
-    assert e.SayEnd(EndReason.POWEROFF, disks=True) in steps
+    assert e.SendEnd(EndReason.POWEROFF, disks=True) in steps
     assert machine.handle(last, 61 * MS) == []
 
 
@@ -133,8 +133,8 @@ def test_a_standby_that_does_not_take_the_last_writes_is_not_waited_for() -> Non
     step = only(machine.handle(e.GuestEnded(EndReason.REBOOT), 50 * MS))
     machine.handle(e.Staged(step.arena, 0, writes=1 << 20), 50 * MS)
     steps = machine.handle(e.GuestEnded(EndReason.REBOOT), 50 * MS + LAST_WRITES_NS)
-    assert e.SayEnd(EndReason.REBOOT, disks=False) in steps
-    (end,) = [s for s in machine.handle(e.Retired(), 50 * MS + LAST_WRITES_NS) if isinstance(s, e.Finish)]
+    assert e.SendEnd(EndReason.REBOOT, disks=False) in steps
+    (end,) = [s for s in machine.handle(e.Invalidated(), 50 * MS + LAST_WRITES_NS) if isinstance(s, e.Exit)]
     assert "start it on this host" in end.text
 
 
@@ -142,31 +142,31 @@ def test_a_guest_that_ends_while_its_writes_wait_for_an_arena_is_waited_for() ->
     machine = protected(disks=True)
     steps, now = machine.handle(e.Tick(100 * MS), 100 * MS), 100 * MS
     pauses = []
-    while pause := next((step for step in steps if isinstance(step, e.Pause)), None):
+    while pause := next((step for step in steps if isinstance(step, e.Checkpoint)), None):
         pauses.append(pause)
         machine.handle(e.Staged(pause.arena, 10, pause_ns=10 * SECOND, writes=1 << 20), now)
         now = machine.deadline() or now
         steps = machine.handle(e.Tick(now), now)
-    assert machine.handle(e.EpochWanted(Early.DISKS_FULL), now - SECOND) == [], "both arenas are in flight"
-    assert e.SayEnd not in kinds(machine.handle(e.GuestEnded(EndReason.POWEROFF), now))
-    assert e.DiskRound in kinds(land(machine, pauses[0], now))
+    assert machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), now - SECOND) == [], "both arenas are in flight"
+    assert e.SendEnd not in kinds(machine.handle(e.GuestEnded(EndReason.POWEROFF), now))
+    assert e.CaptureDisks in kinds(land(machine, pauses[0], now))
 
 
 def test_a_guest_that_ends_while_its_disks_are_copied_is_not_copied_to_the_end() -> None:
     machine = protected(disks=True)
     machine.handle(e.Tick(100 * MS), 100 * MS)
-    machine.handle(e.WritesLost(), 100 * MS)
-    assert e.SayEnd(EndReason.POWEROFF) in machine.handle(e.GuestEnded(EndReason.POWEROFF), 110 * MS)
+    machine.handle(e.WriteLogOverflow(), 100 * MS)
+    assert e.SendEnd(EndReason.POWEROFF) in machine.handle(e.GuestEnded(EndReason.POWEROFF), 110 * MS)
 
 
 def test_refusal_for_storage_opens_output_and_retries_with_backoff() -> None:
-    machine = p.Protection(replace(BASE, disks=True), 1, 0, output_shut=True, replicated=True)
+    machine = p.PrimaryMachine(replace(BASE, disks=True), 1, 0, output_shut=True, replicated=True)
     refusal = e.Refused("storage", "/dev/vg/web is too small", 1)
-    assert e.OpenOutput in kinds(machine.handle(refusal, 0))
-    assert machine.state is p.State.CONNECTING
+    assert e.UnplugOutput in kinds(machine.handle(refusal, 0))
+    assert machine.state is p.PrimaryState.CONNECTING
     assert refusal.text in machine.reason
     for now, retries in ((SECOND - 1, False), (SECOND, True), (3 * SECOND - 1, False), (3 * SECOND, True)):
         assert (e.NewSession in kinds(machine.handle(e.Tick(now), now))) == retries
-        assert e.Finish not in kinds(machine.handle(refusal, now))
-    assert only(machine.handle(e.Welcomed(same_standby=False, has_image=False), 4 * SECOND)).copy
+        assert e.Exit not in kinds(machine.handle(refusal, now))
+    assert only(machine.handle(e.HelloAcked(same_process=False, has_image=False), 4 * SECOND)).copy
     assert e.NewSession not in kinds(machine.handle(e.Tick(8 * SECOND), 8 * SECOND))

@@ -10,18 +10,18 @@ from checkpointd.ha.fencing.windows import Contact, Turns
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.machine import FIRST_COPY
-from checkpointd.primary.machine.peer_fencing import Standoff
-from checkpointd.primary.machine.scheduler import AddedLatency, Early, OnDemand
+from checkpointd.primary.machine.machine import FULL_SYNC_TIMEOUT_FACTOR
+from checkpointd.primary.machine.peer_fencing import FenceSchedule
+from checkpointd.primary.machine.scheduler import AddedLatency, OnDemand, Trigger
 from checkpointd.primary.machine.states import FACTS
 from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError
 from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES, kinds, protected, ship_next, welcomed
 
 
-def fill_arenas(machine: p.Protection) -> None:
+def fill_arenas(machine: p.PrimaryMachine) -> None:
     """An epoch in each, at 100 and 200 ms; nothing is shipped."""
     for at in (100, 200):
-        (pause,) = [s for s in machine.handle(e.Tick(at * MS), at * MS) if isinstance(s, e.Pause)]
+        (pause,) = [s for s in machine.handle(e.Tick(at * MS), at * MS) if isinstance(s, e.Checkpoint)]
         machine.handle(e.Staged(pause.arena, 1, 0, closed=at), at * MS)
 
 
@@ -36,28 +36,31 @@ def test_a_state_that_contradicts_its_table_begins_a_new_session_and_opens_nothi
         machine.handle(e.Tick(MS), MS)
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     steps = machine.handle(e.Tick(MS), MS)
-    assert kinds(steps) == [e.Alarm, e.Abandon, e.NewSession]
-    steps = machine.handle(e.Welcomed(same_standby=True, has_image=True), MS)
-    assert kinds(steps) == [e.Abandon, e.BeginAnew, e.FetchKnown]
+    assert kinds(steps) == [e.Alarm, e.DiscardInFlight, e.NewSession]
+    steps = machine.handle(e.HelloAcked(same_process=True, has_image=True), MS)
+    assert kinds(steps) == [e.DiscardInFlight, e.StartFullSync, e.FetchDigests]
     assert machine.output.shut
 
 
 def test_a_new_engine_sends_everything() -> None:
-    steps = p.Protection(BASE, 7, 0).handle(e.Welcomed(same_standby=False, has_image=True, last_epoch=40), 0)
-    assert kinds(steps) == [e.Abandon, e.BeginAnew, e.FetchKnown]
+    steps = p.PrimaryMachine(BASE, 7, 0).handle(e.HelloAcked(same_process=False, has_image=True, last_epoch=40), 0)
+    assert kinds(steps) == [e.DiscardInFlight, e.StartFullSync, e.FetchDigests]
 
 
 def test_abandoning_frees_every_arena() -> None:
     machine = protected()
     fill_arenas(machine)
-    assert kinds(machine.handle(e.Welcomed(same_standby=False, has_image=False), 300 * MS)) == [e.Abandon, e.NewSession]
+    assert kinds(machine.handle(e.HelloAcked(same_process=False, has_image=False), 300 * MS)) == [
+        e.DiscardInFlight,
+        e.NewSession,
+    ]
     arenas = {
         step.arena
-        for step in machine.handle(e.Welcomed(same_standby=True, has_image=False), 300 * MS)
-        if isinstance(step, e.LiveRound)
+        for step in machine.handle(e.HelloAcked(same_process=True, has_image=False), 300 * MS)
+        if isinstance(step, e.Precopy)
     }
     machine.handle(e.Staged(0, 1, ARENA_PAGES), 300 * MS)
-    arenas |= {step.arena for step in machine.handle(e.Tick(), 300 * MS) if isinstance(step, e.LiveRound)}
+    arenas |= {step.arena for step in machine.handle(e.Tick(), 300 * MS) if isinstance(step, e.Precopy)}
     assert arenas == {0, 1}
 
 
@@ -65,15 +68,15 @@ def test_a_guest_that_cannot_be_protected_any_longer_is_let_go_in_order() -> Non
     """A device was attached, for one. The replica is retired before the output opens, and only once."""
     machine = protected()
     steps = machine.handle(e.Unprotectable("vif0: its output is not held"), 0)
-    assert kinds(steps) == [e.Alarm, e.Abandon, e.SayRetire]
+    assert kinds(steps) == [e.Alarm, e.DiscardInFlight, e.SendInvalidate]
     assert "vif0" in str(steps[0])
     assert not any(
-        isinstance(step, e.Alarm | e.SayRetire | e.OpenOutput)
+        isinstance(step, e.Alarm | e.SendInvalidate | e.UnplugOutput)
         for step in machine.handle(e.Unprotectable("vif0: its output is not held"), 1)
     )
-    steps = machine.handle(e.Retired(), 2)
-    assert kinds(steps) == [e.OpenOutput, e.Finish]
-    assert isinstance(steps[1], e.Finish)
+    steps = machine.handle(e.Invalidated(), 2)
+    assert kinds(steps) == [e.UnplugOutput, e.Exit]
+    assert isinstance(steps[1], e.Exit)
     assert steps[1].exit_code == ProtectionLostError.exit_code
 
 
@@ -82,173 +85,184 @@ def test_output_that_a_failed_pause_has_closed_is_opened_at_the_end() -> None:
     machine.handle(e.StageFailed("output", shut=True), 0)
     assert machine.output.shut
     machine.handle(e.Unprotectable("vif0: its output is not held"), 1)
-    assert kinds(machine.handle(e.Retired(), 2)) == [e.OpenOutput, e.Finish]
+    assert kinds(machine.handle(e.Invalidated(), 2)) == [e.UnplugOutput, e.Exit]
 
 
 def test_a_failed_audit_opens_a_new_session_and_copies_everything() -> None:
     machine = protected()
-    assert kinds(machine.handle(e.ReplicaRejected("differs"), 0)) == [e.Alarm, e.OpenOutput, e.Abandon, e.NewSession]
-    steps = machine.handle(e.Welcomed(same_standby=True, has_image=False), 0)
-    assert kinds(steps)[:3] == [e.Abandon, e.BeginAnew, e.LiveRound]
+    assert kinds(machine.handle(e.ReplicaRejected("differs"), 0)) == [
+        e.Alarm,
+        e.UnplugOutput,
+        e.DiscardInFlight,
+        e.NewSession,
+    ]
+    steps = machine.handle(e.HelloAcked(same_process=True, has_image=False), 0)
+    assert kinds(steps)[:3] == [e.DiscardInFlight, e.StartFullSync, e.Precopy]
 
 
 def test_the_guest_is_heard_while_a_standby_that_began_anew_gets_its_first_copy() -> None:
     """The next life of a secondary has no epoch from which it could run the guest, so nothing can be taken back."""
     machine = protected()
-    machine.handle(e.Welcomed(same_standby=False, has_image=True, has_replica=False), 0)
-    assert machine.state is p.State.CONNECTING
+    machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=False), 0)
+    assert machine.state is p.PrimaryState.CONNECTING
     assert machine.handle(e.ReplicaRejected("its earlier epochs are not here"), 0) == []
     assert machine.output.shut, "only the answer to the new session tells"
-    steps = machine.handle(e.Welcomed(same_standby=True, has_image=True, has_replica=False), 0)
-    assert e.OpenOutput in kinds(steps)
+    steps = machine.handle(e.HelloAcked(same_process=True, has_image=True, has_replica=False), 0)
+    assert e.UnplugOutput in kinds(steps)
     assert not machine.output.shut
     assert not machine.output.replicated
 
 
 def test_a_standby_with_a_replica_keeps_the_output_of_a_new_engine_shut() -> None:
-    machine = p.Protection(BASE, 7, 0, output_shut=True)
-    steps = machine.handle(e.Welcomed(same_standby=False, has_image=True, has_replica=True), 0)
-    assert e.OpenOutput not in kinds(steps)
+    machine = p.PrimaryMachine(BASE, 7, 0, output_shut=True)
+    steps = machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=True), 0)
+    assert e.UnplugOutput not in kinds(steps)
     assert machine.output.shut
 
 
 def test_a_standby_that_ends_in_order_costs_the_guest_no_answer() -> None:
     machine = protected()
-    assert kinds(machine.handle(e.RetireWanted(), 10 * MS)) == [e.SayRetire]
+    assert kinds(machine.handle(e.PeerShutdownRequested(), 10 * MS)) == [e.SendInvalidate]
     assert machine.handle(e.Tick(100 * MS), 100 * MS) == [], "no epoch for a replica that goes"
     assert machine.output.shut, "until it has gone"
-    assert machine.handle(e.Welcomed(same_standby=True, has_image=True), 110 * MS) == []
-    assert kinds(machine.handle(e.RetireWanted(), 120 * MS)) == [e.SayRetire], "the first may be lost"
-    assert kinds(machine.handle(e.Retired(), 130 * MS)) == [e.OpenOutput, e.Abandon, e.NewSession]
-    assert machine.state is p.State.CONNECTING
-    (finish,) = machine.handle(e.StopAsked(), 140 * MS)
-    assert isinstance(finish, e.Finish)
+    assert machine.handle(e.HelloAcked(same_process=True, has_image=True), 110 * MS) == []
+    assert kinds(machine.handle(e.PeerShutdownRequested(), 120 * MS)) == [e.SendInvalidate], "the first may be lost"
+    assert kinds(machine.handle(e.Invalidated(), 130 * MS)) == [e.UnplugOutput, e.DiscardInFlight, e.NewSession]
+    assert machine.state is p.PrimaryState.CONNECTING
+    (finish,) = machine.handle(e.StopRequested(), 140 * MS)
+    assert isinstance(finish, e.Exit)
     assert finish.exit_code == 0, "nobody has a replica that would have to be retired"
 
 
 def test_a_standby_that_dies_while_it_ends_is_silent_like_any_other() -> None:
     machine = protected()
-    machine.handle(e.RetireWanted(), 10 * MS)
+    machine.handle(e.PeerShutdownRequested(), 10 * MS)
     machine.handle(e.Tick(10 * MS), 5000 * MS)
-    assert machine.state is p.State.HOLDING
+    assert machine.state is p.PrimaryState.HOLDING
     assert machine.output.shut
 
 
 def test_an_operator_s_word_counts_only_while_the_standby_is_silent() -> None:
     machine = protected()
-    assert machine.handle(e.StandbyOff(3, heard_ns=10 * MS), 20 * MS) == []
+    assert machine.handle(e.PeerFenced(3, last_contact_ns=10 * MS), 20 * MS) == []
     machine.handle(e.Tick(10 * MS), 1200 * MS)
-    assert machine.state is p.State.HOLDING
-    assert machine.handle(e.StandbyOff(3, heard_ns=1100 * MS), 1200 * MS) == [], "heard since"
-    (finish,) = machine.handle(e.StandbyOff(3, heard_ns=10 * MS), 1300 * MS)
-    assert isinstance(finish, e.Finish)
+    assert machine.state is p.PrimaryState.HOLDING
+    assert machine.handle(e.PeerFenced(3, last_contact_ns=1100 * MS), 1200 * MS) == [], "heard since"
+    (finish,) = machine.handle(e.PeerFenced(3, last_contact_ns=10 * MS), 1300 * MS)
+    assert isinstance(finish, e.Exit)
     assert (finish.exit_code, finish.later_term) == (0, 3)
     assert not machine.output.replicated
 
 
 def test_it_counts_for_an_engine_that_has_never_met_the_standby() -> None:
-    machine = p.Protection(BASE, 10_001, 0, output_shut=True)
-    assert kinds(machine.handle(e.StandbyOff(3), 2000 * MS)) == [e.Finish]
+    machine = p.PrimaryMachine(BASE, 10_001, 0, output_shut=True)
+    assert kinds(machine.handle(e.PeerFenced(3), 2000 * MS)) == [e.Exit]
 
 
-def standoff(now_ms: int) -> Standoff:
+def standoff(now_ms: int) -> FenceSchedule:
     """The last contact was at 0. The standby listens for 1 s, and a command may take 5 s."""
-    return Standoff(Contact(0, 0), Turns(1000 * MS, 5000 * MS), now_ms * MS)
+    return FenceSchedule(Contact(0, 0), Turns(1000 * MS, 5000 * MS), now_ms * MS)
 
 
 def test_a_silent_standbys_host_is_switched_off_before_output_opens() -> None:
-    machine = protected(run_without_standby=True)
+    machine = protected(continue_on_peer_loss=True)
     steps = {
         at: machine.handle(e.Tick(1, waiting_ns=1, standoff=standoff(at)), at * MS) for at in range(100, 9000, 100)
     }
-    due = [at for at, given in steps.items() if e.FenceStandby() in given]
+    due = [at for at, given in steps.items() if e.FenceSecondary() in given]
     assert due[0] == 8100
-    assert not any(isinstance(step, e.OpenOutput | e.Finish) for given in steps.values() for step in given)
-    alarms = machine.handle(e.StandbyStays("the switch does not answer"), 9000 * MS)
+    assert not any(isinstance(step, e.UnplugOutput | e.Exit) for given in steps.values() for step in given)
+    alarms = machine.handle(e.FenceFailed("the switch does not answer"), 9000 * MS)
     assert kinds(alarms) == [e.Alarm]
     assert "the switch does not answer" in machine.reason
     assert machine.output.shut
-    assert machine.handle(e.StandbyStays("the switch does not answer"), 9000 * MS) == [], "one alarm is enough"
-    (finish,) = machine.handle(e.StandbyOff(3, 1, "as fence-b says"), 9100 * MS)
-    assert isinstance(finish, e.Finish)
+    assert machine.handle(e.FenceFailed("the switch does not answer"), 9000 * MS) == [], "one alarm is enough"
+    (finish,) = machine.handle(e.PeerFenced(3, 1, "as fence-b says"), 9100 * MS)
+    assert isinstance(finish, e.Exit)
     assert (finish.exit_code, finish.later_term) == (0, 3)
     assert "as fence-b says" in finish.text
 
 
 def test_a_standby_that_was_heard_while_its_host_was_switched_off_still_counts() -> None:
     """The standby that was heard may be another one, which has a replica."""
-    machine = protected(run_without_standby=True)
+    machine = protected(continue_on_peer_loss=True)
     for at in range(100, 8200, 100):
         machine.handle(e.Tick(1, waiting_ns=1, standoff=standoff(at)), at * MS)
-    assert machine.handle(e.StandbyOff(3, 8100 * MS, "as fence-b says"), 8200 * MS) == []
+    assert machine.handle(e.PeerFenced(3, 8100 * MS, "as fence-b says"), 8200 * MS) == []
     assert machine.output.shut
 
 
 def test_nobody_is_switched_off_for_a_guest_for_which_nobody_waits() -> None:
     """Such as one without a network."""
-    machine = protected(run_without_standby=True)
+    machine = protected(continue_on_peer_loss=True)
     assert machine.output.shut
     for at in range(100, 30_000, 100):
-        assert e.FenceStandby() not in machine.handle(e.Tick(1, standoff=standoff(at)), at * MS)
+        assert e.FenceSecondary() not in machine.handle(e.Tick(1, standoff=standoff(at)), at * MS)
 
 
 def test_an_engine_that_follows_one_whose_standby_is_off_says_so_and_waits_for_the_next_standby() -> None:
-    machine = p.Protection(BASE, 7, 0, alone="the secondary's host is off, as fence-b says", term=3)
-    assert (machine.state, machine.reason) == (p.State.UNPROTECTED, "the secondary's host is off, as fence-b says")
-    assert kinds(machine.handle(e.Welcomed(same_standby=False, has_image=False), 0)) == [e.Abandon, e.NewSession]
-    steps = machine.handle(e.Welcomed(same_standby=True, has_image=False, has_replica=False), 0)
-    assert kinds(steps)[:2] == [e.Abandon, e.BeginAnew]
+    machine = p.PrimaryMachine(BASE, 7, 0, alone="the secondary's host is off, as fence-b says", term=3)
+    assert (machine.state, machine.reason) == (
+        p.PrimaryState.UNPROTECTED,
+        "the secondary's host is off, as fence-b says",
+    )
+    assert kinds(machine.handle(e.HelloAcked(same_process=False, has_image=False), 0)) == [
+        e.DiscardInFlight,
+        e.NewSession,
+    ]
+    steps = machine.handle(e.HelloAcked(same_process=True, has_image=False, has_replica=False), 0)
+    assert kinds(steps)[:2] == [e.DiscardInFlight, e.StartFullSync]
 
 
 def test_epoch_numbers_go_on_above_what_the_standby_has_seen() -> None:
-    machine = p.Protection(BASE, 7, 0)
-    machine.handle(e.Welcomed(same_standby=False, has_image=False, last_epoch=40), 0)
+    machine = p.PrimaryMachine(BASE, 7, 0)
+    machine.handle(e.HelloAcked(same_process=False, has_image=False, last_epoch=40), 0)
     assert machine.epoch > 40
 
 
 def test_a_round_of_known_pages_leaves_its_arena_free_and_its_dirt_ours() -> None:
     machine = welcomed()
     steps = machine.handle(e.Staged(0, 0, ARENA_PAGES), 0)
-    assert steps == [e.KeepDirt(0)], "the driver looks at its queue between them"
+    assert steps == [e.RetainDirty(0)], "the driver looks at its queue between them"
     assert machine.deadline() == 0
-    assert kinds(machine.handle(e.Tick(0), 0)) == [e.LiveRound]
+    assert kinds(machine.handle(e.Tick(0), 0)) == [e.Precopy]
 
 
-@pytest.mark.parametrize("event", [e.StopAsked(), e.GuestEnded(EndReason.POWEROFF)])
-def test_an_engine_that_does_not_come_to_begin_speaks_for_the_one_before(event: e.Event) -> None:
+@pytest.mark.parametrize("event", [e.StopRequested(), e.GuestEnded(EndReason.POWEROFF)])
+def test_an_engine_that_does_not_come_to_begin_speaks_for_the_one_before(event: e.PrimaryEvent) -> None:
     """The earlier engine may have left a replica with a standby, which would activate it once this engine is silent."""
-    machine = p.Protection(BASE, 10_001, 0, replicated=True)
-    word = e.SayRetire if isinstance(event, e.StopAsked) else e.SayEnd
+    machine = p.PrimaryMachine(BASE, 10_001, 0, replicated=True)
+    word = e.SendInvalidate if isinstance(event, e.StopRequested) else e.SendEnd
     assert word in kinds(machine.handle(event, 0))
     assert machine.output.replicated
-    assert e.Finish in kinds(machine.handle(e.Retired(), 0))
+    assert e.Exit in kinds(machine.handle(e.Invalidated(), 0))
     assert not machine.output.replicated
-    assert kinds(p.Protection(BASE, 10_001, 0).handle(event, 0)) == [e.Finish]
+    assert kinds(p.PrimaryMachine(BASE, 10_001, 0).handle(event, 0)) == [e.Exit]
 
 
 def test_the_interval_is_between_starts() -> None:
     machine = protected()
     assert machine.deadline() == 100 * MS
     assert not machine.handle(e.Tick(99 * MS), 99 * MS)
-    assert kinds(machine.handle(e.Tick(100 * MS), 100 * MS)) == [e.Pause]
+    assert kinds(machine.handle(e.Tick(100 * MS), 100 * MS)) == [e.Checkpoint]
 
 
 def test_an_epoch_is_taken_early_for_a_reason() -> None:
     machine = protected()
-    assert kinds(machine.handle(e.EpochWanted(Early.OUTPUT_FULL), 40 * MS)) == [e.Pause]
-    assert machine.pacer.early[Early.OUTPUT_FULL] == 1
+    assert kinds(machine.handle(e.CheckpointRequested(Trigger.OUTPUT_FULL), 40 * MS)) == [e.Checkpoint]
+    assert machine.scheduler.early[Trigger.OUTPUT_FULL] == 1
     machine.handle(e.Tick(40 * MS), 1200 * MS)
-    machine.handle(e.EpochWanted(Early.OUTPUT_FULL), 1300 * MS)
-    assert machine.pacer.early[Early.OUTPUT_FULL] == 1, "nobody is there who could take it"
+    machine.handle(e.CheckpointRequested(Trigger.OUTPUT_FULL), 1300 * MS)
+    assert machine.scheduler.early[Trigger.OUTPUT_FULL] == 1, "nobody is there who could take it"
 
 
 def test_what_did_not_fit_is_taken_as_soon_as_rounds_have_made_it_fit() -> None:
     """An interval later the dirty set would have grown again."""
     machine = protected()
     machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert kinds(machine.handle(e.Overflow(PAGES), 101 * MS)) == [e.Alarm, e.LiveRound]
+    assert kinds(machine.handle(e.ArenaOverflow(PAGES), 101 * MS)) == [e.Alarm, e.Precopy]
     steps = machine.handle(e.Staged(0, ARENA_PAGES, 0), 102 * MS)
-    assert e.Pause in kinds(steps)
+    assert e.Checkpoint in kinds(steps)
 
 
 def test_a_guest_that_cannot_come_to_rest_gets_time_to_run() -> None:
@@ -272,12 +286,12 @@ def test_one_that_comes_to_rest_late_is_asked_again_soon() -> None:
     machine = protected()
     machine.handle(e.Tick(100 * MS), 100 * MS)
     machine.handle(e.StageFailed("suspend", trying_ns=5000 * MS), 5100 * MS)
-    machine.handle(e.CameToRest(), 5300 * MS)
+    machine.handle(e.LateSuspend(), 5300 * MS)
     assert machine.deadline() == 10_500 * MS, "it runs for as long as it stood still"
     (pause,) = machine.handle(e.Tick(10_500 * MS), 10_500 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.StageFailed("harvest"), 10_500 * MS)
-    machine.handle(e.CameToRest(), 10_500 * MS)
+    machine.handle(e.LateSuspend(), 10_500 * MS)
     assert machine.deadline() == 10_600 * MS, "of an older pause"
 
 
@@ -286,12 +300,12 @@ def test_one_that_always_comes_to_rest_late_is_not_protected() -> None:
     now = 0
     while str(machine.state) != "over":
         now = max(machine.deadline() or 0, now)
-        assert now < 10 * BASE.give_up_after_ns, "tried for ever"
+        assert now < 10 * BASE.stall_timeout_ns, "tried for ever"
         machine.handle(e.Tick(now), now)
         now += 5000 * MS
         machine.handle(e.StageFailed("suspend", trying_ns=5000 * MS), now)
         now += 1000 * MS
-        machine.handle(e.CameToRest(), now)
+        machine.handle(e.LateSuspend(), now)
         machine.handle(e.Tick(now), now)
 
 
@@ -307,25 +321,25 @@ def test_what_goes_wrong_ten_times_a_second_is_told_once_until_all_is_well() -> 
     assert e.Alarm in kinds(machine.handle(e.StageFailed("harvest"), 1400 * MS))
 
 
-def ack_next(machine: p.Protection, now: int) -> None:
+def ack_next(machine: p.PrimaryMachine, now: int) -> None:
     """An epoch is taken, shipped and acked."""
     steps = machine.handle(e.Tick(now), now)
-    while not (pauses := [step for step in steps if isinstance(step, e.Pause)]):
-        (live,) = [step for step in steps if isinstance(step, e.LiveRound)]
+    while not (pauses := [step for step in steps if isinstance(step, e.Checkpoint)]):
+        (live,) = [step for step in steps if isinstance(step, e.Precopy)]
         steps = machine.handle(e.Staged(live.arena, 0, 0), now)
     machine.handle(e.Staged(pauses[0].arena, 1, 0, closed=9), now)
-    machine.handle(e.Shipped(pauses[0].epoch, pauses[0].part), now)
+    machine.handle(e.Sent(pauses[0].epoch, pauses[0].part), now)
     machine.handle(e.Acked(pauses[0].epoch, pauses[0].part), now)
 
 
 def test_a_standby_without_an_epoch_protects_nobody_until_it_has_one() -> None:
     machine = protected()
-    (alarm,) = machine.handle(e.ReplicaGivenUp(), MS)
+    (alarm,) = machine.handle(e.ReplicaDropped(), MS)
     assert "--epoch-memory" in str(alarm)
     assert (str(machine.state), machine.acked_epoch) == ("syncing", None)
     machine.handle(e.Tick(1), 2000 * MS)
     assert str(machine.state) == "holding"
-    machine.handle(e.Welcomed(same_standby=True, has_image=True), 2100 * MS)
+    machine.handle(e.HelloAcked(same_process=True, has_image=True), 2100 * MS)
     assert str(machine.state) == "syncing", "its return gives it none"
     ack_next(machine, 2200 * MS)
     assert str(machine.state) == "protected"
@@ -335,7 +349,7 @@ def test_an_epoch_that_does_not_come_to_be_is_told() -> None:
     """The last one is there, and older by the minute."""
     machine = protected()
     machine.handle(e.Tick(100 * MS), 100 * MS)
-    machine.handle(e.Overflow(PAGES), 100 * MS)
+    machine.handle(e.ArenaOverflow(PAGES), 100 * MS)
     for now in range(200, 5200, 100):
         machine.handle(e.Tick(now * MS), now * MS)
     assert str(machine.state) == "protected"
@@ -362,21 +376,21 @@ def test_a_standby_that_takes_no_parts_does_not_come_and_go() -> None:
     machine = protected()
     first = machine.epoch
     fill_arenas(machine)
-    machine.handle(e.ShipFailed(first, 0, "cut"), 5200 * MS)
+    machine.handle(e.SendFailed(first, 0, "cut"), 5200 * MS)
     machine.handle(e.Tick(10_300 * MS), 10_300 * MS)
     assert str(machine.state) == "holding"
-    machine.handle(e.Welcomed(same_standby=True, has_image=True), 10_400 * MS)
+    machine.handle(e.HelloAcked(same_process=True, has_image=True), 10_400 * MS)
     assert str(machine.state) == "syncing", "the last epoch is old"
 
 
 def test_an_acked_epoch_is_released_although_its_connection_broke_before_that_was_confirmed() -> None:
     machine = protected()
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
     assert machine.handle(e.Acked(pause.epoch, pause.part), 110 * MS) == [], "the arena may still be read"
-    steps = machine.handle(e.ShipFailed(pause.epoch, pause.part, "cut"), 120 * MS)
-    assert kinds(steps) == [e.Release, e.Settle]
+    steps = machine.handle(e.SendFailed(pause.epoch, pause.part, "cut"), 120 * MS)
+    assert kinds(steps) == [e.ReleaseOutput, e.ClearDirty]
 
 
 def test_holes_are_no_memory_that_outruns_its_copy() -> None:
@@ -384,25 +398,25 @@ def test_holes_are_no_memory_that_outruns_its_copy() -> None:
     machine = welcomed(max_live_rounds=1)
     for part in range(10):
         machine.handle(e.Staged(part % 2, ARENA_PAGES, PAGES, gone=ARENA_PAGES), 0)
-        machine.handle(e.Shipped(machine.epoch, part), 0)
+        machine.handle(e.Sent(machine.epoch, part), 0)
         machine.handle(e.Acked(machine.epoch, part), 0)
     steps = machine.handle(e.Staged(0, ARENA_PAGES, 0, gone=ARENA_PAGES), 0)
-    assert kinds(steps) == [e.Ship], "the guest's output would wait for this part, too"
+    assert kinds(steps) == [e.SendPart], "the guest's output would wait for this part, too"
     assert machine.deadline() is None
-    machine.handle(e.Shipped(machine.epoch, 10), 0)
-    assert e.Pause in kinds(machine.handle(e.Acked(machine.epoch, 10), 0))
-    machine.handle(e.Overflow(PAGES), 0)
+    machine.handle(e.Sent(machine.epoch, 10), 0)
+    assert e.Checkpoint in kinds(machine.handle(e.Acked(machine.epoch, 10), 0))
+    machine.handle(e.ArenaOverflow(PAGES), 0)
     assert str(machine.state) == "syncing", "not given up"
 
 
 def test_nor_does_the_ack_of_the_one_before_hide_it() -> None:
     machine = protected()
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
     machine.handle(e.Tick(200 * MS), 200 * MS)
-    machine.handle(e.Overflow(PAGES), 200 * MS)
-    machine.handle(e.Shipped(pause.epoch, pause.part), 300 * MS)
+    machine.handle(e.ArenaOverflow(PAGES), 200 * MS)
+    machine.handle(e.Sent(pause.epoch, pause.part), 300 * MS)
     machine.handle(e.Acked(pause.epoch, pause.part), 300 * MS)
     machine.handle(e.Tick(5300 * MS), 5300 * MS)
     assert str(machine.state) == "syncing"
@@ -411,13 +425,13 @@ def test_nor_does_the_ack_of_the_one_before_hide_it() -> None:
 def test_a_part_that_takes_its_time_on_a_slow_link_is_progress() -> None:
     machine = welcomed()
     machine.handle(e.Staged(0, ARENA_PAGES, PAGES), 0)
-    late = 2 * BASE.give_up_after_ns
+    late = 2 * BASE.stall_timeout_ns
     for now in range(0, late, 1000 * MS):
         machine.handle(e.Tick(now, sent=now), now)
-    machine.handle(e.Shipped(machine.epoch, 0), late)
+    machine.handle(e.Sent(machine.epoch, 0), late)
     machine.handle(e.Tick(late, sent=late), late + 1)
     assert str(machine.state) == "syncing", "nor is its ack late"
-    machine.handle(e.Lacking(machine.epoch, 0, None), late)
+    machine.handle(e.FramesMissing(machine.epoch, 0, None), late)
     for now in range(late, 3 * late, 1000 * MS):  # what is sent again and again is none
         machine.handle(e.Tick(now, sent=now), now)
     assert str(machine.state) == "over", "given up"
@@ -425,68 +439,68 @@ def test_a_part_that_takes_its_time_on_a_slow_link_is_progress() -> None:
 
 def test_an_interval_is_chosen_by_what_epochs_take() -> None:
     machine = protected(pace=AddedLatency(1000 * MS))
-    before = machine.pacer.interval.ns
+    before = machine.scheduler.interval.ns
     (pause,) = machine.handle(e.Tick(before), before)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 0, 0, 2, pause_ns=MS), before)
-    assert machine.pacer.interval.ns > before
+    assert machine.scheduler.interval.ns > before
 
 
 def test_a_time_without_a_standby_is_no_ack_that_took_so_long() -> None:
     machine = protected(pace=AddedLatency(200 * MS))
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 0, 0, closed=2, pause_ns=MS), 100 * MS)
     machine.handle(e.Tick(100 * MS), 1200 * MS)
-    assert machine.state is p.State.HOLDING
-    machine.handle(e.Welcomed(same_standby=True, has_image=True), 60_000 * MS)
-    machine.handle(e.Shipped(pause.epoch, pause.part), 60_010 * MS)
+    assert machine.state is p.PrimaryState.HOLDING
+    machine.handle(e.HelloAcked(same_process=True, has_image=True), 60_000 * MS)
+    machine.handle(e.Sent(pause.epoch, pause.part), 60_010 * MS)
     machine.handle(e.Acked(pause.epoch, pause.part), 60_010 * MS)
     (again,) = machine.handle(e.Tick(60_200 * MS), 60_200 * MS)
-    assert isinstance(again, e.Pause)
+    assert isinstance(again, e.Checkpoint)
     machine.handle(e.Staged(again.arena, 0, 0, closed=3, pause_ns=MS), 60_200 * MS)
-    assert machine.pacer.interval.ns < 400 * MS
+    assert machine.scheduler.interval.ns < 400 * MS
 
 
 def test_no_arena_no_epoch() -> None:
     machine = protected()
     fill_arenas(machine)
     assert machine.deadline() is None
-    assert not [s for s in machine.handle(e.Tick(300 * MS), 300 * MS) if isinstance(s, e.Pause)]
+    assert not [s for s in machine.handle(e.Tick(300 * MS), 300 * MS) if isinstance(s, e.Checkpoint)]
 
 
 def test_output_that_waits_while_no_arena_is_free_has_its_epoch_as_soon_as_one_is() -> None:
     machine = protected(pace=OnDemand(100 * MS, 1000 * MS))
-    waits = e.EpochWanted(Early.OUTPUT_WAITS)
+    waits = e.CheckpointRequested(Trigger.OUTPUT_WAITS)
     taken = []
     for at in (150, 250):
         (pause,) = machine.handle(waits, at * MS)
-        assert isinstance(pause, e.Pause)
+        assert isinstance(pause, e.Checkpoint)
         machine.handle(e.Staged(pause.arena, 1, 0, closed=at), at * MS)
         taken.append(pause)
     assert machine.handle(waits, 400 * MS) == []
-    machine.handle(e.Shipped(taken[0].epoch, 0), 410 * MS)
-    assert e.Pause in kinds(machine.handle(e.Acked(taken[0].epoch, 0), 411 * MS))
+    machine.handle(e.Sent(taken[0].epoch, 0), 410 * MS)
+    assert e.Checkpoint in kinds(machine.handle(e.Acked(taken[0].epoch, 0), 411 * MS))
 
 
 def test_an_ack_before_zeromq_let_go_does_not_free_the_arena() -> None:
     machine = protected()
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
     assert machine.handle(e.Acked(pause.epoch, pause.part), 101 * MS) == []
-    assert kinds(machine.handle(e.Shipped(pause.epoch, pause.part), 102 * MS)) == [e.Release, e.Settle]
+    assert kinds(machine.handle(e.Sent(pause.epoch, pause.part), 102 * MS)) == [e.ReleaseOutput, e.ClearDirty]
 
 
 def test_silence_holds_and_the_standby_returns_with_its_memory() -> None:
     machine = protected()
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
     assert kinds(machine.handle(e.Tick(100 * MS), 1200 * MS)) == [e.Alarm]
-    assert machine.state is p.State.HOLDING
-    steps = machine.handle(e.Welcomed(same_standby=True, has_image=True), 1300 * MS)
-    assert e.AskMissing(pause.epoch, pause.part) in steps
+    assert machine.state is p.PrimaryState.HOLDING
+    steps = machine.handle(e.HelloAcked(same_process=True, has_image=True), 1300 * MS)
+    assert e.QueryMissing(pause.epoch, pause.part) in steps
     assert machine.state.value == "protected"
 
 
@@ -494,57 +508,57 @@ def test_giving_up_waits_for_the_replica_to_be_retired() -> None:
     machine = welcomed(max_live_rounds=1)
     for _ in range(4):
         steps = machine.handle(e.Staged(0, ARENA_PAGES, 0), 0)
-        machine.handle(e.Shipped(machine.epoch, machine._next.part - 1), 0)
+        machine.handle(e.Sent(machine.epoch, machine._next.part - 1), 0)
         machine.handle(e.Acked(machine.epoch, machine._next.part - 1), 0)
-        steps = machine.handle(e.Overflow(PAGES), 0)
-        if machine.state is p.State.RETIRING:
+        steps = machine.handle(e.ArenaOverflow(PAGES), 0)
+        if machine.state is p.PrimaryState.RETIRING:
             break
-    assert e.SayRetire in kinds(steps)
-    assert e.OpenOutput not in kinds(steps)
-    steps = machine.handle(e.Retired(), 1)
-    assert kinds(steps) == [e.OpenOutput, e.Finish]
-    assert isinstance(steps[1], e.Finish)
+    assert e.SendInvalidate in kinds(steps)
+    assert e.UnplugOutput not in kinds(steps)
+    steps = machine.handle(e.Invalidated(), 1)
+    assert kinds(steps) == [e.UnplugOutput, e.Exit]
+    assert isinstance(steps[1], e.Exit)
     assert steps[1].exit_code == ProtectionLostError.exit_code
 
 
 def test_the_next_life_of_a_standby_answers_for_the_one_before() -> None:
     machine = protected()
-    machine.handle(e.StopAsked(), 10 * MS)
-    steps = machine.handle(e.Welcomed(same_standby=False, has_image=False, has_replica=False), 20 * MS)
-    assert kinds(steps) == [e.SayRetire]
-    assert kinds(machine.handle(e.Retired(), 30 * MS)) == [e.OpenOutput, e.Finish]
+    machine.handle(e.StopRequested(), 10 * MS)
+    steps = machine.handle(e.HelloAcked(same_process=False, has_image=False, has_replica=False), 20 * MS)
+    assert kinds(steps) == [e.SendInvalidate]
+    assert kinds(machine.handle(e.Invalidated(), 30 * MS)) == [e.UnplugOutput, e.Exit]
 
 
 def test_unconfirmed_retirement_leaves_the_output_shut() -> None:
     machine = protected()
-    machine.handle(e.StopAsked(), 10 * MS)
+    machine.handle(e.StopRequested(), 10 * MS)
     steps = machine.handle(e.Tick(10 * MS), 6000 * MS)
-    assert kinds(steps) == [e.Finish]
-    assert isinstance(steps[0], e.Finish)
+    assert kinds(steps) == [e.Exit]
+    assert isinstance(steps[0], e.Exit)
     assert steps[0].exit_code == 1
     assert "stays shut" in steps[0].text
-    assert steps[0].unanswered == e.SayRetire("stopped by its operator"), "others say it on"
+    assert steps[0].unanswered == e.SendInvalidate("stopped by its operator"), "others say it on"
 
 
 @pytest.mark.parametrize("reason", [reason for reason in EndReason if reason is not EndReason.HOST_LOST])
 def test_a_guest_that_ends_on_purpose_is_announced(reason: EndReason) -> None:
     """Then its last words leave. `xl save -c` ends it for the standby, and it goes on here."""
     machine = protected()
-    assert e.SayEnd(reason) in machine.handle(e.GuestEnded(reason), 0)
-    steps = machine.handle(e.Retired(), 0)
-    assert kinds(steps) == [e.OpenOutput, e.Finish]
+    assert e.SendEnd(reason) in machine.handle(e.GuestEnded(reason), 0)
+    steps = machine.handle(e.Invalidated(), 0)
+    assert kinds(steps) == [e.UnplugOutput, e.Exit]
 
 
 def test_a_lost_host_is_met_with_silence() -> None:
     (finish,) = protected().handle(e.GuestEnded(EndReason.HOST_LOST), 0)
-    assert isinstance(finish, e.Finish)
+    assert isinstance(finish, e.Exit)
     assert finish.exit_code == HostLostError.exit_code
 
 
 def test_where_the_other_side_runs_the_guest_it_stays_paused_here() -> None:
     steps = protected().handle(e.Refused("active", "term 2 runs it", 2), 0)
-    assert kinds(steps) == [e.PauseGuest, e.Finish]
-    assert isinstance(steps[1], e.Finish)
+    assert kinds(steps) == [e.PauseGuest, e.Exit]
+    assert isinstance(steps[1], e.Exit)
     assert steps[1].exit_code == RefusedError.exit_code
 
 
@@ -552,47 +566,47 @@ def test_where_the_other_side_runs_the_guest_it_stays_paused_here() -> None:
 @pytest.mark.parametrize("known", [0, 1, 2])
 def test_no_refusal_stops_a_guest_that_was_started_here_in_as_late_a_term(code: str, known: int) -> None:
     """The guest here may be the only copy that runs, because it took over from the old one in that very term."""
-    machine = p.Protection(BASE, 1, 0, term=2)
+    machine = p.PrimaryMachine(BASE, 1, 0, term=2)
     (finish,) = machine.handle(e.Refused(code, "it was taken over", known), 0)
-    assert isinstance(finish, e.Finish)
+    assert isinstance(finish, e.Exit)
     assert finish.exit_code == RefusedError.exit_code
     assert "runs on here" in finish.text
 
 
 def test_a_guest_that_has_come_back_is_protected_in_a_later_term() -> None:
-    machine = p.Protection(BASE, 1, 0)
+    machine = p.PrimaryMachine(BASE, 1, 0)
     (finish,) = machine.handle(e.Refused("returned", "it is yours", 2), 0)
-    assert isinstance(finish, e.Finish)
+    assert isinstance(finish, e.Exit)
     assert (finish.exit_code, finish.later_term) == (0, 3)
-    assert machine.state is p.State.OVER
+    assert machine.state is p.PrimaryState.OVER
 
 
 def test_digests_that_come_while_the_standby_is_silent_are_not_lost() -> None:
     """Digests come once. If they were passed over, no part would ever be staged after the standby's return."""
-    machine = p.Protection(BASE, 1, 0)
-    machine.handle(e.Welcomed(same_standby=False, has_image=True), 0)
-    silent = FIRST_COPY * BASE.standby_timeout_ns
+    machine = p.PrimaryMachine(BASE, 1, 0)
+    machine.handle(e.HelloAcked(same_process=False, has_image=True), 0)
+    silent = FULL_SYNC_TIMEOUT_FACTOR * BASE.peer_timeout_ns
     machine.handle(e.Tick(1), 1 + silent)
     assert str(machine.state) == "syncing", "a standby that is slow to answer still takes a first copy"
     machine.handle(e.Tick(1), 2 + silent)
-    assert machine.state is p.State.HOLDING
-    machine.handle(e.KnownPages(), silent + 100 * MS)
-    steps = machine.handle(e.Welcomed(same_standby=True, has_image=True), silent + 200 * MS)
-    assert kinds(steps) == [e.LiveRound]
+    assert machine.state is p.PrimaryState.HOLDING
+    machine.handle(e.DigestsReceived(), silent + 100 * MS)
+    steps = machine.handle(e.HelloAcked(same_process=True, has_image=True), silent + 200 * MS)
+    assert kinds(steps) == [e.Precopy]
 
 
 def test_a_first_copy_is_not_given_up_for_a_silence_and_goes_on_after_a_lost_ack() -> None:
-    policy = replace(BASE, standby_timeout_ns=BASE.give_up_after_ns // 5)
-    machine = p.Protection(policy, 1, 0)
-    machine.handle(e.Welcomed(same_standby=False, has_image=False), 0)
-    long = 2 * policy.give_up_after_ns
+    policy = replace(BASE, peer_timeout_ns=BASE.stall_timeout_ns // 5)
+    machine = p.PrimaryMachine(policy, 1, 0)
+    machine.handle(e.HelloAcked(same_process=False, has_image=False), 0)
+    long = 2 * policy.stall_timeout_ns
     for now in range(1, long, 100 * MS):
         machine.handle(e.Tick(1), now)
     assert str(machine.state) == "syncing"
     (live,) = machine.handle(e.Tick(long), long)
-    assert isinstance(live, e.LiveRound), "it is heard again"
+    assert isinstance(live, e.Precopy), "it is heard again"
     machine.handle(e.Staged(live.arena, 9, 0, closed=None), long)
-    machine.handle(e.Shipped(live.epoch, live.part), long)
+    machine.handle(e.Sent(live.epoch, live.part), long)
     late = long + policy.ack_timeout_ns + MS
     machine.handle(e.Tick(late), late)
     assert machine.reason.startswith("no ack")
@@ -604,66 +618,66 @@ def test_a_standby_that_lives_and_never_acks_does_not_hold_the_output_for_ever()
     machine = protected()
     ship_next(machine)
     now = 100 * MS
-    while machine.state is not p.State.RETIRING:
+    while machine.state is not p.PrimaryState.RETIRING:
         now += 100 * MS
-        assert now < 2 * BASE.give_up_after_ns, "never given up"
+        assert now < 2 * BASE.stall_timeout_ns, "never given up"
         steps = machine.handle(e.Tick(now), now)
-        if e.SayHello(resume=True) in steps:
-            machine.handle(e.Welcomed(same_standby=True, has_image=True), now)
-    assert now > BASE.give_up_after_ns
+        if e.SendHello(resume=True) in steps:
+            machine.handle(e.HelloAcked(same_process=True, has_image=True), now)
+    assert now > BASE.stall_timeout_ns
 
 
 def test_a_first_copy_waits_for_those_of_other_guests() -> None:
     machine = welcomed(arenas=1)
     machine.handle(e.Staged(0, ARENA_PAGES, PAGES), 0)
     epoch = machine.epoch
-    assert kinds(machine.handle(e.PutOff(epoch, 0), 0)) == [e.BreakOff, e.Alarm]
+    assert kinds(machine.handle(e.Deferred(epoch, 0), 0)) == [e.AbortSend, e.Alarm]
     assert "--epoch-memory" in machine.reason
-    machine.handle(e.Shipped(epoch, 0), MS)
-    for now in range(MS, 2 * BASE.give_up_after_ns, 600 * MS):
-        if e.AskMissing(epoch, 0) in machine.handle(e.Tick(now), now):
-            assert kinds(machine.handle(e.PutOff(epoch, 0), now)) == [e.BreakOff], "told once"
+    machine.handle(e.Sent(epoch, 0), MS)
+    for now in range(MS, 2 * BASE.stall_timeout_ns, 600 * MS):
+        if e.QueryMissing(epoch, 0) in machine.handle(e.Tick(now), now):
+            assert kinds(machine.handle(e.Deferred(epoch, 0), now)) == [e.AbortSend], "told once"
     assert str(machine.state) == "syncing"
-    assert kinds(machine.handle(e.Lacking(epoch, 0, None), now)) == [e.Ship]
+    assert kinds(machine.handle(e.FramesMissing(epoch, 0, None), now)) == [e.SendPart]
 
 
 def test_an_epoch_of_a_protected_guest_is_not_put_off_for_ever() -> None:
     machine = protected()
     pause = ship_next(machine)
-    for now in range(100 * MS, 2 * BASE.give_up_after_ns, 600 * MS):
-        if e.AskMissing(pause.epoch, pause.part) in machine.handle(e.Tick(now), now):
-            machine.handle(e.PutOff(pause.epoch, pause.part), now)
+    for now in range(100 * MS, 2 * BASE.stall_timeout_ns, 600 * MS):
+        if e.QueryMissing(pause.epoch, pause.part) in machine.handle(e.Tick(now), now):
+            machine.handle(e.Deferred(pause.epoch, pause.part), now)
     assert str(machine.state) == "over"
 
 
 def test_what_is_put_off_late_changes_nothing() -> None:
     machine = protected()
-    assert machine.handle(e.PutOff(machine.epoch - 1, 0), 0) == []
+    assert machine.handle(e.Deferred(machine.epoch - 1, 0), 0) == []
 
 
 def test_the_time_of_a_silence_does_not_count_as_lack_of_progress() -> None:
     machine = protected()
-    silent = 2 * BASE.give_up_after_ns
+    silent = 2 * BASE.stall_timeout_ns
     machine.handle(e.Tick(1), 1200 * MS)
     assert machine.state.value == "holding"
-    machine.handle(e.Welcomed(same_standby=True, has_image=True), silent)
+    machine.handle(e.HelloAcked(same_process=True, has_image=True), silent)
     machine.handle(e.Tick(silent), silent)
-    assert machine.state is p.State.PROTECTED
+    assert machine.state is p.PrimaryState.PROTECTED
 
 
 def test_nor_does_a_silence_that_came_while_an_ack_was_awaited_in_vain() -> None:
     machine = protected()
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert isinstance(pause, e.Pause)
+    assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
-    machine.handle(e.Shipped(pause.epoch, pause.part), 100 * MS)
+    machine.handle(e.Sent(pause.epoch, pause.part), 100 * MS)
     machine.handle(e.Tick(5200 * MS), 5200 * MS)
     assert machine.reason.startswith("no ack")
-    silent = 2 * BASE.give_up_after_ns
+    silent = 2 * BASE.stall_timeout_ns
     machine.handle(e.Tick(5200 * MS), 7000 * MS)
-    machine.handle(e.Welcomed(same_standby=True, has_image=True), silent)
+    machine.handle(e.HelloAcked(same_process=True, has_image=True), silent)
     machine.handle(e.Tick(silent), silent)
-    assert machine.state is p.State.PROTECTED
+    assert machine.state is p.PrimaryState.PROTECTED
 
 
 @pytest.mark.parametrize("reason", [EndReason.POWEROFF, EndReason.REBOOT])
@@ -671,47 +685,47 @@ def test_the_end_of_a_guest_is_said_to_a_silent_standby_too(reason: EndReason) -
     """The standby may be back in a moment with its replica, and would run a guest that was switched off."""
     machine = protected()
     machine.handle(e.Tick(1), 1200 * MS)
-    assert machine.state is p.State.HOLDING
-    assert e.SayEnd(reason) in machine.handle(e.GuestEnded(reason), 1300 * MS)
-    assert e.SayEnd(reason) in machine.handle(e.Tick(1), 2000 * MS)
+    assert machine.state is p.PrimaryState.HOLDING
+    assert e.SendEnd(reason) in machine.handle(e.GuestEnded(reason), 1300 * MS)
+    assert e.SendEnd(reason) in machine.handle(e.Tick(1), 2000 * MS)
     (finish,) = machine.handle(e.Tick(1), 9000 * MS)
-    assert isinstance(finish, e.Finish)
+    assert isinstance(finish, e.Exit)
     assert finish.exit_code == 1
 
 
 def test_where_nobody_has_a_replica_the_end_of_the_guest_is_the_end() -> None:
-    (finish,) = p.Protection(BASE, 1, 0).handle(e.GuestEnded(EndReason.POWEROFF), 0)
-    assert isinstance(finish, e.Finish)
+    (finish,) = p.PrimaryMachine(BASE, 1, 0).handle(e.GuestEnded(EndReason.POWEROFF), 0)
+    assert isinstance(finish, e.Exit)
     assert finish.exit_code == 0
-    earlier = p.Protection(BASE, 1, 0, output_shut=True)  # by an engine whose standby may have one
-    assert e.SayEnd(EndReason.POWEROFF) in earlier.handle(e.GuestEnded(EndReason.POWEROFF), 0)
+    earlier = p.PrimaryMachine(BASE, 1, 0, output_shut=True)  # by an engine whose standby may have one
+    assert e.SendEnd(EndReason.POWEROFF) in earlier.handle(e.GuestEnded(EndReason.POWEROFF), 0)
 
 
 def test_a_silent_standby_is_looked_for_until_it_is_gone_or_back() -> None:
     """The standby may be stopped first and killed later."""
-    machine = protected(run_without_standby=True)
-    assert e.ProveStandbyGone() in machine.handle(e.Tick(1), 1200 * MS)
-    alarms = kinds(machine.handle(e.StandbyGone(proved=False, detail="stopped"), 1300 * MS))
+    machine = protected(continue_on_peer_loss=True)
+    assert e.CheckPeerExit() in machine.handle(e.Tick(1), 1200 * MS)
+    alarms = kinds(machine.handle(e.PeerExitChecked(proved=False, detail="stopped"), 1300 * MS))
     assert alarms == [e.Alarm]
-    asked = [at for at in range(1300, 20_000, 100) if machine.handle(e.Tick(1), at * MS) == [e.ProveStandbyGone()]]
+    asked = [at for at in range(1300, 20_000, 100) if machine.handle(e.Tick(1), at * MS) == [e.CheckPeerExit()]]
     assert len(asked) in (3, 4)
-    assert machine.handle(e.StandbyGone(proved=False, detail="stopped"), 20_000 * MS) == []
-    assert e.OpenOutput in kinds(machine.handle(e.StandbyGone(proved=True, detail="gone"), 21_000 * MS))
+    assert machine.handle(e.PeerExitChecked(proved=False, detail="stopped"), 20_000 * MS) == []
+    assert e.UnplugOutput in kinds(machine.handle(e.PeerExitChecked(proved=True, detail="gone"), 21_000 * MS))
 
 
 def test_a_new_standby_that_dies_before_it_takes_the_session_is_looked_for_too() -> None:
     """The new standby's first word has ended the old session. The guest's output is held, and no other standby may
     come.
     """
-    machine = protected(run_without_standby=True)
-    machine.handle(e.Welcomed(same_standby=False, has_image=False, has_replica=False), 10 * MS)
-    assert machine.state is p.State.CONNECTING
-    asked = [at for at in range(100, 20_000, 100) if machine.handle(e.Tick(10 * MS), at * MS) == [e.ProveStandbyGone()]]
+    machine = protected(continue_on_peer_loss=True)
+    machine.handle(e.HelloAcked(same_process=False, has_image=False, has_replica=False), 10 * MS)
+    assert machine.state is p.PrimaryState.CONNECTING
+    asked = [at for at in range(100, 20_000, 100) if machine.handle(e.Tick(10 * MS), at * MS) == [e.CheckPeerExit()]]
     assert len(asked) in (3, 4)
-    assert e.OpenOutput in kinds(machine.handle(e.StandbyGone(proved=True, detail="gone"), 20_000 * MS))
+    assert e.UnplugOutput in kinds(machine.handle(e.PeerExitChecked(proved=True, detail="gone"), 20_000 * MS))
     assert str(machine.state) == "unprotected"
 
 
 def test_a_secondary_that_is_far_away_is_not_silent_for_a_packet_that_was_lost() -> None:
     assert BASE.allowing_for(300 * MS) is BASE
-    assert BASE.allowing_for(700 * MS).standby_timeout_ns == 2100 * MS
+    assert BASE.allowing_for(700 * MS).peer_timeout_ns == 2100 * MS

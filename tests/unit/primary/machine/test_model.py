@@ -18,9 +18,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from checkpointd.ha.fencing.windows import Contact, Turns
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.next_epoch import Phase
-from checkpointd.primary.machine.peer_fencing import Standoff
-from checkpointd.primary.machine.scheduler import Early
+from checkpointd.primary.machine.next_epoch import CapturePhase
+from checkpointd.primary.machine.peer_fencing import FenceSchedule
+from checkpointd.primary.machine.scheduler import Trigger
 from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES
 
 BLOCKS = 4  # of the guest's disk
@@ -97,10 +97,10 @@ class Driver(RuleBasedStateMachine):
         self.snapshots: dict[int, dict[int, int]] = {}  # output epoch -> guest at its close
         self.released = 0
         self.shut = False
-        self.finished: e.Finish | None = None
+        self.finished: e.Exit | None = None
         self.synced = False  # the standby holds every page the engine does not
-        self.machine = p.Protection(
-            replace(BASE, output_depth=self.depth, run_without_standby=self.run_without, disks=self.has_disks),
+        self.machine = p.PrimaryMachine(
+            replace(BASE, output_depth=self.depth, continue_on_peer_loss=self.run_without, disks=self.has_disks),
             1,
             self.now,
         )
@@ -112,23 +112,23 @@ class Driver(RuleBasedStateMachine):
 
     # ---------------------------------------------------------------- performing
 
-    def feed(self, event: e.Event) -> None:
+    def feed(self, event: e.PrimaryEvent) -> None:
         todo = list(self.machine.handle(event, self.now))
         while todo:
             follow = self.perform(todo.pop(0))
             if follow is not None:
                 todo += self.machine.handle(follow, self.now)
 
-    def stage(self, arena: int, part: int, epoch: int, *, final: bool, close: bool) -> e.Event:
+    def stage(self, arena: int, part: int, epoch: int, *, final: bool, close: bool) -> e.PrimaryEvent:
         assert not self.in_use[arena], "staged into an arena that is in use"
         assert not self.carried[arena], "staged into while it owns dirt"
         assert self.copied or not self.has_disks, "memory before the disks"
         self.pending |= self.log
         self.log = set()
         if final and len(self.pending) > ARENA_PAGES:
-            return e.Overflow(len(self.pending))
+            return e.ArenaOverflow(len(self.pending))
         if self.records_lost:
-            return e.WritesLost()
+            return e.WriteLogOverflow()
         taken = set(sorted(self.pending)[:ARENA_PAGES])
         self.pending -= taken
         self.carried[arena] = set(taken)
@@ -147,13 +147,13 @@ class Driver(RuleBasedStateMachine):
             self.arenas[arena] = Part(epoch, part, final, pages, closed, writes, dict(self.disk))
         return e.Staged(arena, len(taken), len(self.pending), closed, writes=len(writes))
 
-    def stage_disks(self, step: e.DiskRound) -> e.Event:
+    def stage_disks(self, step: e.CaptureDisks) -> e.PrimaryEvent:
         assert not self.in_use[step.arena], "staged into an arena that is in use"
         if step.copy:
             assert self.in_use == [False, False], "the records of a part in flight are dropped"
             self.to_copy, self.record, self.records_lost, self.copied = set(self.disk), {}, False, True
         if self.records_lost:
-            return e.WritesLost()
+            return e.WriteLogOverflow()
         assert self.copied, "nothing is recorded"
         writes, self.record = self.record, {}
         if writes:
@@ -169,39 +169,39 @@ class Driver(RuleBasedStateMachine):
         self.record[block] = self.disk[block]
         self.records_lost |= len(self.record) > RECORDED
 
-    def perform(self, step: e.Instruction) -> e.Event | None:
+    def perform(self, step: e.Instruction) -> e.PrimaryEvent | None:
         match step:
-            case e.LiveRound(arena, epoch, part):
+            case e.Precopy(arena, epoch, part):
                 return self.stage(arena, part, epoch, final=False, close=False)
-            case e.DiskRound():
+            case e.CaptureDisks():
                 return self.stage_disks(step)
-            case e.Pause(arena, epoch, part, close):
+            case e.Checkpoint(arena, epoch, part, close):
                 return self.stage(arena, part, epoch, final=True, close=close)
-            case e.Ship(arena, epoch, part, final):
+            case e.SendPart(arena, epoch, part, final):
                 staged = self.arenas[arena]
                 assert staged is not None
                 assert (staged.epoch, staged.part, staged.final) == (epoch, part, final)
                 assert self.wire is None, "two parts on the wire at once"
                 self.wire = staged
-            case e.BreakOff(epoch, part):
+            case e.AbortSend(epoch, part):
                 if self.wire is not None and (self.wire.epoch, self.wire.part) == (epoch, part):
                     self.unreported, self.wire = self.wire, None  # its end still leaves
-            case e.KeepDirt(arena):
+            case e.RetainDirty(arena):
                 self.unsettled |= self.carried[arena]
                 self.carried[arena] = set()
                 self.free(arena)
-            case e.Settle(arena):
+            case e.ClearDirty(arena):
                 self.carried[arena] = set()
                 self.unsettled = set()
                 self.free(arena)
-            case e.Release(closed):
+            case e.ReleaseOutput(closed):
                 assert self.standby.committed is not None
                 snapshot = self.snapshots[closed]
                 assert closed > self.released
                 self.released = closed
                 newest = max((n for n, s in self.snapshots.items() if s == self.standby.committed), default=0)
                 assert snapshot == self.standby.committed or newest > closed, "output released before its ack"
-            case e.Abandon():
+            case e.DiscardInFlight():
                 self.wire = self.unreported = None
                 self.acks = []
                 self.pending |= self.carried[0] | self.carried[1] | self.unsettled
@@ -210,29 +210,29 @@ class Driver(RuleBasedStateMachine):
                 self.copied = False
                 for arena in (0, 1):
                     self.free(arena)
-            case e.FetchKnown():
+            case e.FetchDigests():
                 self.fetching = True
-            case e.BeginAnew():
+            case e.StartFullSync():
                 self.fetching = False
                 self.known = {}
                 self.pending = set(range(PAGES))
                 self.synced = True
-            case e.OpenOutput():
+            case e.UnplugOutput():
                 nobody = self.standby.retired or not self.standby_alive or self.standby.committed is None
                 assert nobody, "output opened beside a replica"
                 self.shut = False
             case e.NewSession():
                 self.said_last = self.synced = False
-            case e.ProveStandbyGone():
+            case e.CheckPeerExit():
                 self.prove_gone += 1
-            case e.FenceStandby():
+            case e.FenceSecondary():
                 assert self.now - self.heard >= TURNS.standby_ns, "the standby has not had its turn"
                 self.fencing = True
-            case e.SayRetire() | e.SayEnd():
+            case e.SendInvalidate() | e.SendEnd():
                 self.said_last = True
-            case e.Finish():
+            case e.Exit():
                 confirmed = step.later_term is not None
-                assert not confirmed or self.now - self.heard > BASE.standby_timeout_ns, "it was heard"
+                assert not confirmed or self.now - self.heard > BASE.peer_timeout_ns, "it was heard"
                 self.finished = step
         return None
 
@@ -249,7 +249,7 @@ class Driver(RuleBasedStateMachine):
             self.standby.committed = dict(self.guest)
             self.machine.output.distrust()
             self.shut = True
-        self.feed(e.Welcomed(same_standby=False, has_image=image, has_replica=image))
+        self.feed(e.HelloAcked(same_process=False, has_image=image, has_replica=image))
 
     @rule(page=st.integers(0, PAGES - 1))
     def guest_writes(self, page: int) -> None:
@@ -270,14 +270,14 @@ class Driver(RuleBasedStateMachine):
             self.disk[block] = self.version
             self.write_to_disk(block)
         if full:
-            self.feed(e.EpochWanted(Early.DISKS_FULL))
+            self.feed(e.CheckpointRequested(Trigger.DISKS_FULL))
 
     @rule(ms=st.sampled_from([1, 50, 100, 600, 1500]), heard=st.booleans())
     def time_passes(self, ms: int, heard: bool) -> None:
         self.now += ms * MS
         if heard and self.standby_alive:
             self.heard = self.now
-        standoff = Standoff(Contact(self.heard, self.heard), TURNS, self.now) if self.run_without else None
+        standoff = FenceSchedule(Contact(self.heard, self.heard), TURNS, self.now) if self.run_without else None
         self.feed(e.Tick(self.heard, waiting_ns=1, standoff=standoff))
 
     @rule(ms=st.sampled_from([1000, 6000]))
@@ -320,7 +320,7 @@ class Driver(RuleBasedStateMachine):
     def digests_arrive(self) -> None:
         self.fetching = False
         self.known = dict(self.standby.committed or {})
-        self.feed(e.KnownPages())
+        self.feed(e.DigestsReceived())
 
     @precondition(lambda self: self.wire and self.standby_alive and not self.standby.retired)
     @rule(report_first=st.booleans())
@@ -329,7 +329,7 @@ class Driver(RuleBasedStateMachine):
         part, self.wire = self.wire, None
         self.standby.receive(part)
         if report_first:
-            self.feed(e.Shipped(part.epoch, part.part))
+            self.feed(e.Sent(part.epoch, part.part))
         else:
             self.unreported = part
         self.acks.append(part)
@@ -339,14 +339,14 @@ class Driver(RuleBasedStateMachine):
     def part_is_lost(self) -> None:
         assert self.wire is not None
         part, self.wire = self.wire, None
-        self.feed(e.ShipFailed(part.epoch, part.part, "cut"))
+        self.feed(e.SendFailed(part.epoch, part.part, "cut"))
 
     @precondition(lambda self: self.unreported)
     @rule()
     def shipper_reports(self) -> None:
         assert self.unreported is not None
         part, self.unreported = self.unreported, None
-        self.feed(e.Shipped(part.epoch, part.part))
+        self.feed(e.Sent(part.epoch, part.part))
 
     @precondition(lambda self: self.acks and self.standby_alive)
     @rule(keep=st.booleans())
@@ -357,22 +357,22 @@ class Driver(RuleBasedStateMachine):
     @precondition(lambda self: self.standby_alive and not self.standby.retired)
     @rule()
     def standby_asks_again(self) -> None:
-        head = self.machine._flights.head
+        head = self.machine._in_flight.head
         if head and self.wire is None and self.unreported is None and not self.acks:
-            self.feed(e.Lacking(head.epoch, head.part, None))
+            self.feed(e.FramesMissing(head.epoch, head.part, None))
 
     @precondition(lambda self: self.standby_alive and not self.standby.retired)
     @rule()
     def standby_puts_off(self) -> None:
-        head = self.machine._flights.head
+        head = self.machine._in_flight.head
         if head and head.sent and not self.acks:
-            self.feed(e.PutOff(head.epoch, head.part))
+            self.feed(e.Deferred(head.epoch, head.part))
 
     @precondition(lambda self: self.standby_alive and not self.standby.retired)
     @rule()
     def connection_returns(self) -> None:
         self.heard = self.now
-        self.feed(e.Welcomed(same_standby=True, has_image=True, has_replica=self.standby.committed is not None))
+        self.feed(e.HelloAcked(same_process=True, has_image=True, has_replica=self.standby.committed is not None))
 
     @precondition(lambda self: self.standby_alive)
     @rule()
@@ -386,15 +386,15 @@ class Driver(RuleBasedStateMachine):
     def standby_is_replaced(self, image: bool) -> None:
         self.standby, self.standby_alive, self.heard = Standby(), True, self.now
         self.synced = False
-        self.feed(e.Welcomed(same_standby=False, has_image=image, has_replica=False))
-        if self.machine.state is p.State.CONNECTING:  # it wants a session of its own
-            self.feed(e.Welcomed(same_standby=True, has_image=image, has_replica=False))
+        self.feed(e.HelloAcked(same_process=False, has_image=image, has_replica=False))
+        if self.machine.state is p.PrimaryState.CONNECTING:  # it wants a session of its own
+            self.feed(e.HelloAcked(same_process=True, has_image=image, has_replica=False))
 
     @precondition(lambda self: self.prove_gone)
     @rule()
     def standby_is_looked_for(self) -> None:
         self.prove_gone = 0
-        self.feed(e.StandbyGone(proved=not self.standby_alive, detail="looked"))
+        self.feed(e.PeerExitChecked(proved=not self.standby_alive, detail="looked"))
 
     @precondition(lambda self: self.fencing)
     @rule(works=st.booleans())
@@ -402,9 +402,9 @@ class Driver(RuleBasedStateMachine):
         self.fencing = False
         if works:
             self.standby_dies()
-            self.feed(e.StandbyOff(3, self.heard, "as its power switch says"))
+            self.feed(e.PeerFenced(3, self.heard, "as its power switch says"))
         else:
-            self.feed(e.StandbyStays("its power switch does not answer"))
+            self.feed(e.FenceFailed("its power switch does not answer"))
 
     @precondition(lambda self: self.standby_alive and self.standby.committed is not None and not self.said_last)
     @rule()
@@ -414,20 +414,20 @@ class Driver(RuleBasedStateMachine):
         self.feed(e.ReplicaRejected("digest differs"))
         self.standby.retired = False
         self.synced = False
-        if self.machine.state is p.State.CONNECTING:
-            self.feed(e.Welcomed(same_standby=True, has_image=False, has_replica=False))
+        if self.machine.state is p.PrimaryState.CONNECTING:
+            self.feed(e.HelloAcked(same_process=True, has_image=False, has_replica=False))
 
     @precondition(lambda self: self.standby_alive and not self.standby.retired)
     @rule()
     def standby_is_told_to_end(self) -> None:
         self.heard = self.now
-        self.feed(e.RetireWanted())
+        self.feed(e.PeerShutdownRequested())
 
     @precondition(lambda self: self.version > 12)
     @rule()
     def operator_confirms(self) -> None:
         """Whether or not it is true."""
-        self.feed(e.StandbyOff(3, self.heard))
+        self.feed(e.PeerFenced(3, self.heard))
 
     @rule()
     def hypervisor_fails(self) -> None:
@@ -442,24 +442,24 @@ class Driver(RuleBasedStateMachine):
     @precondition(lambda self: self.version > 12)
     @rule()
     def guest_stops_late(self) -> None:
-        self.feed(e.CameToRest())
+        self.feed(e.LateSuspend())
 
     @precondition(lambda self: self.said_last and self.standby_alive)
     @rule(ends=st.booleans())
     def standby_retires(self, ends: bool) -> None:
         self.standby = Standby(retired=True)
-        self.feed(e.Retired())
-        if self.machine.state is p.State.CONNECTING:
+        self.feed(e.Invalidated())
+        if self.machine.state is p.PrimaryState.CONNECTING:
             if ends:  # it was told to, by its operator
                 self.standby_dies()
             else:
                 self.standby.retired = False
-                self.feed(e.Welcomed(same_standby=True, has_image=False, has_replica=False))
+                self.feed(e.HelloAcked(same_process=True, has_image=False, has_replica=False))
 
     @precondition(lambda self: self.version > 12)
     @rule()
     def operator_stops(self) -> None:
-        self.feed(e.StopAsked())
+        self.feed(e.StopRequested())
 
     # ---------------------------------------------------------------- what must hold
 
@@ -474,7 +474,7 @@ class Driver(RuleBasedStateMachine):
 
     @invariant()
     def held_while_protected(self) -> None:
-        if self.machine.state is p.State.PROTECTED:
+        if self.machine.state is p.PrimaryState.PROTECTED:
             assert self.shut
 
     @invariant()
@@ -504,15 +504,15 @@ class Punctual(WithDisks):
         if wanted is not None and wanted <= self.now:
             self.feed(e.Tick(self.heard))
             wanted = self.machine.deadline()
-            assert wanted is None or wanted > self.now or self.machine._next.phase is Phase.LIVE
+            assert wanted is None or wanted > self.now or self.machine._next.phase is CapturePhase.LIVE
 
 
-class Hasty(p.Protection):
+class Hasty(p.PrimaryMachine):
     """A planted bug: output opens when the standby's host is to be switched off, and not once it is."""
 
     def do(self, step: e.Instruction) -> None:
         super().do(step)
-        if isinstance(step, e.FenceStandby):
+        if isinstance(step, e.FenceSecondary):
             self.open("its host will soon be off")
 
 

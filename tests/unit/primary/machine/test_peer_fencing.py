@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from checkpointd.ha.fencing.windows import Contact, Turns
-from checkpointd.primary.machine.peer_fencing import StandbyLoss, Standoff
+from checkpointd.primary.machine.peer_fencing import FenceSchedule, PeerFenceTimer
 
 MS = 1_000_000
 S = 1000 * MS
@@ -12,20 +12,20 @@ TICK = 50 * MS
 
 
 class Engine:
-    """An engine whose standby was heard last at 0. Its host's clock for `Standoff` says an hour more."""
+    """An engine whose standby was heard last at 0. Its host's clock for `FenceSchedule` says an hour more."""
 
     def __init__(self) -> None:
         self.now = 0
         self.uptime = 3600 * S
         self.contact = Contact(self.uptime, self.uptime)
         self.heard = 0
-        self.loss = StandbyLoss(0)
+        self.loss = PeerFenceTimer(0)
 
     def tick(self, *, after: int = TICK, slept: int = 0) -> bool:
         self.now += after
         self.uptime += after + slept
         self.loss.turned(self.now)
-        return self.loss.is_due(self.now, self.heard, Standoff(self.contact, TURNS, self.uptime))
+        return self.loss.is_due(self.now, self.heard, FenceSchedule(self.contact, TURNS, self.uptime))
 
     def due(self, until: int) -> list[int]:
         """The times, in ms, at which the standby's host would be switched off."""
@@ -37,7 +37,7 @@ def test_it_is_time_once_the_standby_had_its_turn() -> None:
 
 
 def test_nothing_is_done_without_a_command() -> None:
-    loss = StandbyLoss(0)
+    loss = PeerFenceTimer(0)
     loss.turned(100 * S)
     assert not loss.is_due(100 * S, 0, None)
 

@@ -4,29 +4,29 @@ from __future__ import annotations
 
 import pytest
 
-from checkpointd.primary.machine.next_epoch import MOMENT, LiveRounds
+from checkpointd.primary.machine.next_epoch import MAX_FINAL_PAGES, PrecopyBudget
 
 ARENA = 1 << 21  # pages: 8 GiB
 
 
 def test_an_idle_guest_is_not_stopped_while_much_is_left_to_copy() -> None:
     """However much would fit the arena: it would stand still for all of it."""
-    rounds = LiveRounds(ARENA, 30 * ARENA)
+    rounds = PrecopyBudget(ARENA, 30 * ARENA)
     left = 8 * ARENA
-    while not rounds.enough(MOMENT, left):
-        left -= MOMENT
-    assert left <= MOMENT
+    while not rounds.enough(MAX_FINAL_PAGES, left):
+        left -= MAX_FINAL_PAGES
+    assert left <= MAX_FINAL_PAGES
 
 
-@pytest.mark.parametrize("dirtied", [MOMENT * 2, ARENA // 2])
+@pytest.mark.parametrize("dirtied", [MAX_FINAL_PAGES * 2, ARENA // 2])
 def test_one_that_writes_as_fast_as_it_is_copied_is_stopped_once_it_fits(dirtied: int) -> None:
-    rounds = LiveRounds(ARENA, 30 * ARENA)
+    rounds = PrecopyBudget(ARENA, 30 * ARENA)
     assert not rounds.enough(ARENA, 4 * ARENA)
     assert not rounds.enough(ARENA, dirtied)
     assert rounds.enough(dirtied, dirtied)
 
 
 def test_a_small_arena_keeps_room_for_what_is_written_until_the_guest_stands_still() -> None:
-    rounds = LiveRounds(1000, 30_000)
+    rounds = PrecopyBudget(1000, 30_000)
     assert not rounds.enough(1000, 501)
     assert rounds.enough(501, 500)

@@ -9,16 +9,16 @@ from dataclasses import dataclass
 import pytest
 
 from checkpointd.primary.machine.scheduler import (
+    BURST_EPOCHS,
     LONGEST_NS,
-    SAVED,
     SHORTEST_NS,
     AddedLatency,
-    Early,
     Fixed,
+    IntervalPolicy,
+    MaxOverhead,
     OnDemand,
-    Pace,
-    Pacer,
-    PauseShare,
+    Scheduler,
+    Trigger,
 )
 from tests.support.traces import FIRST, Trace
 
@@ -41,73 +41,73 @@ class Epoch:
 
 
 def test_lateness_is_not_made_up_in_a_burst() -> None:
-    pacer = Pacer(Fixed(100), 0)
-    pacer.start(0)
-    assert pacer.next_start == 100
-    pacer.start(250)
-    assert pacer.next_start == 350
+    scheduler = Scheduler(Fixed(100), 0)
+    scheduler.start(0)
+    assert scheduler.next_start == 100
+    scheduler.start(250)
+    assert scheduler.next_start == 350
 
 
 def test_waking_late_does_not_make_the_interval_longer() -> None:
-    pacer = Pacer(Fixed(1000), 0)
+    scheduler = Scheduler(Fixed(1000), 0)
     for beat in range(100):
-        assert pacer.next_start == 1000 * beat
-        pacer.start(1000 * beat + beat)
-    pacer.start(100_000 + 101)
-    assert pacer.next_start == 101_101
+        assert scheduler.next_start == 1000 * beat
+        scheduler.start(1000 * beat + beat)
+    scheduler.start(100_000 + 101)
+    assert scheduler.next_start == 101_101
 
 
 def test_a_long_pause_makes_up_for_no_lateness() -> None:
-    pacer = Pacer(Fixed(100), 0)
-    pacer.start(0)
-    pacer.start(109)
-    pacer.taken(199, 90, 0)
-    assert pacer.next_start == 209
+    scheduler = Scheduler(Fixed(100), 0)
+    scheduler.start(0)
+    scheduler.start(109)
+    scheduler.taken(199, 90, 0)
+    assert scheduler.next_start == 209
 
 
 def test_a_pause_longer_than_the_interval_leaves_the_guest_an_interval() -> None:
-    pacer = Pacer(Fixed(100), 0)
-    pacer.start(0)
-    pacer.taken(130, 130, 0)
-    assert pacer.next_start == 230
+    scheduler = Scheduler(Fixed(100), 0)
+    scheduler.start(0)
+    scheduler.taken(130, 130, 0)
+    assert scheduler.next_start == 230
 
 
 def test_an_epoch_that_is_asked_for_waits_until_the_guest_has_run_as_long_as_it_stood_still() -> None:
-    pacer = Pacer(Fixed(1000), 0)
-    pacer.start(0)
-    pacer.taken(30, 30, 0)
-    pacer.ask(Early.OUTPUT_FULL, 40)
-    assert pacer.next_start == 60
-    pacer.ask(Early.OUTPUT_FULL, 50)
-    assert pacer.early[Early.OUTPUT_FULL] == 1, "it was to start then already"
-    pacer.start(60)
-    pacer.taken(65, 5, 0)
-    pacer.ask(Early.OUTPUT_FULL, 80)
-    assert pacer.next_start == 80, "now"
+    scheduler = Scheduler(Fixed(1000), 0)
+    scheduler.start(0)
+    scheduler.taken(30, 30, 0)
+    scheduler.ask(Trigger.OUTPUT_FULL, 40)
+    assert scheduler.next_start == 60
+    scheduler.ask(Trigger.OUTPUT_FULL, 50)
+    assert scheduler.early[Trigger.OUTPUT_FULL] == 1, "it was to start then already"
+    scheduler.start(60)
+    scheduler.taken(65, 5, 0)
+    scheduler.ask(Trigger.OUTPUT_FULL, 80)
+    assert scheduler.next_start == 80, "now"
 
 
-def play(pace: Pace, trace: Trace, *, slower: float = 1.0, arena: int = 1 << 20) -> tuple[list[Epoch], int]:
+def play(pace: IntervalPolicy, trace: Trace, *, slower: float = 1.0, arena: int = 1 << 20) -> tuple[list[Epoch], int]:
     """Epochs over the whole trace, and how often one did not fit; one is taken once the one before is acked. `slower`:
     than the model's machine. `arena`: pages.
     """
-    pacer = Pacer(pace, 0)
+    scheduler = Scheduler(pace, 0)
     now = last = acked = overflows = 0
     epochs = []
     while now < trace.seconds * S:
         dirty = trace.dirty(last / S, now / S)
         if dirty > arena:
             overflows += 1
-            pacer.too_large(now, dirty / arena)
+            scheduler.too_large(now, dirty / arena)
             last, now = now, now + ACK_A_PAGE * dirty  # copied while the guest runs
             continue
         pause = round(slower * (PAUSE + PAUSE_A_PAGE * dirty))
         ack = round(slower * (ACK + ACK_A_PAGE * dirty))
-        pacer.start(now)
-        pacer.taken(now + pause, pause, dirty / arena)
+        scheduler.start(now)
+        scheduler.taken(now + pause, pause, dirty / arena)
         epochs.append(Epoch(now / S, (now - last) / S, pause / S, ack / S))
         last, acked = now, now + pause + ack
-        pacer.interval.acked(ack)
-        now = max(pacer.next_start, acked)
+        scheduler.interval.acked(ack)
+        now = max(scheduler.next_start, acked)
     return epochs[1:], overflows
 
 
@@ -150,7 +150,7 @@ LOADS: dict[str, tuple[Trace, list[float]]] = {"oltp": (OLTP, []), "idle": (IDLE
 @pytest.mark.parametrize("target", [0.005, 0.02, 0.1])
 def test_the_guest_stands_still_no_more_than_it_is_to(load: str, target: float) -> None:
     trace, changes = LOADS[load]
-    for window in windows(play(PauseShare(target), trace)[0], changes):
+    for window in windows(play(MaxOverhead(target), trace)[0], changes):
         assert share(window) <= target
         shortest = min(epoch.interval for epoch in window)
         if shortest * S > 1.1 * SHORTEST_NS:  # else it cannot be more often
@@ -162,7 +162,7 @@ def test_the_guest_stands_still_no_more_than_it_is_to(load: str, target: float) 
 def test_a_load_that_begins_is_followed_within_seconds(target: float) -> None:
     """Each epoch moves the interval by a quarter at most, so that no single one makes it jump."""
     trace, changes = LOADS["changing"]
-    epochs, _ = play(PauseShare(target), trace)
+    epochs, _ = play(MaxOverhead(target), trace)
     for change in changes:
         for second, most in enumerate([5.0, 1.5, 1.05, 1.05]):  # times the target
             begin = change + second
@@ -182,8 +182,8 @@ def test_what_it_sends_waits_no_longer_than_it_is_to(load: str, target_ms: int) 
         assert unrest(window) <= STEADY
 
 
-@pytest.mark.parametrize("pace", [PauseShare(0.001), AddedLatency(5 * MS)])
-def test_a_target_that_cannot_be_kept_ends_at_a_bound_and_stays_there(pace: Pace) -> None:
+@pytest.mark.parametrize("pace", [MaxOverhead(0.001), AddedLatency(5 * MS)])
+def test_a_target_that_cannot_be_kept_ends_at_a_bound_and_stays_there(pace: IntervalPolicy) -> None:
     epochs, _ = play(pace, WRITER * 12, slower=20)
     for window in windows(epochs, [], 30.0)[-1:]:
         intervals = [epoch.interval for epoch in window]
@@ -192,8 +192,8 @@ def test_a_target_that_cannot_be_kept_ends_at_a_bound_and_stays_there(pace: Pace
         assert max(intervals) <= 1.01 * LONGEST_NS / S
 
 
-@pytest.mark.parametrize("pace", [PauseShare(0.005), PauseShare(0.02), AddedLatency(1000 * MS)])
-def test_it_does_not_outgrow_the_arena(pace: Pace) -> None:
+@pytest.mark.parametrize("pace", [MaxOverhead(0.005), MaxOverhead(0.02), AddedLatency(1000 * MS)])
+def test_it_does_not_outgrow_the_arena(pace: IntervalPolicy) -> None:
     """A guest that writes 40,000 pages a second, never one again, and an arena of 8192, which the targets would fill in
     more than a second.
     """
@@ -203,8 +203,8 @@ def test_it_does_not_outgrow_the_arena(pace: Pace) -> None:
     assert len(epochs) > 100
 
 
-@pytest.mark.parametrize("pace", [PauseShare(0.001), AddedLatency(2000 * MS)])
-def test_a_burst_that_fills_the_arena_shortens_it(pace: Pace) -> None:
+@pytest.mark.parametrize("pace", [MaxOverhead(0.001), AddedLatency(2000 * MS)])
+def test_a_burst_that_fills_the_arena_shortens_it(pace: IntervalPolicy) -> None:
     quiet, burst = Trace([{FIRST: 1}] * 4000), Trace([{FIRST: 200}] * 2000)
     epochs, overflows = play(pace, quiet + burst, arena=8192)
     assert 0 < overflows <= 3
@@ -213,14 +213,14 @@ def test_a_burst_that_fills_the_arena_shortens_it(pace: Pace) -> None:
 
 def test_a_map_that_has_changed_does_not_make_it_tiny() -> None:
     """Every page is dirty then, once."""
-    interval = PauseShare(0.02).begin()
+    interval = MaxOverhead(0.02).begin()
     before = interval.ns
     interval.overflowed(500)
     assert interval.ns == before // 4
 
 
 def test_a_pause_for_nothing_counts() -> None:
-    interval = PauseShare(0.01).begin()
+    interval = MaxOverhead(0.01).begin()
     before = interval.ns
     interval.paused(50 * MS, 0, interval.ns)
     assert interval.ns > before
@@ -243,7 +243,7 @@ def test_a_lost_load_shortens_it_within_seconds() -> None:
 
 
 def test_one_long_epoch_moves_it_little() -> None:
-    interval = PauseShare(0.02).begin()
+    interval = MaxOverhead(0.02).begin()
     for _ in range(100):
         interval.paused(MS, 0, interval.ns)
     before = interval.ns
@@ -266,29 +266,31 @@ def test_epochs_are_not_taken_faster_than_they_are_acked() -> None:
 # ------------------------------------------------------------ on demand
 
 
-def answers(pace: Pace, sent: list[int], *, pages: int = 0, slower: float = 1.0) -> tuple[list[int], list[int]]:
+def answers(
+    pace: IntervalPolicy, sent: list[int], *, pages: int = 0, slower: float = 1.0
+) -> tuple[list[int], list[int]]:
     """Return how many ns each packet waits that a guest sends at the times `sent`, and when the epochs start. The guest
     writes `pages` new pages a second, and one epoch is taken once the one before is acked.
     """
-    pacer = Pacer(pace, 0)
+    scheduler = Scheduler(pace, 0)
     last = acked = 0
     waits, starts = [], []
     waiting: list[int] = []
     packets = iter([*sent, None])
     packet = next(packets)
     while packet is not None or waiting:
-        start = max(pacer.next_start, acked)
+        start = max(scheduler.next_start, acked)
         if packet is not None and packet < start:
             waiting.append(packet)
-            pacer.ask(Early.OUTPUT_WAITS, packet)
+            scheduler.ask(Trigger.OUTPUT_WAITS, packet)
             packet = next(packets)
             continue
         dirty = pages * (start - last) / S
         pause = round(slower * (PAUSE + PAUSE_A_PAGE * dirty))
         ack = round(slower * (ACK + ACK_A_PAGE * dirty))
-        pacer.start(start)
-        pacer.taken(start + pause, pause, dirty / 8192)
-        pacer.interval.acked(ack)
+        scheduler.start(start)
+        scheduler.taken(start + pause, pause, dirty / 8192)
+        scheduler.interval.acked(ack)
         last, acked = start, start + pause + ack
         waits += [acked - one for one in waiting]
         waiting = []
@@ -309,7 +311,7 @@ ON_DEMAND = OnDemand(100 * MS, S)
 def test_an_epoch_starts_as_soon_as_output_waits(rate: int, most_ms: int) -> None:
     waits, starts = answers(ON_DEMAND, at_random(rate))
     assert sum(waits) / len(waits) < most_ms * MS
-    assert all(b - a >= 100 * MS for a, b in zip(starts, starts[1 + SAVED :], strict=False)), "no more at once"
+    assert all(b - a >= 100 * MS for a, b in zip(starts, starts[1 + BURST_EPOCHS :], strict=False)), "no more at once"
 
 
 @pytest.mark.parametrize("slower", [1, 10])
@@ -332,43 +334,43 @@ def test_an_idle_guest_is_paused_once_in_the_longest_interval() -> None:
 
 def test_a_guest_that_sends_something_after_each_pause_is_paused_no_more_than_without() -> None:
     """For example, a guest that sends log lines about the pause to another host."""
-    pacer = Pacer(ON_DEMAND, 0)
+    scheduler = Scheduler(ON_DEMAND, 0)
     for epoch in range(100):
-        assert pacer.next_start >= (epoch - 1) * 100 * MS
-        start = pacer.next_start + MS // 10  # threads wake a little late
-        pacer.start(start)
-        pacer.taken(start + 2 * MS, MS, 0.1)
-        pacer.ask(Early.OUTPUT_WAITS, start + 3 * MS)
-    assert pacer.next_start <= 100 * 100 * MS, "nor do its users wait for longer"
+        assert scheduler.next_start >= (epoch - 1) * 100 * MS
+        start = scheduler.next_start + MS // 10  # threads wake a little late
+        scheduler.start(start)
+        scheduler.taken(start + 2 * MS, MS, 0.1)
+        scheduler.ask(Trigger.OUTPUT_WAITS, start + 3 * MS)
+    assert scheduler.next_start <= 100 * 100 * MS, "nor do its users wait for longer"
 
 
 def test_a_new_connection_has_its_first_answer_without_waiting_for_an_interval() -> None:
     """Both sides speak in turns: a handshake of TCP, two of TLS, a request."""
-    pacer, now = Pacer(ON_DEMAND, 0), 10 * S
+    scheduler, now = Scheduler(ON_DEMAND, 0), 10 * S
     for _ in range(4):
-        pacer.start(now)
-        pacer.taken(now + MS, MS, 0)
-        pacer.ask(Early.OUTPUT_WAITS, now + 3 * MS)
-        now = pacer.next_start
+        scheduler.start(now)
+        scheduler.taken(now + MS, MS, 0)
+        scheduler.ask(Trigger.OUTPUT_WAITS, now + 3 * MS)
+        now = scheduler.next_start
     assert now == 10 * S + 100 * MS, "the fifth waits"
 
 
 def test_output_that_waits_is_not_forgotten_when_an_epoch_fails() -> None:
-    pacer = Pacer(ON_DEMAND, 0)
-    pacer.start(0)
-    pacer.taken(MS, MS, 0)
-    pacer.ask(Early.OUTPUT_WAITS, 200 * MS)
-    pacer.start(200 * MS)
-    pacer.failed(201 * MS, MS)
-    assert pacer.next_start == 301 * MS
+    scheduler = Scheduler(ON_DEMAND, 0)
+    scheduler.start(0)
+    scheduler.taken(MS, MS, 0)
+    scheduler.ask(Trigger.OUTPUT_WAITS, 200 * MS)
+    scheduler.start(200 * MS)
+    scheduler.failed(201 * MS, MS)
+    assert scheduler.next_start == 301 * MS
 
 
 @pytest.mark.parametrize("pause_ms", [1, 10, 100])
 def test_a_guest_that_answers_on_demand_stands_still_no_more_than_it_is_to(pause_ms: int) -> None:
-    pacer = Pacer(OnDemand(20 * MS, 100 * MS, share=0.05), 0)
+    scheduler = Scheduler(OnDemand(20 * MS, 100 * MS, share=0.05), 0)
     for _ in range(200):
-        start = pacer.next_start
-        pacer.start(start)
-        pacer.taken(start + pause_ms * MS, pause_ms * MS, 0)
-        pacer.ask(Early.OUTPUT_WAITS, start + pause_ms * MS)
-    assert 200 * pause_ms * MS <= 0.05 * pacer.next_start
+        start = scheduler.next_start
+        scheduler.start(start)
+        scheduler.taken(start + pause_ms * MS, pause_ms * MS, 0)
+        scheduler.ask(Trigger.OUTPUT_WAITS, start + pause_ms * MS)
+    assert 200 * pause_ms * MS <= 0.05 * scheduler.next_start

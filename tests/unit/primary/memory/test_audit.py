@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from checkpointd.native import Bitmap, DigestKey
-from checkpointd.primary.memory.audit import MOST, Audit
+from checkpointd.primary.memory.audit import MAX_BATCH_BYTES, AuditQueue
 from checkpointd.wire.frames import AUDIT_ENTRY
 
 KEY = DigestKey(bytes(32))
@@ -24,7 +24,7 @@ def pages(*pfns: int) -> Bitmap:
 
 def test_digests_go_out_later_without_those_of_pages_that_have_changed_since() -> None:
     """A packet was put into page 2 after the log was read, and a disk has just done with page 4."""
-    audit = Audit(PFNS, unlogged={3}, wait_ns=WAIT)
+    audit = AuditQueue(PFNS, unlogged={3}, wait_ns=WAIT)
     audit.changed(pages(1))  # before
     assert audit.epoch(entries(1, 2, 3, 4, 5), KEY, 0) == b""
     audit.changed(pages(2))
@@ -38,7 +38,7 @@ def test_digests_go_out_later_without_those_of_pages_that_have_changed_since() -
 
 def test_what_would_be_thrown_away_is_not_taken() -> None:
     """Pages that were taken for nothing would wait for another turn, which may miss them as well."""
-    audit = Audit(PFNS, wait_ns=WAIT)
+    audit = AuditQueue(PFNS, wait_ns=WAIT)
     took: list[int] = []
     gave: list[int] = []
     for now in range(100):
@@ -54,7 +54,7 @@ def test_what_would_be_thrown_away_is_not_taken() -> None:
 
 def test_an_audit_that_finds_nothing_clean_at_first_begins_later() -> None:
     """An audit finds nothing clean after the first copy of a guest that writes to all of its memory, for one."""
-    audit = Audit(PFNS, wait_ns=WAIT)
+    audit = AuditQueue(PFNS, wait_ns=WAIT)
     for now in range(0, 5 * WAIT, 2 * WAIT):
         assert audit.epoch(b"", KEY, now) == b""
     assert audit.epoch(entries(1), KEY, 6 * WAIT) == b""
@@ -63,15 +63,15 @@ def test_an_audit_that_finds_nothing_clean_at_first_begins_later() -> None:
 
 
 def test_no_more_are_gathered_than_can_be_compared() -> None:
-    audit = Audit(PFNS, wait_ns=WAIT)
-    many = entries(*range(MOST // AUDIT_ENTRY.size))
+    audit = AuditQueue(PFNS, wait_ns=WAIT)
+    many = entries(*range(MAX_BATCH_BYTES // AUDIT_ENTRY.size))
     audit.epoch(many, KEY, 0)
     audit.epoch(entries(PFNS - 1), KEY, 1)
     assert audit.epoch(b"", KEY, WAIT) == many
 
 
 def test_digests_of_one_session_are_nothing_in_the_next() -> None:
-    audit = Audit(PFNS, wait_ns=WAIT)
+    audit = AuditQueue(PFNS, wait_ns=WAIT)
     audit.epoch(entries(1), KEY, 0)
     other = DigestKey(b"\1" * 32)
     assert audit.epoch(entries(2), other, WAIT) == b""

@@ -24,11 +24,11 @@ from checkpointd.primary.send.compression_policy import (
     SPARSEST,
     TRY_EVERY,
     WARM,
-    ReduceAlways,
-    ReducePolicy,
-    ReduceWherePaid,
+    AdaptiveCompression,
+    AlwaysCompress,
+    CompressionPolicy,
 )
-from checkpointd.primary.send.compressor import Reducer
+from checkpointd.primary.send.compressor import Compressor
 from checkpointd.secondary.receive.content import CompressedPages
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
 from checkpointd.wire.frames import BytesLike, Kind
@@ -65,8 +65,8 @@ def words_frame(kind: Kind, *words: int) -> Frame:
 class Pair:
     """A reducer, and the pages that a standby holds."""
 
-    def __init__(self, plan: ReducePolicy | None = None) -> None:
-        self.reducer = Reducer(plan or ReduceAlways(), MIB, Ticks())
+    def __init__(self, plan: CompressionPolicy | None = None) -> None:
+        self.compressor = Compressor(plan or AlwaysCompress(), MIB, Ticks())
         self.expander = Decompressor()
         self.image = bytearray(NR_PFNS * PAGE)
         self.populated = Bitmap(NR_PFNS)
@@ -74,18 +74,18 @@ class Pair:
 
     def part(self, *frames: Frame) -> None:
         """Ships a part and lays it in; raises DeltaBaseError."""
-        self.reducer.begin(final=True)
+        self.compressor.begin(final=True)
         self.nbytes = 0
         came: list[CompressedPages] = []
         records: list[BytesLike] = []
         for frame in frames:
-            reduced = self.reducer.reduce(frame)
+            reduced = self.compressor.reduce(frame)
             self.nbytes += frame.payload.nbytes if reduced is None else len(reduced)
             if reduced is not None:
                 came.append(CompressedPages(reduced))
             elif frame.kind is Kind.PAGES:
                 records.append(frame.payload)
-        self.reducer.sent(10)
+        self.compressor.sent(10)
         image = (address_of(self.image), self.populated)
         records += [self.expander.expand(pages, KEY, NR_PFNS, image, None) for pages in came]
         sent = [frame.payload for frame in frames if frame.kind is Kind.PAGES]
@@ -105,7 +105,7 @@ class Pair:
 def pair() -> Iterator[Pair]:
     pair = Pair()
     yield pair
-    pair.reducer.close()
+    pair.compressor.close()
 
 
 def noise(seed: int) -> bytes:
@@ -160,7 +160,7 @@ def test_a_history_that_is_wrong_is_found_and_nothing_is_taken_in(pair: Pair) ->
         pair.part(pages_frame({3: poked(page, random.Random(1), 1)}))
     assert pair.image == before
     # Sent again as it is; what is known begins anew.
-    pair.reducer.distrust()
+    pair.compressor.invalidate_cache()
     pair.part(pages_frame({3: noise(2)}))
     pair.part(pages_frame({3: poked(noise(2), random.Random(1), 1)}))
     assert pair.nbytes < 200
@@ -173,7 +173,7 @@ def test_changes_of_a_page_that_is_not_there_are_refused(pair: Pair) -> None:
         pair.part(pages_frame({3: noise(1)}))
 
 
-class Whims(ReduceAlways):
+class Whims(AlwaysCompress):
     """Decides by chance, from part to part."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -184,7 +184,7 @@ class Whims(ReduceAlways):
         super().begin(final=final)
         self.every = self._rng.choice([1, 1, 2, 16])
         self.compress = self._rng.random() < 0.5
-        self.as_it_is = self._rng.random() < 0.2
+        self.calibrating = self._rng.random() < 0.2
 
 
 @given(seed=st.integers(0, 1 << 30), whims=st.booleans())
@@ -192,7 +192,7 @@ class Whims(ReduceAlways):
 def test_whatever_is_sent_arrives(seed: int, whims: bool) -> None:
     """Parts of every kind of page, through a history too small for them, parts going astray in between."""
     rng = random.Random(seed)
-    pair = Pair(Whims(rng) if whims else ReduceAlways())
+    pair = Pair(Whims(rng) if whims else AlwaysCompress())
     for _ in range(rng.randrange(2, 12)):
         pages = {}
         for pfn in rng.sample(range(NR_PFNS), rng.randrange(1, 20)):
@@ -201,13 +201,13 @@ def test_whatever_is_sent_arrives(seed: int, whims: bool) -> None:
             pages[pfn] = rng.choice([new, noise(rng.randrange(3)), b"text" * 1024])
         pair.part(pages_frame(pages))
         if rng.random() < 0.2:  # shipped and never acked: the standby has nothing of it
-            pair.reducer.begin(final=True)
-            pair.reducer.reduce(pages_frame({rng.randrange(NR_PFNS): noise(7)}))
+            pair.compressor.begin(final=True)
+            pair.compressor.reduce(pages_frame({rng.randrange(NR_PFNS): noise(7)}))
             if rng.random() < 0.1:
-                pair.reducer.refused()
+                pair.compressor.refused()
             else:
-                pair.reducer.distrust()
-    pair.reducer.close()
+                pair.compressor.invalidate_cache()
+    pair.compressor.close()
 
 
 # ---------------------------------------------------------------- whether it pays
@@ -225,7 +225,7 @@ class Machine:
     nbytes: int = 8 * MIB
     frame: int = MIB
 
-    def part(self, plan: ReduceWherePaid, *, final: bool = True) -> float:
+    def part(self, plan: AdaptiveCompression, *, final: bool = True) -> float:
         """The share of a part that goes out."""
         plan.begin(final=final)
         left = self.nbytes / plan.every
@@ -238,14 +238,14 @@ class Machine:
                 plan.compressed(round(share), round(share * self.codec_left), round(share * self.codec_cost))
                 share *= self.codec_left
             out += share
-        if plan.as_it_is:
+        if plan.calibrating:
             out = self.nbytes
         plan.sent(self.nbytes, round(out), max(1, round(out * self.wire)))
         return out / self.nbytes
 
 
-def settled(machine: Machine, plan: ReduceWherePaid | None = None, parts: int = 100) -> ReduceWherePaid:
-    plan = plan or ReduceWherePaid()
+def settled(machine: Machine, plan: AdaptiveCompression | None = None, parts: int = 100) -> AdaptiveCompression:
+    plan = plan or AdaptiveCompression()
     for _ in range(20):  # the first copy
         first = Machine(machine.wire, codec_cost=machine.codec_cost, codec_left=machine.codec_left)
         first.part(plan, final=False)
@@ -282,7 +282,7 @@ def test_changes_that_do_not_pay_are_looked_for_less_and_less(machine: Machine) 
 
 def test_a_guest_that_never_writes_much_at_once_teaches_as_well() -> None:
     """Such a guest had little to be copied at first, too."""
-    machine, plan = Machine(ENCRYPTED, nbytes=MIB // 2, frame=MIB // 2), ReduceWherePaid()
+    machine, plan = Machine(ENCRYPTED, nbytes=MIB // 2, frame=MIB // 2), AdaptiveCompression()
     for _ in range(100):
         machine.part(plan)
     assert plan.every == SPARSEST
@@ -314,7 +314,7 @@ def test_the_codec_is_on_where_the_wire_is_slower_than_it() -> None:
 
 
 def test_what_has_been_compressed_already_is_tried_less_and_less() -> None:
-    plan = ReduceWherePaid()
+    plan = AdaptiveCompression()
     begun = [part for part in range(2000) if plan_compresses(plan)]
     apart = [later - one for one, later in itertools.pairwise(begun)]
     assert apart == [16, 32, 64, 128, *[SELDOM] * 6]
@@ -335,7 +335,7 @@ def test_a_wire_that_has_become_slower_turns_the_codec_on_soon() -> None:
     assert outs[-1] < 0.5
 
 
-def plan_compresses(plan: ReduceWherePaid) -> bool:
+def plan_compresses(plan: AdaptiveCompression) -> bool:
     plan.begin(final=True)
     on = plan.compress
     if on:
@@ -348,13 +348,13 @@ def test_a_wire_that_has_become_faster_is_noticed() -> None:
     """One part in so many goes unreduced, because reduced ones do not show how fast the wire is."""
     plan = settled(Machine(ENCRYPTED, changes_left=0.03))
     fast = Machine(FAST, changes_left=0.03)
-    as_it_is = 0
+    calibrating = 0
     for _ in range(20 * LEARN_EVERY):
-        as_it_is += fast.part(plan) == 1 and plan.as_it_is
+        calibrating += fast.part(plan) == 1 and plan.calibrating
         if plan.every > 1:
             break
     assert plan.every > 1
-    assert as_it_is <= 10
+    assert calibrating <= 10
 
 
 def test_nothing_flaps_where_gain_and_cost_are_even() -> None:
@@ -401,11 +401,11 @@ def test_small_epochs_do_not_turn_off_what_bursts_gain_by() -> None:
     for _ in range(100):
         for _ in range(9):
             small.part(plan)
-        assert burst.part(plan) < 0.05 or plan.as_it_is
+        assert burst.part(plan) < 0.05 or plan.calibrating
 
 
-@pytest.mark.parametrize("plan", [ReduceWherePaid(), ReduceAlways()], ids=["auto", "always"])
-def test_after_a_part_was_refused_nothing_is_reduced_for_a_while(plan: ReduceWherePaid | ReduceAlways) -> None:
+@pytest.mark.parametrize("plan", [AdaptiveCompression(), AlwaysCompress()], ids=["auto", "always"])
+def test_after_a_part_was_refused_nothing_is_reduced_for_a_while(plan: AdaptiveCompression | AlwaysCompress) -> None:
     def skipped() -> int:
         count = 0
         while True:
@@ -426,7 +426,7 @@ def test_after_a_part_was_refused_nothing_is_reduced_for_a_while(plan: ReduceWhe
 def test_a_reducer_whose_part_was_refused_begins_anew(pair: Pair) -> None:
     page = noise(1)
     pair.part(pages_frame({3: page}))
-    pair.reducer.refused()
+    pair.compressor.refused()
     for _ in range(15):
         pair.part(pages_frame({3: page}))
         assert pair.nbytes > PAGE
