@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# A guest whose output is held has at most this share of --hold-limit to stop for an epoch: 2 s by default. Its users
-# wait meanwhile. If it waits for an answer from the network itself, it does not stop before its output opens.
+# A guest whose output is held has at most this share of --max-output-delay to stop for an epoch: 2 s by default. Its
+# users wait meanwhile. If it waits for an answer from the network itself, it does not stop before its output opens.
 STOP_SHARE = 0.4
 
 
@@ -50,7 +50,7 @@ class Checkpointer:
         max_output_delay_ns: int,
     ) -> None:
         """`disks`: None, if the guest has none that are part of its epochs. `reserve` notes an epoch's number on stable
-        storage, so that no later engine uses it again. `max_output_delay_ns`: --hold-limit; 0: none.
+        storage, so that no later engine uses it again. `max_output_delay_ns`: --max-output-delay; 0: none.
         """
         self._domain = domain
         self._memory = taker

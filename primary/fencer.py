@@ -1,4 +1,4 @@
-"""Has the standby's host switched off by the operator's command (--standby-fence-command)."""
+"""Has the standby's host switched off by the operator's command (--peer-fence-command)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-OPTION = "--standby-fence-command"
+OPTION = "--peer-fence-command"
 # ns; a new connection has to be tried in vain for so long. The old one may be dead alone (a firewall has forgotten it),
 # and then a standby that lives answers on the next one within some round trips.
 RECONNECT_NS = 1_000_000_000
@@ -45,7 +45,7 @@ class SecondaryFencer:
         tell: Callable[[e.PrimaryEvent], None],
     ) -> None:
         """`term`: the term in which the guest lives here. `tell` takes the command's result, from its thread."""
-        self._command = options.standby_fence_command
+        self._command = options.peer_fence_command
         # ns; the standby takes no shorter silence for a loss, because the link is slow. It has the same rule
         # (`Detector.is_far`).
         self._far_ns = 0
@@ -69,7 +69,7 @@ class SecondaryFencer:
         self._far_ns = max(self._far_ns, ROUND_TRIPS_LOST * self._control.round_trip_ns)
         if self._command is None or welcome is None or contact is None:
             return None
-        if lost_ns is None or time.monotonic_ns() - lost_ns < RECONNECT_NS or self._call.under_way:
+        if lost_ns is None or time.monotonic_ns() - lost_ns < RECONNECT_NS or self._call.running:
             return None
         return FenceSchedule(contact, Turns(max(welcome.silence_ns, self._far_ns), welcome.fence_ns), uptime_ns())
 
@@ -78,7 +78,7 @@ class SecondaryFencer:
         last_contact_ns, standoff = self._control.last_heard_ns, self.standoff()
         if standoff is None:
             self._tell(e.FenceFailed(""))
-        elif not self._call.begin(lambda: self._tell(self._fence(standoff, last_contact_ns))):
+        elif not self._call.start(lambda: self._tell(self._fence(standoff, last_contact_ns))):
             self._tell(e.FenceFailed("no thread could be started for it"))
 
     def _fence(self, standoff: FenceSchedule, last_contact_ns: int | None) -> e.PeerFenced | e.FenceFailed:

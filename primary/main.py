@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.config import PRIMARY_METRICS_BASE
-from checkpointd.daemon.history import Change, History
+from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Ownership, PeerAddress, Side
@@ -58,15 +58,15 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
     with ExitStack() as stack:
         # Only at the very end, not after each engine: soon after this message systemd kills the process.
         stack.callback(systemd.notify, systemd.STOPPING)
-        writer = stack.enter_context(logs.started(options.log_level, options.log_format, warnings=options.warnings))
+        writer = stack.enter_context(logs.started(options.log_level, options.log_format))
         native.self_test()
-        malloc.keep()
+        malloc.retain_freed_memory()
         allow = UnsafeOptions(
             disk=options.unsafe_disk, output=options.unsafe_output, untested=options.unsafe_untested_xen
         )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         wish = stack.enter_context(stop_on_signal(SHUTDOWN_EFFECT))
-        info = _find(hypervisor, options, lambda: wish.told)
+        info = _find(hypervisor, options, lambda: wish.requested)
         stack.enter_context(lock_guest(options.state_dir, info))
         records = hypervisor.records(options.state_dir)
         context = new_context()
@@ -74,7 +74,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         alone = ""
         while True:
             ending = _protect(options, hypervisor, info, records, context, writer, wish, on_progress, alone=alone)
-            resizing = ending.resize and not wish.told
+            resizing = ending.resize and not wish.requested
             if resizing:
                 log.info("protection is paused to resize the guest's disks")
             else:
@@ -83,7 +83,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
             if ending.taken_over:  # no toolstack action either: nothing may be started here
                 return ending.exit_code
             if ending.guest is EndReason.REBOOT:
-                start_gate.wait(records, info.uuid, log.error, lambda: wish.told)
+                start_gate.wait(records, info.uuid, log.error, lambda: wish.requested)
             if not resizing:
                 hypervisor.handle_shutdown(info, ending.guest)
             alone = ending.text if ending.later_term is not None and not ending.replicated else ""
@@ -93,10 +93,10 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
                 log.info("protecting it in term %d", ending.later_term)
             elif ending.guest is not EndReason.REBOOT:
                 return ending.exit_code
-            elif (found := _after_reboot(hypervisor, info, lambda: wish.told)) is not None:
+            elif (found := _after_reboot(hypervisor, info, lambda: wish.requested)) is not None:
                 info = found
                 log.info("the guest has rebooted: protecting it as domain %d", info.domid)
-            if wish.told:
+            if wish.requested:
                 log.warning("stopped, as asked: domain %d (%s) is not protected", info.domid, info.name)
                 return ending.exit_code
 
@@ -214,7 +214,7 @@ def _protect(
     info: DomainInfo,
     records: OwnershipStore,
     context: Context,
-    writer: logs.Writer,
+    writer: logs.LogWriter,
     wish: StopRequest,
     on_progress: Callable[[int, int], None] | None,
     *,
@@ -283,7 +283,7 @@ def _protect(
             introduce=lambda session: domain.supervisor.set_peer(PeerEndpoint(session, record.term, endpoint, keys)),
         )
 
-        def changed(change: Change) -> None:
+        def changed(change: StateChange) -> None:
             if change.state == PrimaryState.PROTECTED and record.conflict:  # the peer's copy was discarded
                 with suppress(StateError):
                     records.update(info.uuid, lambda old: replace(old, conflict=""))
@@ -302,15 +302,15 @@ def _run_engine(
     on_progress: Callable[[int, int], None] | None,
     *,
     orders: dict[str, Callable[..., Any]],
-    on_state: Callable[[Change], None],
+    on_state: Callable[[StateChange], None],
 ) -> ExitStatus:
     """Run an engine until it ends. Meanwhile take orders, serve metrics, and write each change of its state to the
     history. `orders`: those beside `status`. `on_state` gets each change, too.
     """
     engine.on_progress = on_progress
-    history = stack.enter_context(History(options.state_dir))
+    history = stack.enter_context(HistoryWriter(options.state_dir))
 
-    def tell(change: Change) -> None:
+    def tell(change: StateChange) -> None:
         history.add(change)
         systemd.notify(systemd.status(change.state))
         on_state(change)
@@ -326,14 +326,14 @@ def _run_engine(
         domid=info.domid,
         metrics=metrics.text,
         ready=engine.not_ready,
-        orders={"status": engine.status, **orders},
+        commands={"status": engine.status, **orders},
     )
     wish.serving(engine.stop)
     systemd.notify(systemd.READY, systemd.status("connecting"))
     try:
         return engine.run()
     except Exception as error:
-        history.add(Change("primary", info.name, info.uuid, engine.status()["state"], "failed", str(error)))
+        history.add(StateChange("primary", info.name, info.uuid, engine.status()["state"], "failed", str(error)))
         raise
 
 

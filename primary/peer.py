@@ -164,7 +164,7 @@ class SecondaryPeer:
             # Not e.Refused: the secondary has taken the session, and may have a replica.
             return e.Unprotectable(
                 f"the secondary keeps at most {message.epoch_limit_bytes} bytes of an epoch, and one may take "
-                f"{self._part_bytes}: make --arena smaller or its --epoch-memory larger"
+                f"{self._part_bytes}: make --checkpoint-buffer smaller or its --receive-buffer larger"
             )
         return e.HelloAcked(
             same_process=same,

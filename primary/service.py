@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import runbook
-from checkpointd.daemon.crash_report import Report, Trail
-from checkpointd.daemon.history import Change
+from checkpointd.daemon.crash_report import CrashReport, EventTrace
+from checkpointd.daemon.history import StateChange
 from checkpointd.ha.ownership import LATER
 from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
 from checkpointd.hypervisor.capacity import mapping_limit
@@ -128,8 +128,12 @@ class PrimaryService:
         if disks:
             reader = DiskThread(self._events.put)
             self._comparison = RegionComparer(disks, lambda question: self._control.send(question), reader)
-            disk_taker = DiskCapture(disks, options.arenas, self._comparison, reader.do, options.disk_copy_rate)
-        arena_pages = min(options.arena // PAGE_SIZE, info.nr_pfns)  # no more than the guest has can be dirty
+            disk_taker = DiskCapture(
+                disks, options.checkpoint_buffers, self._comparison, reader.do, options.resync_rate
+            )
+        arena_pages = min(
+            options.checkpoint_buffer // PAGE_SIZE, info.nr_pfns
+        )  # no more than the guest has can be dirty
         self._machine = PrimaryMachine(
             primary_policy(options, info, domain.output.depth, arena_pages, disks=disks is not None),
             first_epoch,
@@ -139,9 +143,9 @@ class PrimaryService:
             alone=alone,
             term=term,
         )
-        metrics.hold_limit(options.hold_limit)
+        metrics.max_output_delay(options.max_output_delay)
         disk_bytes = sum(info.disks.values()) if disks else 0
-        self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, options.disk_copy_rate)
+        self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, options.resync_rate)
         self._peer = SecondaryPeer(
             domain,
             term,
@@ -151,14 +155,14 @@ class PrimaryService:
             figures=self._stats,
             synced=lambda epoch: self._checkpointer.synced(epoch),
             told=self._compare,
-            fences=options.standby_fence_command is not None,
+            fences=options.peer_fence_command is not None,
             generations=generations,
         )
         self._memory = MemoryCapture(
             domain.table,
             info.nr_pfns,
             self._peer.session.key,
-            arenas=options.arenas,
+            arenas=options.checkpoint_buffers,
             arena_pages=arena_pages,
             mapping_budget=mapping_limit(info.hypervisor, info.nr_pfns * PAGE_SIZE, options.mapping_budget),
             audit_pages=options.audit_pages,
@@ -166,7 +170,13 @@ class PrimaryService:
             unlogged=domain.unlogged,
         )
         self._checkpointer = Checkpointer(
-            domain, self._memory, disk_taker, self._stats, metrics, reserve, max_output_delay_ns=options.hold_limit
+            domain,
+            self._memory,
+            disk_taker,
+            self._stats,
+            metrics,
+            reserve,
+            max_output_delay_ns=options.max_output_delay,
         )
         self._control = control(self._deliver, self._events.put)
         self._fencer = SecondaryFencer(options, info, term, self._peer, self._control, self._events.put)
@@ -175,7 +185,7 @@ class PrimaryService:
             self._events.put,
             self._events.put,
             metrics.sent_bytes,
-            create_compressor(options.reduce, options.delta_history),
+            create_compressor(options.compression, options.delta_cache),
         )
         signals = {domain.output.fileno(): Trigger.OUTPUT_WAITS} if options.on_demand else {}
         signals |= {disks.fileno(): Trigger.DISKS_FULL} if disks else {}
@@ -189,9 +199,9 @@ class PrimaryService:
         self._output_read = 0.0  # when the output buffer was last read
         self._looked_after = 0.0  # when the guest was last looked after
         self.on_progress: Callable[[int, int], None] | None = None  # (pages copied, pages of RAM)
-        self.on_state: Callable[[Change], object] | None = None
+        self.on_state: Callable[[StateChange], object] | None = None
         self._entered = (self._machine.state, time.time())  # the last state that was announced, and when it began
-        self._trail = Trail()
+        self._trail = EventTrace()
 
     # ------------------------------------------------------------ from other threads
 
@@ -217,7 +227,7 @@ class PrimaryService:
             raise FenceError(f"this primary protects {self._domain.info.name} and no other guest")
         last_contact_ns = self._control.last_heard_ns or 0
         silent_ns = time.monotonic_ns() - last_contact_ns
-        if self._control.connected or silent_ns <= self._options.standby_timeout:
+        if self._control.connected or silent_ns <= self._options.peer_timeout:
             raise FenceError(
                 f"the secondary at {self._options.secondary} is heard, so its host is not off: nothing is changed"
             )
@@ -244,10 +254,10 @@ class PrimaryService:
             **self._stats.status(),
             "sent_bytes": self._sender.sent_bytes,
             "staged_bytes": self._sender.staged_bytes,
-            "output_shut": machine.output.shut,
+            "output_buffering": machine.output.shut,
             "confirmable": machine.awaits_peer,
-            "standby_loss": self._options.standby_loss,
-            "standby_fence": (self._options.standby_fence_command or (None,))[0],
+            "on_peer_loss": self._options.on_peer_loss,
+            "standby_fence": (self._options.peer_fence_command or (None,))[0],
             "secondary": str(self._options.secondary),
             "secondary_volumes": dict(zip(self._domain.info.disks, echo.capacities if echo else (), strict=False)),
         }
@@ -264,16 +274,16 @@ class PrimaryService:
         return state, since if state is announced else time.time()
 
     def _trouble(self, state: PrimaryState, since: float) -> str:
-        machine, timeout = self._machine, self._options.standby_timeout
+        machine, timeout = self._machine, self._options.peer_timeout
         why = problems.trouble(
             state,
             machine.reason,
             since=since,
             waiting_ns=self._stats.output_waiting(),
             interval_ns=machine.scheduler.interval.ns,
-            limited=self._options.hold_limit > 0,
+            limited=self._options.max_output_delay > 0,
             heard=machine.peer_up and time.monotonic_ns() - (self._control.last_heard_ns or 0) < timeout,
-            fences=self._options.standby_fence_command is not None,
+            fences=self._options.peer_fence_command is not None,
             secondary=self._options.secondary.host,
             guest=self._domain.info.name,
             now=time.time(),
@@ -294,7 +304,7 @@ class PrimaryService:
     def run(self) -> ExitStatus:
         name = f"{self._domain.info.name} ({self._domain.info.uuid})"
         path = self._options.state_dir / f"failure-primary-{self._domain.info.domid}.txt"
-        with Report(path, self.status, lambda: {name: self._trail}) as report:
+        with CrashReport(path, self.status, lambda: {name: self._trail}) as report:
             return self._serve(lambda: report.write("no progress: the engine was stuck"))
 
     def _serve(self, last_words: Callable[[], None]) -> ExitStatus:
@@ -327,7 +337,7 @@ class PrimaryService:
         heartbeat; a pause waits until the guest has stopped.
         """
         options = self._options
-        rest = PAUSE_LIMIT if self._checkpointer.pausing else (options.give_up_after + options.heartbeat) / 1e9
+        rest = PAUSE_LIMIT if self._checkpointer.pausing else (options.stall_timeout + options.heartbeat) / 1e9
         return options.suspend_timeout / 1e9 + rest
 
     def _turn(self) -> None:
@@ -345,7 +355,7 @@ class PrimaryService:
         if isinstance(event, BaseException):
             raise event
         if isinstance(event, e.Sent):
-            self._metrics.shipped(time.monotonic_ns() - self._ship_ns)
+            self._metrics.sent(time.monotonic_ns() - self._ship_ns)
         if isinstance(event, ReplicaDigests):
             self._checkpointer.learn(event)
             event = e.DigestsReceived()
@@ -370,7 +380,7 @@ class PrimaryService:
             self._machine.policy = policy
             log.warning(
                 "a round trip to the secondary takes %d ms: its silence counts from %.1f s on, which is longer than "
-                "--standby-timeout",
+                "--peer-timeout",
                 round_trip_ns // 1_000_000,
                 policy.peer_timeout_ns / 1e9,
             )
@@ -380,7 +390,7 @@ class PrimaryService:
         answer: e.PrimaryEvent | None = event
         while answer is not None:
             instructions = self._machine.handle(answer, time.monotonic_ns())
-            self._trail.note(answer, instructions, self._machine.state)
+            self._trail.record(answer, instructions, self._machine.state)
             answer = None
             for step in instructions:
                 assert answer is None, "an instruction that is answered at once has to be the last of its batch"
@@ -396,7 +406,7 @@ class PrimaryService:
         since = time.time()
         self._entered = (state, since)
         if self.on_state:
-            self.on_state(Change("primary", info.name, info.uuid, before, state, reason, since))
+            self.on_state(StateChange("primary", info.name, info.uuid, before, state, reason, since))
         if state is PrimaryState.PROTECTED:
             self._memory.known = None
 

@@ -175,8 +175,8 @@ class PrimaryStats:
     def _held(self) -> dict[str, Any]:
         held, at = self._output, self._dropped_at
         return {
-            "output_held_packets": held and held.held_packets,
-            "output_held_bytes": held and held.held_bytes,
+            "output_buffered_packets": held and held.held_packets,
+            "output_buffered_bytes": held and held.held_bytes,
             "output_limit_bytes": held and held.limit_bytes,
             "output_repairs": held.repairs if held else 0,
             "output_dropped": sum(self._dropped.values()),
@@ -197,7 +197,7 @@ class PrimaryStats:
         self._staged_at[epoch] = time.monotonic_ns()
 
     def live_round(self, outcome: CaptureResult) -> None:
-        self._metrics.live_round(outcome)
+        self._metrics.precopy_iteration(outcome)
         done = outcome.pages + outcome.zeros + outcome.known
         self.copied = min(self.copied + done, self._ram_pages)
 
@@ -241,7 +241,7 @@ class PrimaryStats:
     def disks(self, to_copy: int) -> None:
         """Note how many bytes of the guest's disks are still to be copied."""
         self._disks.seen(to_copy, time.monotonic_ns())
-        self._metrics.disks_to_copy(to_copy)
+        self._metrics.disks_out_of_sync(to_copy)
 
     def wrote(self, nbytes: int) -> None:
         """Note that a part has so many bytes of what is written to disks."""

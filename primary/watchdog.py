@@ -63,6 +63,6 @@ class Watchdog:
             seen = now
             if looks * self._look > self._limit():
                 log.critical("no progress for %.0f s: ending, so that the guest is not held", looks * self._look)
-                BackgroundCall("last-words").begin(self._last_words)
+                BackgroundCall("last-words").start(self._last_words)
                 self._stopped.wait(LAST_WORDS)
                 self._end(StuckError.exit_code)

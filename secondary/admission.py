@@ -54,7 +54,7 @@ class Admission:
         if info.nr_pfns > self._most_pfns or too_many:
             raise CheckpointdError(
                 f"a guest of {info.ram_pages} pages among {info.nr_pfns} is too large for this machine, whose replicas "
-                f"take {others} already: give it more memory, or use --image disk"
+                f"take {others} already: give it more memory, or use --replica-storage disk"
             )
 
     def refuse_copy(self, info: DomainInfo) -> NoReturn:

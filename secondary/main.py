@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
-from checkpointd.daemon.history import Change, History
+from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import serve, stop_on_signal
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.base import UnsafeOptions
@@ -30,9 +30,9 @@ def run_secondary(options: SecondaryOptions) -> int:
     from checkpointd.secondary.service import SecondaryService
 
     with ExitStack() as stack:
-        writer = stack.enter_context(logs.started(options.log_level, options.log_format, warnings=options.warnings))
+        writer = stack.enter_context(logs.started(options.log_level, options.log_format))
         native.self_test()
-        malloc.keep()
+        malloc.retain_freed_memory()
         raise_file_limit()
         allow = UnsafeOptions(
             disk=False, output=False, untested=options.unsafe_untested_xen, settings=options.allow_guest_settings or ()
@@ -57,7 +57,7 @@ def run_secondary(options: SecondaryOptions) -> int:
             domid=None,
             metrics=metrics.text,
             ready=service.not_ready,
-            orders={
+            commands={
                 "status": service.status,
                 "failover": service.failover,
                 "release": service.release,
@@ -66,9 +66,9 @@ def run_secondary(options: SecondaryOptions) -> int:
         )
         stack.enter_context(stop_on_signal(STANDBY_ENDS)).serving(service.stop)
         service.on_ready = lambda: systemd.notify(systemd.READY)
-        history = stack.enter_context(History(options.state_dir))
+        history = stack.enter_context(HistoryWriter(options.state_dir))
 
-        def tell(change: Change) -> None:
+        def tell(change: StateChange) -> None:
             history.add(change)
             systemd.notify(systemd.status(f"{change.uuid} {change.state}"))
 

@@ -60,7 +60,7 @@ class PreflightResponder:
         replica_problem: str,
     ) -> None:
         """Begin to answer `check`, unless another one is being answered. For the other arguments see answer()."""
-        if self._call.under_way:
+        if self._call.running:
             return
 
         def make() -> None:
@@ -81,7 +81,7 @@ class PreflightResponder:
             self._call.wait()  # its thread has only to end, and whoever is answered may ask again at once
             self._link.send(peer, checked, session=header.session, term=header.term)
 
-        self._call.begin(make)
+        self._call.start(make)
 
 
 def answer(
@@ -116,9 +116,9 @@ def answer(
         xen=capacity.xen,
         memory_free=capacity.memory_free,
         guest_memory_free=capacity.guest_memory_free,
-        image=options.image,
-        disk_free=max(0, _free(options.image_dir) - DISK_RESERVE) if options.image_dir else 0,
-        epoch_memory=options.epoch_memory,
+        image=options.replica_storage,
+        disk_free=max(0, _free(options.replica_dir) - DISK_RESERVE) if options.replica_dir else 0,
+        receive_buffer=options.receive_buffer,
         cpu_features=hex_words(capacity.cpu.features),
         cpu_leaves=hex_words(capacity.cpu.leaves),
         fence=_fence(check, options, hypervisor, address),

@@ -4,7 +4,7 @@ SecondaryService owns the acceptor, the drivers by UUID, and what the drivers sh
 is about, and the driver answers. Four questions belong to others: Admission says which guests are taken in, Presence
 which run here, Preflights what a `check` is told, and Parting when the process may end.
 
-Memory that primaries can claim is bounded: epochs by --epoch-memory, guests by their number, images by the machine's
+Memory that primaries can claim is bounded: epochs by --receive-buffer, guests by their number, images by the machine's
 memory.
 """
 
@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import history
-from checkpointd.daemon.crash_report import Report
+from checkpointd.daemon.crash_report import CrashReport
 from checkpointd.ha import arbiter
 from checkpointd.ha.failover_log import Activations
 from checkpointd.ha.fencing.windows import uptime_ns
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from fractions import Fraction
 
     from checkpointd.daemon.config import SecondaryOptions
-    from checkpointd.daemon.crash_report import Trail
-    from checkpointd.daemon.history import Change
+    from checkpointd.daemon.crash_report import EventTrace
+    from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import SecondaryMetrics
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.fencing.windows import Contact, Turns
@@ -68,11 +68,11 @@ log = logging.getLogger(__name__)
 # Guests that one daemon stands by for. No real machine has memory for so many replicas: the limit is for a trusted peer
 # that makes up UUIDs.
 MAX_DOMAINS = 1024
-# ns; between two looks for silent engines. A short --silence gets at least ten looks.
+# ns; between two looks for silent engines. A short --peer-timeout gets at least ten looks.
 TICK_NS = 50_000_000
 TICKS_IN_SILENCE = 10
 # ns; an engine that is heard and makes no progress for so long is an alarm. The primary gives protection up after 60 s
-# (--give-up-after), so an operator hears of it well before.
+# (--stall-timeout), so an operator hears of it well before.
 STUCK_NS = 20_000_000_000
 RELEASE_TIMEOUT = 4.0  # s; volumes are synced and closed in a moment, and the operator's command waits for 5 s
 CLOSERS = 8  # drivers that are closed at the same time when the daemon ends
@@ -100,10 +100,10 @@ class SecondaryService:
         self._records = records = hypervisor.records(options.state_dir)
         self._metrics = metrics
         self._clock = clock
-        self._budget = Budget(options.epoch_memory)
+        self._budget = Budget(options.receive_buffer)
         self._activations = Activations(records)
         self._presence = LocalDomains(hypervisor, clock)
-        self._admission = Admission(hypervisor, in_memory=options.image == "memory")
+        self._admission = Admission(hypervisor, in_memory=options.replica_storage == "memory")
         self._keeper = ImageExporter(options.keep_images) if options.keep_images else None
         self._drivers: dict[str, GuestDriver] = {}  # by UUID
         self._dropped: Counter[str] = Counter()  # messages of sessions that are not here, counted by kind
@@ -112,15 +112,15 @@ class SecondaryService:
         self._told_ns = 0  # when stop() was called
         # By UUID: HELLOs that wait until the hypervisor can tell whether the guest runs here. Each tick tries again.
         self._unanswered: dict[str, tuple[Peer, messages.Hello]] = {}
-        tick_ns = min(TICK_NS, options.silence // TICKS_IN_SILENCE)
+        tick_ns = min(TICK_NS, options.peer_timeout // TICKS_IN_SILENCE)
         self._around = DriverContext(
             limits=DriverConfig(
-                silence_ns=options.silence,
-                engine_restart_ns=options.engine_restart,
+                silence_ns=options.peer_timeout,
+                engine_restart_ns=options.engine_restart_timeout,
                 stuck_ns=STUCK_NS,
                 tick_ns=tick_ns,
                 fence_timeout_ns=options.fence_timeout,
-                activate_paused=options.activate_paused,
+                promote_paused=options.promote_paused,
             ),
             budget=self._budget,
             records=records,
@@ -135,12 +135,12 @@ class SecondaryService:
             others_turns=self._others_turns,
         )
         self.on_ready: Callable[[], object] | None = None  # called once run() serves
-        self.on_state: Callable[[Change], None] | None = None  # called when a guest's state changes
-        for directory in filter(None, (options.image_dir, options.keep_images)):
+        self.on_state: Callable[[StateChange], None] | None = None  # called when a guest's state changes
+        for directory in filter(None, (options.replica_dir, options.keep_images)):
             make_private(directory)
         left = self._activations.left()
-        if options.image_dir and not left:  # else the only copy of a guest may be there
-            refuse_copy_on_write(options.image_dir)
+        if options.replica_dir and not left:  # else the only copy of a guest may be there
+            refuse_copy_on_write(options.replica_dir)
         self._acceptor = Acceptor(
             context,
             options.listen,
@@ -185,7 +185,7 @@ class SecondaryService:
             self._acceptor.post(self.on_ready)
         path = self._options.state_dir / "failure-secondary.txt"
         try:
-            with Report(path, self.status, self._trails):
+            with CrashReport(path, self.status, self._trails):
                 self._acceptor.run()
         finally:
             self.close()
@@ -209,7 +209,7 @@ class SecondaryService:
             "role": "secondary",
             "domains": [driver.status() for driver in list(self._drivers.values())],
             "epoch_memory_used": self._budget.used,
-            "epoch_memory": self._budget.limit,
+            "receive_buffer": self._budget.limit,
             "dropped": dict(self._dropped),
             "stopping": self._stopping,
             "unsafe": [*self._options.unsafe, *armed],
@@ -260,7 +260,7 @@ class SecondaryService:
             "thaw": lambda guest, token: freezer(guest).thaw(token),
         }
 
-    def _trails(self) -> dict[str, Trail]:
+    def _trails(self) -> dict[str, EventTrace]:
         return {driver.story.called: driver.story.trail for driver in self._drivers.values()}
 
     def not_ready(self) -> list[str]:
@@ -424,7 +424,7 @@ class SecondaryService:
         return sum(other.ram_pages for other in self._drivers.values() if other is not driver)
 
     def _add(
-        self, record: Ownership, name: str = "", left: Activation | None = None, last: Change | None = None
+        self, record: Ownership, name: str = "", left: Activation | None = None, last: StateChange | None = None
     ) -> GuestDriver:
         """Make the driver of a guest. `name`: the guest's, if it is known before its primary says it. `left`: the
         guest's activation that an earlier process did not finish. `last`: the guest's last change of state in that
@@ -444,7 +444,7 @@ class SecondaryService:
                 undo_limit=self._options.disk_undo_log,
             ),
             OverwriteCheck(self._records, self._hypervisor, record.uuid),
-            image_dir=self._options.image_dir,
+            replica_dir=self._options.replica_dir,
             keeper=self._keeper,
             clock=self._clock,
         )
@@ -467,7 +467,7 @@ class SecondaryService:
             raise CheckpointdError(f"this secondary has {MAX_DOMAINS} guests already")
         return self._add(record)
 
-    def _state_changed(self, change: Change) -> None:
+    def _state_changed(self, change: StateChange) -> None:
         if self.on_state:
             self.on_state(change)
 
@@ -480,7 +480,7 @@ class SecondaryService:
         return self._presence.lives_beside(uuid, asks, activated=activated, told=told)
 
     def _image_exists(self, uuid: str) -> bool:
-        directory = self._options.image_dir
+        directory = self._options.replica_dir
         return directory is not None and (directory / f"{uuid}.image").exists()
 
     def _bad_frame(self, peer: Peer, error: FrameError) -> None:
@@ -515,8 +515,8 @@ class SecondaryService:
         now = self._clock()
         for driver in self._drivers.values():
             driver.tick(now)
-        self._metrics.epoch_memory(self._budget.used)
-        self._metrics.strangers_denied(self._acceptor.denied)
+        self._metrics.receive_buffer(self._budget.used)
+        self._metrics.auth_failures(self._acceptor.denied)
 
 
 def _close_all(drivers: list[GuestDriver]) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.bench.engine import PAGE, SUSPEND_TIMEOUT_NS, BenchError, Engine
 from checkpointd.bench.lib import ffi
-from checkpointd.daemon.signals import ending_orderly
+from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.hypervisor.base import EXTENT_PAGES, UnsafeOptions
 from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.hypervisor.factory import choose_hypervisor
@@ -62,7 +62,7 @@ def measured(which: Which) -> Iterator[Guest]:
     do: destroy it, or create it anew. If it lives on, warn that xl will not do that any more.
     """
     guest = Guest(which)
-    with ending_orderly():
+    with exit_on_signal():
         try:
             yield guest
         finally:

@@ -53,7 +53,7 @@ class Flow:
 
 
 def main(kind: str, nbytes: int, *keys: str) -> None:
-    malloc.keep()  # as both daemons do
+    malloc.retain_freed_memory()  # as both daemons do
     if kind == "ours":
         _ours(nbytes, KeyStore(Path(*keys)))
     elif kind == "tcp":

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 # These commands run with the default directories if the configuration file is invalid. They only report, or resume a
 # guest that a dead engine has left suspended. Any other command could decide from the records of the wrong directory.
-_TOLERANT = ("status", "top", "history", "diagnose", "recover")
+_TOLERANT = ("status", "history", "diagnose", "recover")
 
 
 def add_run_dir(parser: argparse.ArgumentParser) -> None:

@@ -10,7 +10,6 @@ import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from checkpointd.cli.stdio import complain
 from checkpointd.daemon import options as settings
 from checkpointd.daemon.config import PrimaryOptions
 
@@ -43,8 +42,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     options = settings.load(PrimaryOptions, args)
-    for text in options.warnings:
-        complain(text)
     from checkpointd.preflight.gather import gather  # only now: wrong options are reported at once
     from checkpointd.preflight.local_checks import exit_code, judge
 

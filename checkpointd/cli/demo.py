@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import units
-from checkpointd.daemon.signals import ending_orderly
+from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
     except OSError as error:
         raise UsageError(f"{error.filename}: no directory for the demo can be made there: {error.strerror}") from error
     try:
-        with ending_orderly():
+        with exit_on_signal():
             figures = scenario.run(directory, interval=args.interval, memory=args.memory, seed=seed, say=_say)
     finally:
         if args.keep:

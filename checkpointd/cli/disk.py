@@ -56,11 +56,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     if args.action in ("resize", "freeze"):
-        from checkpointd.cli import storage  # only now: libxl waits for `add`
+        from checkpointd.cli import disk_online  # only now: libxl waits for `add`
 
         if args.action == "resize":
-            return storage.resize(args.run_dir, args.guest)
-        return storage.freeze(args.run_dir, args.guest, args.program, round(args.timeout * 1e9))
+            return disk_online.resize(args.run_dir, args.guest)
+        return disk_online.freeze(args.run_dir, args.guest, args.program, round(args.timeout * 1e9))
     if args.action == "list":
         _list(args.state_dir)
     elif args.action in ("assign", "unassign"):

@@ -34,7 +34,6 @@ COMMANDS = {
     "guest": "run an embedded guest, where there is no Xen",
     "check": "look whether a guest can be protected, and what is in the way",
     "status": "show the daemons of this machine and the guests they protect",
-    "top": "show the guests anew each second, on one screen",
     "exporter": "serve the metrics of all daemons of this host at one address",
     "runbook": "say what to do about a state, an alert or an exit code",
     "history": "show what happened to the guests of this machine",

@@ -37,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     after.add_argument("--destroy", action="store_true", help="destroy the guest once FILE is there, as `xl save` does")
     parser.add_argument("--force", action="store_true", help="replace FILE if it exists")
     parser.add_argument(
-        "--arena",
+        "--checkpoint-buffer",
         type=units.parse_size,
         default=64 << 20,
         metavar="SIZE",
@@ -71,7 +71,7 @@ ARENA_MIN = 1 << 20  # bytes
 
 def run(args: argparse.Namespace) -> int:
     if args.arena < ARENA_MIN:
-        raise UsageError("--arena: at least 1MiB")
+        raise UsageError("--checkpoint-buffer: at least 1MiB")
     from checkpointd.snapshot.save import AfterSave, SaveOptions, run_save
 
     after = AfterSave.PAUSE if args.pause else AfterSave.DESTROY if args.destroy else AfterSave.RUN

@@ -183,9 +183,9 @@ def row(role: str, domain: dict[str, Any], now: float) -> tuple[str, ...]:
 
 def of_output(domain: dict[str, Any]) -> Iterator[str]:
     """Tell what the guest's output buffer holds while users wait for it, and what it has dropped lately."""
-    held, limit = domain.get("output_held_bytes"), domain.get("output_limit_bytes") or 0
+    held, limit = domain.get("output_buffered_bytes"), domain.get("output_limit_bytes") or 0
     if held and limit and (domain.get("output_waiting_ns") or 0) >= WAITS:
-        packets = domain.get("output_held_packets")
+        packets = domain.get("output_buffered_packets")
         yield f"{packets} packets are held: {100 * held / limit:.0f}% of its output buffer ({format_size(limit)})"
     if repairs := domain.get("output_repairs"):
         yield f"another program changed its tc filter or tap (repairs: {repairs}). Stop that program; see the log"
@@ -202,7 +202,7 @@ def of_disks(domain: dict[str, Any]) -> Iterator[str]:
     """Tell how far a copy of the guest's disks is, and which epoch of them a guest has left here."""
     disks = domain.get("disks") or {}
     if left := disks.get("to_copy_bytes"):  # on the primary
-        limit = f" (disk-copy-rate: {format_size(rate)})" if (rate := disks.get("copy_rate")) else ""
+        limit = f" (resync-rate: {format_size(rate)})" if (rate := disks.get("copy_rate")) else ""
         speed = (
             f", at {disks['copied_per_s'] >> 20}MiB/s{limit}: {short(disks['to_copy_ns'])} to go"
             if disks["to_copy_ns"]

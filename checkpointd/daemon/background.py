@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 class BackgroundCall:
     """Makes one call at a time, each on a thread of its own.
 
-    A call that hangs is never repeated: begin() does nothing while one is under way. wait() leaves it alone after its
+    A call that hangs is never repeated: start() does nothing while one is under way. wait() leaves it alone after its
     timeout, and the end of the process does not wait for it at all.
     """
 
@@ -26,16 +26,16 @@ class BackgroundCall:
         self._thread: threading.Thread | None = None
 
     @property
-    def under_way(self) -> bool:
+    def running(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
-    def begin(self, call: Callable[[], object]) -> bool:
+    def start(self, call: Callable[[], object]) -> bool:
         """Begin `call` on a new thread. Return whether it has begun: it does not while an earlier one is under way, nor
         if the system has no thread left.
 
         An exception that the call raises is logged.
         """
-        if self.under_way:
+        if self.running:
             return False
         thread = threading.Thread(target=self._run, args=(call,), name=self._name, daemon=True)
         try:

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import registry
-from checkpointd.daemon.control import ask
+from checkpointd.daemon.control import send_command
 from checkpointd.ha import arbiter
 from checkpointd.ha.arbiter import Reason, Refusal
 from checkpointd.ha.store import OwnershipStore
@@ -48,14 +48,16 @@ def serving(run_dir: Path, role: str, guest: str) -> tuple[Daemon, Guest] | None
     return found[0] if found else None
 
 
-def entry_of(daemon: Daemon) -> registry.Entry:
+def entry_of(daemon: Daemon) -> registry.DaemonEntry:
     """Return the entry in the run directory from which gather() has described a daemon."""
-    return registry.Entry(**{name: daemon[name] for name in registry.Entry.__slots__})
+    return registry.DaemonEntry(**{name: daemon[name] for name in registry.DaemonEntry.__slots__})
 
 
 def order(daemon: Daemon, command: str, **arguments: Any) -> Any:
-    """Send a command to a daemon that gather() has found, and return its reply. Raises what orders.ask() raises."""
-    return ask(entry_of(daemon), command, **arguments)
+    """Send a command to a daemon that gather() has found, and return its reply. Raises what orders.send_command()
+    raises.
+    """
+    return send_command(entry_of(daemon), command, **arguments)
 
 
 def refuse_if_elsewhere(run_dir: Path) -> None:
@@ -70,10 +72,10 @@ def refuse_if_elsewhere(run_dir: Path) -> None:
         )
 
 
-def _ask(entry: registry.Entry) -> Daemon:
+def _ask(entry: registry.DaemonEntry) -> Daemon:
     daemon: Daemon = {**asdict(entry), "trouble": None, "unsafe": [], "domains": []}
     try:
-        said = ask(entry, "status")
+        said = send_command(entry, "status")
         daemon["unsafe"] = [str(text) for text in said.pop("unsafe", [])]
         # A primary speaks of its one guest, a secondary of each of its own.
         daemon["domains"] = [dict(domain) for domain in said.pop("domains", [said])]

@@ -8,14 +8,13 @@ outage; not every value between them is wise.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, ClassVar
 
 from checkpointd.daemon import paths
 from checkpointd.daemon.options import (
-    Endpoint,
-    Listen,
-    Removed,
+    ListenAddress,
+    SecondaryAddress,
     address,
     choice,
     command,
@@ -58,16 +57,9 @@ NAMESPACE = text_value(
 _HERE = "127.0.0.1"  # the host of the secondary if no option names one
 
 
-# The release since which options that few people need are no flags any more: only the file and the environment have
-# them.
-FILE_ONLY = "0.2"
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DaemonOptions:
     """Options that every daemon has."""
-
-    removed: ClassVar[dict[str, Removed]] = {}
 
     run_dir: Path = setting(
         directory(), paths.default_run_dir, "directory of sockets, and of the list of running daemons"
@@ -82,13 +74,11 @@ class DaemonOptions:
         "TOML file with options, in the tables [primary], [secondary] and [exporter]; by default "
         "/etc/checkpointd.toml, if it exists",
     )
-    # A text for each given option that the next release refuses. load() writes them, and the daemon logs them.
-    warnings: tuple[str, ...] = field(default=(), compare=False)
 
     @classmethod
     def names_of_all_roles(cls) -> set[str]:
         roles = (PrimaryOptions, SecondaryOptions, ExporterOptions)
-        return {name for role in roles for name in (*rows(role), *role.removed)}
+        return {name for role in roles for name in rows(role)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +88,7 @@ class ExporterOptions(DaemonOptions):
     role: ClassVar[str] = "exporter"
     first: ClassVar[tuple[str, ...]] = ("metrics", "config")
 
-    metrics: Listen = setting(address(auto=False), f"127.0.0.1:{EXPORTER_PORT}", "address and port of /metrics")
+    metrics: ListenAddress = setting(address(auto=False), f"127.0.0.1:{EXPORTER_PORT}", "address and port of /metrics")
 
     def contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
         yield from ()
@@ -136,28 +126,14 @@ class PrimaryOptions(CommonOptions):
         "uuid",
         "secondary",
         "interval",
-        "standby_loss",
-        "hold_limit",
-        "standby_fence_command",
+        "on_peer_loss",
+        "max_output_delay",
+        "peer_fence_command",
         "unsafe_disk",
         "unsafe_output",
         "metrics",
         "config",
     )
-    removed: ClassVar[dict[str, Removed]] = {
-        "copy_ahead": Removed(
-            "0.2",
-            "pages are copied in the pause, and none ahead of it",
-            "A shorter interval makes shorter pauses",
-            same=("auto", "off"),
-        ),
-        "pause_threads": Removed(
-            "0.2",
-            "a pause copies with a thread for each processor, 4 at most",
-            "To use fewer, limit the processors of its unit (CPUAffinity=)",
-        ),
-        "zero_pages": Removed("0.2", "pages of zeros are found, and not sent"),
-    }
 
     domid: int | None = setting(integer(0, LAST_DOMID, "DOMID"), "", "protect the guest with this domain id")
     uuid: str | None = setting(
@@ -166,11 +142,13 @@ class PrimaryOptions(CommonOptions):
     namespace: str = setting(
         NAMESPACE, "primary", "group of embedded guests to look in, as `checkpointd guest --namespace` names it"
     )
-    secondary: Endpoint = setting(endpoint(CONTROL_PORT, BULK_PORT), _HERE, "host of the secondary, with the replica")
+    secondary: SecondaryAddress = setting(
+        endpoint(CONTROL_PORT, BULK_PORT), _HERE, "host of the secondary, with the replica"
+    )
     interval: int | None = setting(
         duration_or_auto("5ms", "10s"),
         "100ms",
-        "time from the start of an epoch to the next; auto: chosen to meet --pause-share or --added-latency",
+        "time from the start of an epoch to the next; auto: chosen to meet --max-overhead or --added-latency",
     )
     on_demand: bool = setting(
         switch(),
@@ -181,7 +159,7 @@ class PrimaryOptions(CommonOptions):
     max_interval: int = setting(
         duration("5ms", "10s"), "1s", "with --on-demand: longest time from the start of an epoch to the next"
     )
-    pause_share: float | None = setting(
+    max_overhead: float | None = setting(
         percentage(0.1, 50),
         "",
         "with --interval auto or --on-demand: most of the guest's time that epochs may stop it for",
@@ -190,91 +168,89 @@ class PrimaryOptions(CommonOptions):
         duration("5ms", "10s"), "", "with --interval auto: how long the guest's answers may be held, on average"
     )
     heartbeat: int = setting(
-        duration("5ms", "10s"), "50ms", "how often the primary tells the secondary that it lives", file_only=FILE_ONLY
+        duration("5ms", "10s"), "50ms", "how often the primary tells the secondary that it lives", advanced=True
     )
     ack_timeout: int = setting(
         duration("100ms", "1h"),
         "10s",
         "an epoch that is not acknowledged for so long raises an alarm, and the secondary counts as lost",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
-    standby_timeout: int = setting(
-        duration("100ms", "1h"), "1s", "a secondary that is silent for so long counts as lost"
-    )
-    standby_loss: str = setting(
-        choice("hold", "run"),
-        "hold",
+    peer_timeout: int = setting(duration("100ms", "1h"), "1s", "a secondary that is silent for so long counts as lost")
+    on_peer_loss: str = setting(
+        choice("block", "continue"),
+        "block",
         "while the secondary is lost: hold the guest's output until one is back, or let the guest run unprotected "
         "once the lost secondary can certainly not start it",
     )
-    hold_limit: int = setting(
+    max_output_delay: int = setting(
         duration("0s", "1h"),
         "5s",
         "how long the guest's answers may wait while the secondary is heard. After that it drops its replica, the "
         "answers leave, and the guest is unprotected until it is copied again. At least 3 intervals; 0s: no limit",
     )
-    standby_fence_command: tuple[str, ...] | None = setting(
+    peer_fence_command: tuple[str, ...] | None = setting(
         command(),
         "",
-        "with --standby-loss run: command that switches off the host of a silent secondary, so that the guest's users "
+        "with --on-peer-loss continue: command that switches off the host of a silent secondary, so that users "
         "get answers again. Exit code 0 counts as proof. Environment and time limit are those of the secondary's "
         "--fence-command",
     )
     suspend_timeout: int = setting(
-        duration("10ms", "10m"), "5s", "how long the guest may take to stop for an epoch", file_only=FILE_ONLY
+        duration("10ms", "10m"), "5s", "how long the guest may take to stop for an epoch", advanced=True
     )
-    give_up_after: int = setting(
+    stall_timeout: int = setting(
         duration("1s", "24h"), "60s", "after so long without progress, end with an error; the guest runs on unprotected"
     )
-    arena: int = setting(
+    checkpoint_buffer: int = setting(
         size("1MiB", "64GiB"), "32MiB", "buffer for the pages of an epoch; larger for a guest that writes much"
     )
-    arenas: int = setting(
-        integer(2, 16), "2", "number of such buffers: one is filled while others are sent", file_only=FILE_ONLY
+    checkpoint_buffers: int = setting(
+        integer(2, 16), "2", "number of such buffers: one is filled while others are sent", advanced=True
     )
     mapping_budget: int | None = setting(
         size("2MiB", "1TiB"),
         "",
         "guest memory that stays mapped between epochs; by default all of it, and 1GiB in a PVH dom0, where mapped "
         "pages take as much of dom0's memory",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
     audit_pages: int = setting(
         integer(0, 1024),
         "16",
         "unchanged pages that each epoch compares with the replica, to find a change that was missed",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
-    max_live_rounds: int = setting(
+    max_precopy_iterations: int = setting(
         integer(1, 10_000),
         "30",
         "how many times over a guest's memory is copied while it runs; protection of one that writes faster ends then",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
-    reduce: str = setting(
+    compression: str = setting(
         choice("auto", "always", "off"),
         "auto",
         "send only what changed in a page, and compressed; auto: where that is faster than sending the page",
     )
-    delta_history: int = setting(
+    delta_cache: int = setting(
         size("1MiB", "1TiB"),
         "64MiB",
         "memory for pages as the secondary has them, against which changes are found; taken as it is needed",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
     output_buffer: int = setting(
         size("1MiB", "64GiB"),
         "64MiB",
         "memory for what a Xen guest sends, until its epoch is acknowledged; what does not fit is dropped. At 1 Gb/s "
         "and an interval of 100 ms 32 MiB are enough",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
-    disk_copy_rate: int | None = setting(
+    resync_rate: int | None = setting(
         size("1MiB", "64GiB"),
         "",
         "most that a copy of the guest's disks reads and sends in a second; by default as much as disks and link take. "
         "While the guest's users wait for the copy it does not count",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
     unsafe_disk: bool = setting(
         switch(),
@@ -288,7 +264,7 @@ class PrimaryOptions(CommonOptions):
         "protect a Xen guest although what it sends by some of its network interfaces cannot be held: a failover TAKES "
         "BACK what others have seen there. The other interfaces are still held",
     )
-    metrics: Listen = setting(
+    metrics: ListenAddress = setting(
         address(auto=True),
         "127.0.0.1:auto",
         f"address and port of /metrics, /livez and /readyz; auto: {PRIMARY_METRICS_BASE} + domain id",
@@ -299,31 +275,31 @@ class PrimaryOptions(CommonOptions):
             yield ("domid",), "which guest? give its domid (or --uuid)"
         if self.domid is not None and self.uuid is not None:
             yield ("domid", "uuid"), "give one of the two"
-        if self.standby_timeout < HEARTBEATS_MISSED * self.heartbeat:
+        if self.peer_timeout < HEARTBEATS_MISSED * self.heartbeat:
             yield (
-                ("standby_timeout", "heartbeat"),
+                ("peer_timeout", "heartbeat"),
                 f"one late heartbeat is no loss: wait for the time of {HEARTBEATS_MISSED}",
             )
-        goals = (self.pause_share is not None) + (self.added_latency is not None)
+        goals = (self.max_overhead is not None) + (self.added_latency is not None)
         if self.interval is None and goals != 1:
             yield (
-                ("interval", "pause_share", "added_latency"),
-                "auto needs one goal: give --pause-share or --added-latency",
+                ("interval", "max_overhead", "added_latency"),
+                "auto needs one goal: give --max-overhead or --added-latency",
             )
         if self.interval is not None and self.added_latency is not None:
             yield ("interval", "added_latency"), "this goal goes with --interval auto only"
-        if self.interval is not None and self.pause_share is not None and not self.on_demand:
-            yield ("interval", "pause_share"), "this goal goes with --interval auto or --on-demand"
+        if self.interval is not None and self.max_overhead is not None and not self.on_demand:
+            yield ("interval", "max_overhead"), "this goal goes with --interval auto or --on-demand"
         if self.on_demand and self.interval is None:
             yield ("on_demand", "interval"), "give the least time between two epochs, not auto"
         if self.on_demand and self.interval is not None and self.max_interval < self.interval:
             yield ("max_interval", "interval"), "the longest time between two epochs is less than the shortest"
         if self.interval is not None and self.ack_timeout < self.interval:
             yield ("ack_timeout", "interval"), "the timeout must be at least one interval"
-        if self.standby_fence_command is not None and self.standby_loss != "run":
+        if self.peer_fence_command is not None and self.on_peer_loss != "continue":
             yield (
-                ("standby_fence_command", "standby_loss"),
-                "the guest goes on without its secondary only with --standby-loss run: give that as well",
+                ("peer_fence_command", "on_peer_loss"),
+                "the guest goes on without its secondary only with --on-peer-loss continue: give that as well",
             )
 
 
@@ -336,10 +312,10 @@ class SecondaryOptions(CommonOptions):
         "listen",
         "fence_command",
         "fence_check",
-        "silence",
-        "image",
-        "image_dir",
-        "epoch_memory",
+        "peer_timeout",
+        "replica_storage",
+        "replica_dir",
+        "receive_buffer",
         "unsafe_no_fencing",
         "metrics",
         "config",
@@ -351,12 +327,12 @@ class SecondaryOptions(CommonOptions):
     )
     bulk_port: int = setting(integer(1, 65535, "PORT"), str(BULK_PORT), "TCP port for the pages of epochs")
     namespace: str = setting(NAMESPACE, "secondary", "group that embedded guests belong to once they run here")
-    silence: int = setting(
+    peer_timeout: int = setting(
         duration("100ms", "1h"),
         "1s",
         "take a guest over after so long without a word from its primary; on a slow link at least three round trips",
     )
-    engine_restart: int = setting(
+    engine_restart_timeout: int = setting(
         duration("0s", "1h"),
         "15s",  # a stuck engine is ended by its watcher after 10 s, and then the guest goes on
         "where only the primary's process is lost and its guest stands still: wait so long for a new primary",
@@ -385,18 +361,18 @@ class SecondaryOptions(CommonOptions):
         "settings of a Xen guest that make this host execute or write something as root, and that a primary may use: "
         "shell patterns separated by spaces, such as 'script=/opt/xen/* serial=file:/var/log/xen/*'",
     )
-    activate_paused: bool = setting(
-        switch(), "no", "leave a guest that was taken over paused, for an operator to start", file_only=FILE_ONLY
+    promote_paused: bool = setting(
+        switch(), "no", "leave a guest that was taken over paused, for an operator to start", advanced=True
     )
-    image: str = setting(choice("memory", "disk"), "memory", "where replicas are kept")
-    image_dir: Path | None = setting(directory(), "", "with --image disk: the directory for replicas")
+    replica_storage: str = setting(choice("memory", "disk"), "memory", "where replicas are kept")
+    replica_dir: Path | None = setting(directory(), "", "with --replica-storage disk: the directory for replicas")
     keep_images: Path | None = setting(
         directory(),
         "",
         "directory that also gets each committed replica as a file, for `checkpointd stream`",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
-    epoch_memory: int = setting(
+    receive_buffer: int = setting(
         size("4MiB", "1TiB"), "512MiB", "memory for epochs that are arriving, for all guests together"
     )
     disk_journal: int = setting(
@@ -404,16 +380,16 @@ class SecondaryOptions(CommonOptions):
         "256MiB",
         "how much a guest may have written to its disks that is still not on its volumes here. Each guest with disks "
         "takes twice as much room in the state directory",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
     disk_undo_log: int = setting(
         size("1MiB", "1TiB"),
         "4GiB",
         "the largest size of a guest's undo log, which keeps the last consistent disks bootable during a resync. The "
         "log takes space in the state directory only during a resync, and only for sectors that change",
-        file_only=FILE_ONLY,
+        advanced=True,
     )
-    metrics: Listen = setting(
+    metrics: ListenAddress = setting(
         address(auto=False), f"127.0.0.1:{SECONDARY_METRICS_PORT}", "address and port of /metrics, /livez and /readyz"
     )
 
@@ -422,5 +398,5 @@ class SecondaryOptions(CommonOptions):
             yield ("control_port", "bulk_port"), "the two ports must differ"
         if self.fence_check is not None and self.fence_command is None:
             yield ("fence_check", "fence_command"), "the check tries a fence command: give that as well"
-        if (self.image == "disk") != (self.image_dir is not None):
-            yield ("image", "image_dir"), "--image disk and --image-dir DIR go together"
+        if (self.replica_storage == "disk") != (self.replica_dir is not None):
+            yield ("replica_storage", "replica_dir"), "--replica-storage disk and --replica-dir DIR go together"

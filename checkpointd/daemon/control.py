@@ -1,5 +1,5 @@
-"""Carries orders to a daemon on this host, through a Unix socket in its run directory. ask() gives an order, and the
-daemon's OrderServer answers it.
+"""Carries orders to a daemon on this host, through a Unix socket in its run directory. send_command() gives an order,
+and the daemon's ControlServer answers it.
 
 A connection carries one request and one answer. Each is a JSON object, and its sender then closes that half of the
 connection:
@@ -34,7 +34,7 @@ from checkpointd.util.fs import near
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from checkpointd.daemon.registry import Entry
+    from checkpointd.daemon.registry import DaemonEntry
 
     Handlers = Mapping[str, Callable[..., Any]]
 
@@ -55,7 +55,7 @@ _KINDS = {
 }
 
 
-class OrderServer(Closing):
+class ControlServer(Closing):
     """Answers the orders that a daemon gets, on a thread of its own, until close().
 
     `handlers` are called on that thread, one at a time, with the request's arguments by name. What one returns must fit
@@ -151,21 +151,17 @@ class OrderServer(Closing):
         return handler(**arguments)
 
 
-def ask(entry: Entry, order: str, /, **arguments: Any) -> Any:
+def send_command(entry: DaemonEntry, order: str, /, **arguments: Any) -> Any:
     """Give an order to a daemon and return its answer.
 
     Raises the CheckpointdError that the daemon's handler raised, or DaemonError if the daemon does not answer.
     """
     who = f"the {entry.role} (pid {entry.pid})"
-    if entry.orders is None:
-        raise DaemonError(
-            f"{who} is of an older version of checkpointd and takes no orders: restart it to use the one installed"
-        )
     deadline = time.monotonic() + ANSWER_TIME
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
             connection.settimeout(ANSWER_TIME)
-            with near(Path(entry.orders)) as short:
+            with near(Path(entry.control_socket)) as short:
                 connection.connect(short)
             connection.sendall(json.dumps({"order": order, "arguments": arguments}).encode())
             connection.shutdown(socket.SHUT_WR)
@@ -177,7 +173,7 @@ def ask(entry: Entry, order: str, /, **arguments: Any) -> Any:
     except PermissionError:
         raise DaemonError(f"{who} is another user's: ask it as that user, or as root") from None
     except OSError as error:
-        raise DaemonError(f"{who} does not answer at {entry.orders}: {error.strerror or error}") from error
+        raise DaemonError(f"{who} does not answer at {entry.control_socket}: {error.strerror or error}") from error
     except ValueError:
         raise DaemonError(f"{who} closed the connection without an answer; its log may say why") from None
     if "error" in answer:

@@ -24,7 +24,7 @@ EVENTS_KEPT = 200
 EVENT_LIMIT = 400  # characters of an event or an instruction in the report
 
 
-class Trail:
+class EventTrace:
     """Keeps the last events of a state machine, each with the instructions that followed. Events that change nothing
     are left out.
     """
@@ -33,7 +33,7 @@ class Trail:
         self._kept: deque[tuple[float, object, tuple[object, ...], str]] = deque(maxlen=EVENTS_KEPT)
         self._state = ""
 
-    def note(self, event: object, instructions: Sequence[object], state: str) -> None:
+    def record(self, event: object, instructions: Sequence[object], state: str) -> None:
         if instructions or state != self._state:
             self._kept.append((time.time(), event, tuple(instructions), state))
             self._state = state
@@ -47,7 +47,7 @@ class Trail:
         ]
 
 
-class Report:
+class CrashReport:
     """A context manager that writes a failure report if its block ends by an unexpected error. A CheckpointdError is
     expected: its message says enough.
 
@@ -55,7 +55,7 @@ class Report:
     """
 
     def __init__(
-        self, path: Path, status: Callable[[], Mapping[str, Any]], trails: Callable[[], Mapping[str, Trail]]
+        self, path: Path, status: Callable[[], Mapping[str, Any]], trails: Callable[[], Mapping[str, EventTrace]]
     ) -> None:
         self._path, self._status, self._trails = path, status, trails
 

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import logs, registry, signals, systemd
-from checkpointd.daemon.control import ask
+from checkpointd.daemon.control import send_command
 from checkpointd.daemon.http import HealthServer
 from checkpointd.daemon.metrics import ExporterMetrics
 from checkpointd.util.errors import CheckpointdError
@@ -29,17 +29,17 @@ log = logging.getLogger(__name__)
 ASKED_AT_ONCE = 8  # daemons; an answer takes milliseconds, and a daemon that hangs must not hide the others
 
 
-def run(options: ExporterOptions, left_shut: Callable[[], list[dict[str, str]]]) -> int:
-    """Serve until SIGTERM or SIGINT, and return the exit code. `left_shut` names the guests whose engine has ended and
-    left their output shut.
+def run(options: ExporterOptions, blocked_guests: Callable[[], list[dict[str, str]]]) -> int:
+    """Serve until SIGTERM or SIGINT, and return the exit code. `blocked_guests` names the guests whose engine has ended
+    and left their output shut.
     """
     ended = threading.Event()
     with ExitStack() as stack:
-        writer = stack.enter_context(logs.started(options.log_level, options.log_format, warnings=options.warnings))
+        writer = stack.enter_context(logs.started(options.log_level, options.log_format))
         own = ExporterMetrics()
-        own.left_shut = left_shut
+        own.blocked_guests = blocked_guests
         own.follow_logs(lambda: writer.lost)
-        stack.enter_context(signals.ending_a_daemon(ended.set, "the guests stay protected"))
+        stack.enter_context(signals.shutdown_on_signal(ended.set, "the guests stay protected"))
         server = HealthServer(
             options.metrics.host,
             options.metrics.port or 0,
@@ -63,9 +63,9 @@ def metrics_of_host(run_dir: Path, own: ExporterMetrics) -> str:
     return joined([own.text(), *(text for text in texts if text is not None)])
 
 
-def _metrics_of(entry: registry.Entry) -> str | None:
+def _metrics_of(entry: registry.DaemonEntry) -> str | None:
     try:
-        return str(ask(entry, "metrics"))
+        return str(send_command(entry, "metrics"))
     except CheckpointdError as error:
         log.warning("%s", error)
         return None

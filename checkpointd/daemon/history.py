@@ -35,7 +35,7 @@ CLOSE_TIMEOUT = 2.0  # s; how long a disk that hangs may delay the end of a daem
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class StateChange:
     """An event of the history: one side of a guest's protection has gone from the state `before` to `state`."""
 
     role: str  # "primary" or "secondary"
@@ -56,16 +56,16 @@ def utc(seconds: float) -> str:
 _TEXTS = ("role", "guest", "uuid", "before", "state", "reason")
 
 
-class History(Closing):
+class HistoryWriter(Closing):
     """Writes the changes that one daemon reports to the history file, on a thread of its own, until close()."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = _current(state_dir)
-        self._queue: queue.Queue[Change | None] = queue.Queue(QUEUE_LIMIT)
+        self._queue: queue.Queue[StateChange | None] = queue.Queue(QUEUE_LIMIT)
         self._thread = threading.Thread(target=self._write_all, name="history", daemon=True)
         self._thread.start()
 
-    def add(self, change: Change) -> None:
+    def add(self, change: StateChange) -> None:
         """Record a change, if it is news. Any thread may call this; it never waits."""
         if change.news:
             with suppress(queue.Full):
@@ -91,16 +91,16 @@ class History(Closing):
                 failing = True
 
 
-def read(state_dir: Path) -> list[Change]:
+def read(state_dir: Path) -> list[StateChange]:
     """Return the last events of all daemons, the oldest first. Raises OSError if a file cannot be read."""
-    found: list[Change] = []
+    found: list[StateChange] = []
     for path in (_old(state_dir), _current(state_dir)):
         with suppress(FileNotFoundError), path.open("rb") as file:
             found += filter(None, map(_parse, file.read(2 * FILE_LIMIT).splitlines()))
     return sorted(found, key=lambda change: change.time)[-KEPT:]
 
 
-def last_of(role: str, state_dir: Path) -> dict[str, Change]:
+def last_of(role: str, state_dir: Path) -> dict[str, StateChange]:
     """Return the last event of each guest, by UUID, from daemons of this role; nothing if a file cannot be read."""
     try:
         return {change.uuid: change for change in read(state_dir) if change.role == role}
@@ -117,7 +117,7 @@ def _old(state_dir: Path) -> Path:
     return state_dir / "history.old.jsonl"
 
 
-def _append(path: Path, change: Change) -> None:
+def _append(path: Path, change: StateChange) -> None:
     """Append one event as a line, and begin a new file if this one is full. The line is written in one call, so that
     the lines of other daemons stay whole. It begins with a line end, too, so that a line that a full disk has cut off
     before spoils only itself. Raises OSError.
@@ -137,10 +137,10 @@ def _append(path: Path, change: Change) -> None:
         os.close(file)
 
 
-def _parse(line: bytes) -> Change | None:
+def _parse(line: bytes) -> StateChange | None:
     with suppress(ValueError, TypeError, KeyError, RecursionError):
         event = json.loads(line)
         texts, at = {name: event[name] for name in _TEXTS}, event["time"]
         if isinstance(at, int | float) and all(isinstance(text, str) for text in texts.values()):
-            return Change(**texts, time=at)
+            return StateChange(**texts, time=at)
     return None

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import signals
-from checkpointd.daemon.control import OrderServer
+from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.http import HealthServer, ListenError
 from checkpointd.daemon.registry import Registration
 
@@ -23,17 +23,17 @@ class StopRequest:
     """The operator's wish that this process ends. It stops the engine that runs now, and any that begins after it."""
 
     def __init__(self) -> None:
-        self.told = False  # set once the operator has asked for the end
+        self.requested = False  # set once the operator has asked for the end
         self._serving: Callable[[], None] | None = None  # stop() of the engine that runs now
 
-    def tell(self) -> None:
-        self.told = True
+    def request(self) -> None:
+        self.requested = True
         if self._serving is not None:
             self._serving()
 
     def serving(self, stop: Callable[[], None]) -> None:
         self._serving = stop
-        if self.told:
+        if self.requested:
             stop()
 
 
@@ -43,7 +43,7 @@ def stop_on_signal(consequence: str) -> Iterator[StopRequest]:
     follows: `consequence`.
     """
     wish = StopRequest()
-    with signals.ending_a_daemon(wish.tell, consequence):
+    with signals.shutdown_on_signal(wish.request, consequence):
         yield wish
 
 
@@ -57,7 +57,7 @@ def serve(
     domid: int | None,
     metrics: Callable[[], str],
     ready: Callable[[], list[str]],
-    orders: dict[str, Callable[..., Any]],
+    commands: dict[str, Callable[..., Any]],
 ) -> None:
     """Accept commands, serve HTTP, and list this daemon in the run directory, until `stack` ends.
 
@@ -74,6 +74,6 @@ def serve(
         url = stack.enter_context(server).url
         log.info("metrics at %s", url)
         break
-    orders = {**orders, "metrics": metrics}
-    socket = stack.enter_context(OrderServer(options.run_dir, f"{role}-{ident}", orders)).path
-    stack.enter_context(Registration(options.run_dir, role, ident, domid=domid, http=url, orders=str(socket)))
+    commands = {**commands, "metrics": metrics}
+    socket = stack.enter_context(ControlServer(options.run_dir, f"{role}-{ident}", commands)).path
+    stack.enter_context(Registration(options.run_dir, role, ident, domid=domid, http=url, control_socket=str(socket)))

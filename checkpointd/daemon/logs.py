@@ -18,7 +18,7 @@ from logging.handlers import QueueHandler
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterator
 
 QUEUE_LIMIT = 10_000  # records; at 200 bytes a record some 2 MB, minutes of a busy daemon's log
 CLOSE_TIMEOUT = 2.0  # s; how long a stderr that nobody reads may delay an exit
@@ -63,7 +63,7 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(fields)
 
 
-class Writer(QueueHandler):
+class LogWriter(QueueHandler):
     """Queues log records, and writes them to `descriptor` from a thread of its own.
 
     The thread uses os.write, which holds none of Python's locks: a process can exit while a write is stuck.
@@ -120,18 +120,14 @@ class Writer(QueueHandler):
 
 
 @contextmanager
-def started(level: str, style: str, descriptor: int = 2, warnings: Iterable[str] = ()) -> Iterator[Writer]:
-    """Write all logs of checkpointd to `descriptor` until the context ends. `level` and `style` are values of
-    --log-level and --log-format. `warnings`: texts from before there was a log, which are logged first.
-    """
-    writer = Writer(JsonFormatter() if style == "json" else TextFormatter(), descriptor)
+def started(level: str, style: str, descriptor: int = 2) -> Iterator[LogWriter]:
+    """Write all logs to `descriptor` for the duration of the context. `level`, `style`: --log-level, --log-format."""
+    writer = LogWriter(JsonFormatter() if style == "json" else TextFormatter(), descriptor)
     logger = logging.getLogger("checkpointd")
     before = logger.level, logger.propagate
     logger.addHandler(writer)
     logger.setLevel(level.upper())
     logger.propagate = False
-    for text in warnings:
-        logger.warning("%s", text)
     try:
         yield writer
     finally:

@@ -20,7 +20,7 @@ HEAPS: Final = 2  # for all threads; by default each thread has one, and each wo
 MAPPED: Final = 4 << 20  # bytes; a larger block has a mapping of its own, which free() gives back
 
 
-def keep() -> bool:
+def retain_freed_memory() -> bool:
     """Make the C library keep freed memory for later use, in the whole process. Return False where it cannot."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     return mallopt is not None and all(

@@ -8,13 +8,24 @@ every 15 s a gauge shows one epoch of 150; counters and histograms miss none.
 
 from __future__ import annotations
 
+import math
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from prometheus_client import Histogram, Summary
+from prometheus_client import (
+    CollectorRegistry,
+    Counter,
+    Enum,
+    Gauge,
+    Histogram,
+    Info,
+    ProcessCollector,
+    Summary,
+    generate_latest,
+)
 from prometheus_client.core import GaugeMetricFamily
 
-from checkpointd.daemon.collector import NS, SECONDS, Follow, GuestMetrics, Metrics, each
+from checkpointd import __version__
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,16 +35,192 @@ if TYPE_CHECKING:
     from checkpointd.native import CaptureResult, MappingStats
     from checkpointd.net.base import OutputStats
 
+
+# -------------------------------------------------------------------- collector
+# What the metrics of all daemons are built from: a registry that labels each sample, and series that daemons share.
+
+
+# Buckets in seconds. The parts of a pause take tens of microseconds, a whole pause 0.5 ms to 1 s. Steps of 2 to 2.5
+# keep the error of a quantile below that factor. (The buckets of prometheus_client begin at 5 ms.)
+SECONDS = (
+    *(1e-5, 2.5e-5, 5e-5, 1e-4, 2.5e-4),
+    *(5e-4, 1e-3, 2.5e-3, 5e-3, 1e-2, 2.5e-2, 5e-2, 0.1, 0.25, 0.5, 1.0, 2.5),
+)
+
+# States of an engine or a standby. In those of PROTECTED the guest is protected. In those of NOT_EXPECTED nobody means
+# to protect it. In every other state it ought to be protected and is not.
+PROTECTED = frozenset({"protected", "standby"})
+NOT_EXPECTED = frozenset({"retiring", "over", "waiting", "ended", "invalidated"})
+
+NS = 1e9  # nanoseconds in a second
+NEVER = math.nan  # the value of a gauge for a moment that has not come: a scrape leaves such a gauge out
+
+MetricT = TypeVar("MetricT", Counter, Gauge, Histogram, Summary)
+
+
+class LabelledRegistry(CollectorRegistry):
+    """Adds to every sample the labels that `labelled` returns.
+
+    Gauges of moments that have not come (NEVER) are left out, because 0 would read as 1970. So are the `_created`
+    samples of counters, which Prometheus does not use.
+    """
+
+    def __init__(self, labelled: Callable[[Mapping[str, str]], dict[str, str]]) -> None:
+        super().__init__()
+        self._labelled = labelled
+
+    def collect(self) -> Iterator[Metric]:
+        for family in super().collect():
+            family.samples = [
+                sample._replace(labels=self._labelled(sample.labels))
+                for sample in family.samples
+                if not math.isnan(sample.value) and not sample.name.endswith("_created")
+            ]
+            yield family
+
+
+class CounterMirror:
+    """Makes a counter follow a total that is kept elsewhere. If the total has fallen, it was counted anew from 0."""
+
+    def __init__(self, counter: Counter) -> None:
+        self._counter = counter
+        self._seen = 0
+
+    def set(self, total: int) -> None:
+        self._counter.inc(total - self._seen if total >= self._seen else total)
+        self._seen = total
+
+
+class StateTimestamps:
+    """Sets two gauges: since when a guest is protected, and since when it is not although it ought to be. At most one
+    of them has a value at a time.
+    """
+
+    def __init__(self, protected: Gauge, unprotected: Gauge, clock: Callable[[], float]) -> None:
+        self._protected, self._unprotected, self._clock = protected, unprotected, clock
+        self._told: Gauge | None = None
+        for gauge in (protected, unprotected):
+            gauge.set(NEVER)
+
+    def state(self, state: str) -> None:
+        tells: Gauge | None = self._unprotected
+        if state in PROTECTED:
+            tells = self._protected
+        elif state in NOT_EXPECTED:
+            tells = None
+        if tells is self._told:
+            return
+        for gauge in (self._protected, self._unprotected):
+            gauge.set(self._clock() if gauge is tells else NEVER)
+        self._told = tells
+
+
+class Metrics:
+    """The base class of all metrics: has a registry, and makes series in it. A subclass adds in labelled() the labels
+    that say whose they are.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.time) -> None:
+        self._clock = clock
+        self.registry = LabelledRegistry(self.labelled)
+
+    def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
+        """Return all labels that a sample is shown with. `labels`: those that its series has."""
+        return dict(labels)
+
+    def describe_process(self) -> None:
+        """Add the metrics that every daemon has about its own process: memory, CPU, version, log records lost."""
+        ProcessCollector(registry=self.registry)  # memory, descriptors, CPU
+        info = Info("checkpointd_build", "Version of this daemon.", registry=self.registry)
+        info.info({"version": __version__})
+        self._logs_lost = self._gauge(
+            "log_records_lost", "Log records lost since the start because stderr was blocked."
+        )
+
+    def follow_logs(self, lost: Callable[[], int]) -> None:
+        """Have each scrape call `lost` to show how many log records were lost so far."""
+        self._logs_lost.set_function(lost)
+
+    def text(self) -> str:
+        """Return all metrics in the text format of Prometheus."""
+        return generate_latest(self.registry).decode()
+
+    def _seconds(self, name: str, text: str, buckets: Sequence[float] = SECONDS) -> Histogram:
+        return Histogram(f"checkpointd_{name}_seconds", text, buckets=buckets, registry=self.registry)
+
+    def _counter(self, name: str, text: str, *labels: str) -> Counter:
+        return Counter(f"checkpointd_{name}_total", text, labels, registry=self.registry)
+
+    def _gauge(self, name: str, text: str) -> Gauge:
+        return Gauge(f"checkpointd_{name}", text, registry=self.registry)
+
+
+class GuestMetrics(Metrics):
+    """The metrics about one guest's protection that its engine and its standby both have."""
+
+    def __init__(self, states: Sequence[str], clock: Callable[[], float] = time.time) -> None:
+        super().__init__(clock)
+        self._commit = self._seconds("epoch_commit", "Committing an epoch to the replica.")
+        self._committed_at = self._gauge(
+            "last_committed_timestamp_seconds", "When the last epoch was committed; no sample before the first."
+        )
+        self._committed_at.set(NEVER)
+        self._lag = self._gauge("lag_epochs", "Epochs that are not in the replica yet.")
+        self._peer = self._gauge("peer_connected", "1: the other side is heard.")
+        self._alarms = self._counter("alarms", "Alarms raised; the log says which.")
+        self._storage_stalled = self._gauge(
+            "storage_stalled_seconds", "How long I/O to a volume of the guest on this host has hung; 0: it does not."
+        )
+        self._states = Enum(
+            "checkpointd_state", "State of the domain's protection.", states=list(states), registry=self.registry
+        )
+        self._since = StateTimestamps(
+            self._gauge("protected_timestamp_seconds", "Since when the guest is protected; no sample while it is not."),
+            self._gauge(
+                "unprotected_timestamp_seconds",
+                "Since when the guest is not protected and ought to be; no sample otherwise.",
+            ),
+            clock,
+        )
+
+    def committed(self, nanoseconds: int) -> None:
+        """Count an epoch that has become the replica. Its commit took `nanoseconds`."""
+        self._commit.observe(nanoseconds / NS)
+        self._committed_at.set(self._clock())
+
+    def lag(self, epochs: int) -> None:
+        self._lag.set(epochs)
+
+    def peer_connected(self, connected: bool) -> None:
+        self._peer.set(connected)
+
+    def storage_stalled(self, seconds: float) -> None:
+        """Set for how long I/O to this host's storage of the guest has hung; 0: it does not."""
+        self._storage_stalled.set(seconds)
+
+    def alarm(self) -> None:
+        self._alarms.inc()
+
+    def state(self, state: str) -> None:
+        self._states.state(state)
+        self._since.state(state)
+
+
+def each(metric: MetricT, values: Sequence[str]) -> dict[str, MetricT]:
+    """Make a child of `metric` for every value of its label at once, so that none is missing in a scrape."""
+    return {value: metric.labels(value) for value in values}
+
+
 # Buckets in seconds for how long output is held: a fraction of the interval, or much longer once the standby is lost.
 HELD = (*SECONDS[6:], 5.0, 10.0, 30.0, 60.0, 300.0)
 PAGES = tuple(4.0**power for power in range(11))  # buckets in pages: from a single one to those of 4 GiB
 
 PHASES = ("suspend", "harvest", "stage", "context", "audit", "devices", "output", "resume")
 EPOCH_RESULTS = ("acked", "failed", "too-large", "abandoned")
-FAILOVER_REASONS = ("silence", "engine-lost")
+FAILOVER_REASONS = ("peer-timeout", "engine-lost")
 FENCE_RESULTS = ("fenced", "failed")
 MAPPING_EVENTS = ("hits", "misses", "evicted", "invalidated")
-PAGE_KINDS = ("data", "zero", "gone", "known")
+PAGE_KINDS = ("data", "zero", "unpopulated", "unchanged")
 
 
 class ExporterMetrics(Metrics):
@@ -45,7 +232,9 @@ class ExporterMetrics(Metrics):
         super().__init__()
         self.describe_process()
         self._answers: dict[tuple[str, str], bool] = {}
-        self.left_shut: Callable[[], list[dict[str, str]]] = list  # names and UUIDs of guests, asked at each scrape
+        self.blocked_guests: Callable[[], list[dict[str, str]]] = (
+            list  # names and UUIDs of guests, asked at each scrape
+        )
         self.registry.register(self)
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
@@ -57,7 +246,7 @@ class ExporterMetrics(Metrics):
 
     def collect(self) -> Iterator[Metric]:
         family = GaugeMetricFamily(
-            "checkpointd_daemon_answers",
+            "checkpointd_daemon_up",
             "1: this daemon of the host told its metrics. 0: it runs and did not answer.",
             labels=["role", "id"],
         )
@@ -65,11 +254,11 @@ class ExporterMetrics(Metrics):
             family.add_metric(daemon, answers)
         yield family
         family = GaugeMetricFamily(
-            "checkpointd_output_left_shut",
+            "checkpointd_output_blocked",
             "1: the guest's engine has ended and left its output shut: its users get no answers.",
             labels=["domain", "uuid"],
         )
-        for guest in self.left_shut():
+        for guest in self.blocked_guests():
             family.add_metric((guest["domain"], guest["uuid"]), 1)
         yield family
 
@@ -85,7 +274,7 @@ class PrimaryMetrics(GuestMetrics):
             Summary("checkpointd_epoch_phase_seconds", "Parts of a pause.", ["phase"], registry=self.registry), PHASES
         )
         self._pause = self._seconds("epoch_pause", "From the guest stopped to the guest running.")
-        self._ship = self._seconds("epoch_ship", "Sending an epoch's frames.")
+        self._ship = self._seconds("epoch_send", "Sending an epoch's frames.")
         self._ack = self._seconds("epoch_ack", "From an epoch staged to its ack.")
         self._heartbeat_rtt = self._seconds("heartbeat_rtt", "Round trip of a heartbeat.")
         self._interval = self._gauge("interval_seconds", "From one pause to the next, as wanted.")
@@ -103,39 +292,41 @@ class PrimaryMetrics(GuestMetrics):
             PAGE_KINDS,
         )
         self._sent = self._counter("sent_bytes", "Bytes of epochs sent.")
-        self._unreduced = self._counter("unreduced_bytes", "Bytes that those sent stand for: before they were reduced.")
-        self._rounds = self._counter("live_rounds", "Copies with the guest running.")
+        self._unreduced = self._counter(
+            "uncompressed_bytes", "Bytes that those sent stand for: before they were reduced."
+        )
+        self._rounds = self._counter("precopy_iterations", "Copies with the guest running.")
         self._epochs = each(self._counter("epochs", "Epochs, by how they ended.", "result"), EPOCH_RESULTS)
         self._mappings = {
-            event: Follow(counter)
+            event: CounterMirror(counter)
             for event, counter in each(
                 self._counter("mappings", "Uses of the mapping cache.", "event"), MAPPING_EVENTS
             ).items()
         }
         self._mapped = self._gauge("mapped_bytes", "Guest memory kept mapped.")
-        self._to_copy = self._gauge("disk_to_copy_bytes", "Bytes of the guest's disks that are still to be copied.")
-        self._differences = Follow(
-            self._counter("disk_differences", "MiB of the standby's disks that differed, and were sent again.")
+        self._to_copy = self._gauge("disk_out_of_sync_bytes", "Bytes of the guest's disks that are still to be copied.")
+        self._differences = CounterMirror(
+            self._counter("disk_scrub_mismatches", "MiB of the standby's disks that differed, and were sent again.")
         )
         self._damaged = self._gauge(
             "disk_damaged_regions", "MiB of the disks that differed once more after that, or that a host cannot read."
         )
-        self._hold = self._seconds("output_hold", "From the close of an epoch's output to its release.", buckets=HELD)
+        self._hold = self._seconds("output_delay", "From the close of an epoch's output to its release.", buckets=HELD)
         self._waiting = self._gauge(
             "output_waiting_seconds", "How long the oldest packet that is held may have waited."
         )
         self._hold_limit = self._gauge(
-            "output_hold_limit_seconds", "How long output may wait for its epoch if the standby is heard; 0: for ever."
+            "output_max_delay_seconds", "How long output may wait for its epoch if the standby is heard; 0: for ever."
         )
-        self._held_packets = self._gauge("output_held_packets", "Packets held until their epoch is acked.")
-        self._held_bytes = self._gauge("output_held_bytes", "Bytes of the packets held.")
+        self._held_packets = self._gauge("output_buffered_packets", "Packets held until their epoch is acked.")
+        self._held_bytes = self._gauge("output_buffered_bytes", "Bytes of the packets held.")
         self._held_limit = self._gauge("output_limit_bytes", "Bytes that may be held; what comes beyond is dropped.")
-        self._shut = self._gauge("output_shut", "1: output is held until acked.")
+        self._shut = self._gauge("output_buffering", "1: output is held until acked.")
         self._dropped = self._counter(
             "output_dropped_packets", "Packets that were dropped because the output buffer was full.", "interface"
         )
-        self._dropped_of: dict[str, Follow] = {}  # by the guest's interface; made once an interface is known
-        self._released = Follow(self._counter("output_released_packets", "Packets let out."))
+        self._dropped_of: dict[str, CounterMirror] = {}  # by the guest's interface; made once an interface is known
+        self._released = CounterMirror(self._counter("output_released_packets", "Packets let out."))
         self.state(states[0])
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
@@ -154,7 +345,7 @@ class PrimaryMetrics(GuestMetrics):
             self._epochs["too-large"].inc()
         self._staged(outcome)
 
-    def live_round(self, outcome: CaptureResult) -> None:
+    def precopy_iteration(self, outcome: CaptureResult) -> None:
         self._rounds.inc()
         self._staged(outcome)
 
@@ -162,8 +353,8 @@ class PrimaryMetrics(GuestMetrics):
         self._dirty_total.inc(outcome.dirty)
         self._pages["data"].inc(outcome.pages)
         self._pages["zero"].inc(outcome.zeros)
-        self._pages["gone"].inc(outcome.gone)
-        self._pages["known"].inc(outcome.known)
+        self._pages["unpopulated"].inc(outcome.gone)
+        self._pages["unchanged"].inc(outcome.known)
 
     def failed(self) -> None:
         """Count a pause or live round that failed. Its pages stay dirty."""
@@ -178,10 +369,10 @@ class PrimaryMetrics(GuestMetrics):
         self._unreduced.inc(staged)
         self._sent.inc(sent)
 
-    def shipped(self, nanoseconds: int) -> None:
+    def sent(self, nanoseconds: int) -> None:
         self._ship.observe(nanoseconds / NS)
 
-    def disks_to_copy(self, nbytes: int) -> None:
+    def disks_out_of_sync(self, nbytes: int) -> None:
         self._to_copy.set(nbytes)
 
     def scrubbed(self, found: Mapping[str, int]) -> None:
@@ -213,8 +404,8 @@ class PrimaryMetrics(GuestMetrics):
         """Have each scrape call `nanoseconds` to show for how long output has waited."""
         self._waiting.set_function(lambda: nanoseconds() / NS)
 
-    def hold_limit(self, nanoseconds: int) -> None:
-        """Note the user's --hold-limit."""
+    def max_output_delay(self, nanoseconds: int) -> None:
+        """Note the user's --max-output-delay."""
         self._hold_limit.set(nanoseconds / NS)
 
     def output(self, stats: OutputStats, dropped: Mapping[str, int]) -> None:
@@ -225,7 +416,7 @@ class PrimaryMetrics(GuestMetrics):
         self._shut.set(stats.shut)
         for interface, packets in dropped.items():
             if interface not in self._dropped_of:
-                self._dropped_of[interface] = Follow(self._dropped.labels(interface))
+                self._dropped_of[interface] = CounterMirror(self._dropped.labels(interface))
             self._dropped_of[interface].set(packets)
         self._released.set(stats.released_packets)
 
@@ -237,13 +428,13 @@ class SecondaryMetrics(Metrics):
         super().__init__(clock)
         self.describe_process()
         self._names: dict[str, str] = {}  # of the guests, by UUID
-        self._standbys: dict[str, StandbyMetrics] = {}  # by UUID
+        self._standbys: dict[str, ReplicaMetrics] = {}  # by UUID
         self._states = states
-        self._strangers = Follow(
-            self._counter("strangers_denied", "Connections refused: no key we trust, or no open session.")
+        self._strangers = CounterMirror(
+            self._counter("auth_failures", "Connections refused: no key we trust, or no open session.")
         )
         self._bad_frames = self._counter("bad_frames", "Frames that broke the protocol.")
-        self._epoch_memory = self._gauge("epoch_memory_bytes", "Bytes of epochs arriving.")
+        self._epoch_memory = self._gauge("receive_buffer_bytes", "Bytes of epochs arriving.")
         self.registry.register(self)
 
     def collect(self) -> Iterator[Metric]:
@@ -261,27 +452,27 @@ class SecondaryMetrics(Metrics):
             labels = {"domain": self._names.get(labels["uuid"], labels["uuid"]), **labels}
         return {"role": "secondary", **labels}
 
-    def strangers_denied(self, total: int) -> None:
+    def auth_failures(self, total: int) -> None:
         """Note how many connections were refused since the start, at both ports."""
         self._strangers.set(total)
 
     def bad_frame(self) -> None:
         self._bad_frames.inc()
 
-    def epoch_memory(self, size: int) -> None:
+    def receive_buffer(self, size: int) -> None:
         self._epoch_memory.set(size)
 
     def name(self, uuid: str, name: str) -> None:
         """Note the guest's name, once it is known or has changed."""
         self._names[uuid] = name
 
-    def domain(self, uuid: str) -> StandbyMetrics:
+    def domain(self, uuid: str) -> ReplicaMetrics:
         """Make and return the metrics of one guest. From now on each scrape has them all."""
-        self._standbys[uuid] = StandbyMetrics(uuid, self._states, self._clock)
+        self._standbys[uuid] = ReplicaMetrics(uuid, self._states, self._clock)
         return self._standbys[uuid]
 
 
-class StandbyMetrics(GuestMetrics):
+class ReplicaMetrics(GuestMetrics):
     """Counts what a standby does for one guest."""
 
     def __init__(self, uuid: str, states: Sequence[str], clock: Callable[[], float]) -> None:
@@ -299,10 +490,10 @@ class StandbyMetrics(GuestMetrics):
         self._failovers = each(self._counter("failovers", "Guests activated.", "reason"), FAILOVER_REASONS)
         self._fences = each(self._counter("fence_attempts", "Attempts to fence.", "result"), FENCE_RESULTS)
         self._not_held = self._counter(
-            "reduced_parts_refused", "Parts whose changes did not fit what is held, and were asked for as they are."
+            "delta_parts_rejected", "Parts whose changes did not fit what is held, and were asked for as they are."
         )
         self._disks_synced = self._gauge("disks_synced_epoch", "The last epoch that is on the volumes of its disks.")
-        self._disks_copied = self._gauge("disks_copied_bytes", "Bytes that a copy of its disks has brought here.")
+        self._disks_copied = self._gauge("disks_resynced_bytes", "Bytes that a copy of its disks has brought here.")
         self._disks_journal = self._gauge("disks_journal_ratio", "How full the journal of its disks is.")
         self._undo_bytes = self._gauge("disks_undo_log_bytes", "Size of the undo log of a resync of its disks.")
         self._undo_overflowed = self._gauge(
@@ -323,7 +514,7 @@ class StandbyMetrics(GuestMetrics):
         """Count an epoch that was dropped before all of it had arrived."""
         self._epochs["discarded"].inc()
 
-    def not_held(self) -> None:
+    def delta_rejected(self) -> None:
         """Count a part that was refused, because its changes do not fit the pages held here."""
         self._not_held.inc()
 

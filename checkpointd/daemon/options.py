@@ -1,8 +1,8 @@
 """Reads options from the command line, the environment, a TOML file and their defaults.
 
 A role's options are a frozen dataclass whose fields setting() makes (checkpointd.daemon.config). That one table gives
-the flags (``--give-up-after``), the keys of the file (``give-up-after`` in the role's table), the environment
-(``CHECKPOINTD_GIVE_UP_AFTER``), the help and the checks. A flag wins over the environment, and the environment over the
+the flags (``--stall-timeout``), the keys of the file (``stall-timeout`` in the role's table), the environment
+(``CHECKPOINTD_STALL_TIMEOUT``), the help and the checks. A flag wins over the environment, and the environment over the
 file. Values that do not win are checked, too.
 """
 
@@ -43,7 +43,7 @@ Times need a unit (500us, 100ms, 1m30s), and so do sizes (64KiB, 256MiB)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class ValueType:
     """A kind of option value, such as a duration or a port, and how its text is read."""
 
     metavar: str  # stands for the value in --help
@@ -56,39 +56,14 @@ class Kind:
 class Setting:
     """Describes one option: a row of its role's table. setting() keeps it in the metadata of the dataclass field."""
 
-    kind: Kind
+    kind: ValueType
     help: str
     default: str  # as a person writes it; empty: there is none
-    file_only: str  # the release since which the option is no flag any more; empty: it is one
-
-    def as_flag(self, name: str, text: str) -> str:
-        """Return a warning for somebody who has given a file_only option as a flag. It says where the option belongs
-        now.
-        """
-        value = f'"{text}"' if self.kind.toml is str else text
-        return (
-            f"is no flag any more since {self.file_only}. It counts this time, and the next release refuses it: write "
-            f"`{name_of(name)} = {value}` into the file of --config, or set {ENVIRONMENT_PREFIX}{name.upper()}"
-        )
+    advanced: bool  # listed in the reference, but not in --help
 
 
 @dataclass(frozen=True, slots=True)
-class Removed:
-    """An option that the previous release had. This release accepts it with a warning, and ignores it."""
-
-    since: str  # the first release without it
-    today: str  # what the daemon always does now
-    instead: str = ""  # what somebody can do who had chosen otherwise
-    same: tuple[str, ...] = ()  # values that had asked for what the daemon does now
-
-    def ignored(self, text: str) -> str:
-        """Return a warning for somebody who has given this option with the value `text`."""
-        advice = f" {self.instead}." if self.instead and text.lower() not in self.same else ""
-        return f"has no effect since {self.since}: {self.today}.{advice} Remove it: the next release refuses it"
-
-
-@dataclass(frozen=True, slots=True)
-class Endpoint:
+class SecondaryAddress:
     """A secondary's address: HOST[:CONTROLPORT:BULKPORT]."""
 
     host: str
@@ -100,7 +75,7 @@ class Endpoint:
 
 
 @dataclass(frozen=True, slots=True)
-class Listen:
+class ListenAddress:
     """An address to listen on: HOST:PORT or HOST:auto."""
 
     host: str
@@ -115,12 +90,11 @@ def _bracketed(host: str) -> str:
 
 
 class Options(Protocol):
-    """What add_arguments() and load() need of a role's dataclass of options, which also has a field `warnings`."""
+    """The interface of a role's dataclass of options, as add_arguments() and load() use it."""
 
     __dataclass_fields__: ClassVar[dict[str, Any]]
     role: ClassVar[str]  # name of its table in the file
     first: ClassVar[tuple[str, ...]]  # the options that --help shows first, in this order
-    removed: ClassVar[dict[str, Removed]]  # by the name that the field had
 
     @classmethod
     def names_of_all_roles(cls) -> set[str]:
@@ -136,16 +110,15 @@ OptionsT = TypeVar("OptionsT", bound=Options)
 Number = TypeVar("Number", int, float)
 
 
-def setting(kind: Kind, default: str | Callable[[], Any], text: str, *, file_only: str = "") -> Any:
-    """Make the dataclass field of an option. `default`: as a person writes it (empty: None), or a function that returns
-    the value. `file_only`: for an option that few people need, the release since which only the configuration file and
-    the environment have it.
+def setting(kind: ValueType, default: str | Callable[[], Any], text: str, *, advanced: bool = False) -> Any:
+    """Return the dataclass field of an option. `default`: as an operator would type it (empty: None), or a function
+    that returns the value. `advanced`: omit the option from --help.
     """
     if callable(default):
-        row = Setting(kind, text, str(default()), file_only)
+        row = Setting(kind, text, str(default()), advanced)
         return dataclasses.field(default_factory=default, metadata={"setting": row})
     value = kind.parse(default) if default else None
-    return dataclasses.field(default=value, metadata={"setting": Setting(kind, text, default, file_only)})
+    return dataclasses.field(default=value, metadata={"setting": Setting(kind, text, default, advanced)})
 
 
 def _bounded(low: Number, high: Number, show: Callable[[Number], str], value: Number) -> Number:
@@ -154,21 +127,21 @@ def _bounded(low: Number, high: Number, show: Callable[[Number], str], value: Nu
     return value
 
 
-def duration(low: str, high: str) -> Kind:
+def duration(low: str, high: str) -> ValueType:
     """Return the Kind of a duration from `low` to `high`, such as 100ms. Its value is integer nanoseconds."""
     least, most = parse_duration(low), parse_duration(high)
-    return Kind(
+    return ValueType(
         "TIME", lambda text: _bounded(least, most, format_duration, parse_duration(text)), bounds=f"{low} to {high}"
     )
 
 
-def duration_or_auto(low: str, high: str) -> Kind:
+def duration_or_auto(low: str, high: str) -> ValueType:
     """Return the Kind of a duration, as duration() does, that may also be `auto`. Then its value is None."""
     kind = duration(low, high)
-    return Kind("TIME|auto", lambda text: None if text == "auto" else kind.parse(text), bounds=kind.bounds)
+    return ValueType("TIME|auto", lambda text: None if text == "auto" else kind.parse(text), bounds=kind.bounds)
 
 
-def percentage(low: float, high: float) -> Kind:
+def percentage(low: float, high: float) -> ValueType:
     """Return the Kind of a percentage from `low` to `high`, such as 5%. Its value is a share: 0.05."""
 
     def parse(text: str) -> float:
@@ -176,34 +149,36 @@ def percentage(low: float, high: float) -> Kind:
             raise BadValueError(f"{text!r} is not a percentage, such as 5% or 0.5%")
         return _bounded(low, high, "{:g}%".format, float(text[:-1])) / 100
 
-    return Kind("PERCENT", parse, bounds=f"{low:g}% to {high:g}%")
+    return ValueType("PERCENT", parse, bounds=f"{low:g}% to {high:g}%")
 
 
-def size(low: str, high: str) -> Kind:
+def size(low: str, high: str) -> ValueType:
     """Return the Kind of a size from `low` to `high`, such as 64KiB. Its value is integer bytes."""
     least, most = parse_size(low), parse_size(high)
-    return Kind("SIZE", lambda text: _bounded(least, most, format_size, parse_size(text)), bounds=f"{low} to {high}")
+    return ValueType(
+        "SIZE", lambda text: _bounded(least, most, format_size, parse_size(text)), bounds=f"{low} to {high}"
+    )
 
 
-def integer(low: int, high: int, metavar: str = "N") -> Kind:
+def integer(low: int, high: int, metavar: str = "N") -> ValueType:
     def parse(text: str) -> int:
         if not re.fullmatch(r"-?[0-9]{1,18}", text):
             raise BadValueError(f"{text!r} is not a whole number")
         return _bounded(low, high, str, int(text))
 
-    return Kind(metavar, parse, toml=int, bounds=f"{low} to {high}")
+    return ValueType(metavar, parse, toml=int, bounds=f"{low} to {high}")
 
 
-def choice(*names: str) -> Kind:
+def choice(*names: str) -> ValueType:
     def parse(text: str) -> str:
         if text not in names:
             raise BadValueError(f"{text!r} is not one of {', '.join(names)}")
         return text
 
-    return Kind("|".join(names), parse)
+    return ValueType("|".join(names), parse)
 
 
-def switch() -> Kind:
+def switch() -> ValueType:
     """Return the Kind of an option that is on or off: ``--option`` or ``--option=no``, in a file true or false."""
     words = {"yes": True, "true": True, "1": True, "no": False, "false": False, "0": False}
 
@@ -212,19 +187,19 @@ def switch() -> Kind:
             raise BadValueError(f"{text!r} is neither yes nor no")
         return words[text.lower()]
 
-    return Kind("yes|no", parse, toml=bool)
+    return ValueType("yes|no", parse, toml=bool)
 
 
-def text_value(metavar: str, pattern: str, meaning: str) -> Kind:
+def text_value(metavar: str, pattern: str, meaning: str) -> ValueType:
     def parse(text: str) -> str:
         if not re.fullmatch(pattern, text):
             raise BadValueError(f"{text!r} is not {meaning}")
         return text
 
-    return Kind(metavar, parse)
+    return ValueType(metavar, parse)
 
 
-def command() -> Kind:
+def command() -> ValueType:
     """Return the Kind of a command line. Its value is a tuple of words, split as a shell splits them. Variables
     and patterns are not expanded.
     """
@@ -238,10 +213,10 @@ def command() -> Kind:
             raise BadValueError(f"{text!r} is not a command line")
         return words
 
-    return Kind("COMMAND", parse)
+    return ValueType("COMMAND", parse)
 
 
-def uuid_value() -> Kind:
+def uuid_value() -> ValueType:
     pattern = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
     def parse(text: str) -> str:
@@ -249,22 +224,22 @@ def uuid_value() -> Kind:
             raise BadValueError(f"{text!r} is not a UUID (8-4-4-4-12 hexadecimal digits)")
         return text.lower()
 
-    return Kind("UUID", parse)
+    return ValueType("UUID", parse)
 
 
-def directory() -> Kind:
+def directory() -> ValueType:
     def parse(text: str) -> Path:
         if not text or "\0" in text:
             raise BadValueError("is not a path")
         return Path(text).absolute()
 
-    return Kind("PATH", parse)
+    return ValueType("PATH", parse)
 
 
 _IPV6 = r"[0-9A-Fa-f:.]+(?:%[\w.-]+)?"  # what may stand in brackets, with the interface of a link-local address
 
 
-def host() -> Kind:
+def host() -> ValueType:
     """Return the Kind of a host name or address without a port. An IPv6 address may be in brackets, which it needs
     before a port.
     """
@@ -274,7 +249,7 @@ def host() -> Kind:
             return match[1] or match[2]
         raise BadValueError(f"{text!r} is not a host name or address")
 
-    return Kind("HOST", parse)
+    return ValueType("HOST", parse)
 
 
 def _is_ipv6(text: str) -> bool:
@@ -304,32 +279,32 @@ def _port(text: str, low: int = 1) -> int:
     return int(text)
 
 
-def endpoint(control_port: int, bulk_port: int) -> Kind:
-    def parse(text: str) -> Endpoint:
+def endpoint(control_port: int, bulk_port: int) -> ValueType:
+    def parse(text: str) -> SecondaryAddress:
         host, ports = _split_address(text)
         if not ports:
-            return Endpoint(host, control_port, bulk_port)
+            return SecondaryAddress(host, control_port, bulk_port)
         if len(ports) != 2:
             raise BadValueError(f"{text!r} is neither HOST nor HOST:CONTROLPORT:BULKPORT")
-        return Endpoint(host, _port(ports[0]), _port(ports[1]))
+        return SecondaryAddress(host, _port(ports[0]), _port(ports[1]))
 
-    return Kind("HOST[:CONTROLPORT:BULKPORT]", parse)
+    return ValueType("HOST[:CONTROLPORT:BULKPORT]", parse)
 
 
-def address(*, auto: bool) -> Kind:
+def address(*, auto: bool) -> ValueType:
     """Return the Kind of an address to listen on, HOST:PORT. With port 0 the kernel chooses a free one. If `auto` is
     True, HOST:auto is allowed, too, and the daemon chooses the port.
     """
 
-    def parse(text: str) -> Listen:
+    def parse(text: str) -> ListenAddress:
         host, ports = _split_address(text)
         if len(ports) != 1:
             raise BadValueError(f"{text!r} is not HOST:PORT")
         if auto and ports[0] == "auto":
-            return Listen(host, None)
-        return Listen(host, _port(ports[0], low=0))
+            return ListenAddress(host, None)
+        return ListenAddress(host, _port(ports[0], low=0))
 
-    return Kind("HOST:PORT", parse)
+    return ValueType("HOST:PORT", parse)
 
 
 def name_of(field_name: str) -> str:
@@ -358,17 +333,15 @@ def add_arguments(parser: argparse.ArgumentParser, cls: type[Options]) -> None:
             "--" + name_of(name),
             dest=name,
             metavar=row.kind.metavar,
-            help=argparse.SUPPRESS if row.file_only else text,
+            help=argparse.SUPPRESS if row.advanced else text,
             **(alone if row.kind.toml is bool else {}),
         )
-    for name in cls.removed:
-        parser.add_argument("--" + name_of(name), dest=name, help=argparse.SUPPRESS, **alone)
     # main() then leaves unknown flags to load(), which names them beside all other faults.
     parser.set_defaults(reports_unknown=True)
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class OptionValue:
     """A value that somebody gave for an option: where it was given, for which field, and its text."""
 
     where: str
@@ -376,7 +349,7 @@ class Given:
     text: str
 
 
-class Faults:
+class OptionErrors:
     """Collects what is wrong with the given options, so that a person sees all of it at once."""
 
     def __init__(self) -> None:
@@ -396,16 +369,17 @@ def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, st
     """Read the options of a role from flags, environment, file and defaults. Raises one UsageError that lists all
     faults, each with its option or its file and line.
     """
-    table, faults = rows(cls), Faults()
+    table, faults = rows(cls), OptionErrors()
     for flag in getattr(args, "unknown", ()):
         faults.add(flag, "no such option" + _meant(flag, ("--" + name_of(name) for name in table)))
-    accepted = (*table, *cls.removed)
     flags = [
-        Given("--" + name_of(name), name, text) for name in accepted if (text := getattr(args, name, None)) is not None
+        OptionValue("--" + name_of(name), name, text)
+        for name in table
+        if (text := getattr(args, name, None)) is not None
     ]
     variables = [
-        Given(variable, name, text)
-        for name in accepted
+        OptionValue(variable, name, text)
+        for name in table
         if (text := environ.get(variable := ENVIRONMENT_PREFIX + name.upper()))  # empty is unset
     ]
     _find_strange_variables(environ, cls.names_of_all_roles(), faults)
@@ -413,27 +387,21 @@ def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, st
     in_file = _read_file(Path(file), cls, faults) if file else []
 
     values: dict[str, Any] = {}
-    warnings = []
     for given in [*in_file, *variables, *flags]:  # the later wins
-        if given.field in cls.removed:
-            warnings.append(f"{given.where} {cls.removed[given.field].ignored(given.text)}")
-            continue
         row = table[given.field]
-        if row.file_only and given in flags:
-            warnings.append(f"{given.where} {row.as_flag(given.field, given.text)}")
         try:
             values[given.field] = row.kind.parse(given.text)
         except BadValueError as error:
             faults.add(given.where, str(error), given.field)
-    options = cls(**values | {"warnings": tuple(warnings)})
+    options = cls(**values)
     for fields, why in options.contradictions():
         if not faults.fields.intersection(fields):
-            faults.add(" and ".join(("" if table[name].file_only else "--") + name_of(name) for name in fields), why)
+            faults.add(" and ".join("--" + name_of(name) for name in fields), why)
     faults.raise_if_any()
     return options
 
 
-def _find_strange_variables(environ: Mapping[str, str], options: set[str], faults: Faults) -> None:
+def _find_strange_variables(environ: Mapping[str, str], options: set[str], faults: OptionErrors) -> None:
     """Add each environment variable that has the prefix and is no option to `faults`. A mistyped one would leave its
     option at the default, such as a standby without its fence.
     """
@@ -450,7 +418,7 @@ def _meant(word: str, known: Iterable[str]) -> str:
     return f"; did you mean {close[0]}?" if close else ""
 
 
-def _read_file(path: Path, cls: type[Options], faults: Faults) -> list[Given]:
+def _read_file(path: Path, cls: type[Options], faults: OptionErrors) -> list[OptionValue]:
     """Return the values of a role's table in a TOML file, and the host's directories from any table. Add what is wrong
     with the file to `faults`.
     """
@@ -475,9 +443,6 @@ def _read_file(path: Path, cls: type[Options], faults: Faults) -> list[Given]:
     given = []
     for key, value in entries.items() if isinstance(entries, dict) else ():
         where, field = _place(path, text, cls.role, key), key.replace("-", "_")
-        if field in cls.removed:
-            given.append(Given(f"{where}: {key}", field, str(value)))
-            continue
         if field not in table or "_" in key or field == "config":
             faults.add(where, f"no such option: {key}" + _meant(key, map(name_of, table)))
             continue
@@ -485,12 +450,12 @@ def _read_file(path: Path, cls: type[Options], faults: Faults) -> list[Given]:
         if type(value) is not kind.toml:  # not isinstance: a bool is an int to Python
             faults.add(where, f"{key} must be {_TOML_NAMES[kind.toml]}, not {value!r}", field)
         else:
-            given.append(Given(f"{where}: {key}", field, str(value)))
+            given.append(OptionValue(f"{where}: {key}", field, str(value)))
     for key in paths.HOST_KEYS:
         if (field := key.replace("-", "_")) in table and field not in faults.fields:
             try:
                 if shared := paths.host_directory(key, paths.values_of(document, key)):
-                    given.append(Given(f"{path}: {key}", field, str(shared)))
+                    given.append(OptionValue(f"{path}: {key}", field, str(shared)))
             except UsageError as error:
                 faults.add(str(path), str(error), field)
     return given

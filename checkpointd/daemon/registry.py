@@ -25,7 +25,7 @@ _LARGEST = 65536  # bytes; a longer file is no entry
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class DaemonEntry:
     """What the list says about one daemon."""
 
     role: str  # "primary" or "secondary"
@@ -34,19 +34,19 @@ class Entry:
     start_time: int  # clock ticks since boot: field 22 of /proc/PID/stat
     domid: int | None
     http: str | None  # http://HOST:PORT of /metrics; None with --no-metrics
-    orders: str | None = None  # path of the socket that takes its orders; None: a version of checkpointd without one
+    control_socket: str  # path of the Unix socket that accepts commands
 
 
 class Registration(Closing):
     """Keeps the entry of this process in the list, until close()."""
 
     def __init__(
-        self, run_dir: Path, role: str, ident: str, *, domid: int | None, http: str | None, orders: str | None = None
+        self, run_dir: Path, role: str, ident: str, *, domid: int | None, http: str | None, control_socket: str
     ) -> None:
         pid = os.getpid()
         started = start_time(pid)
         assert started is not None  # this process lives
-        self.entry = Entry(role, ident, pid, started, domid, http, orders)
+        self.entry = DaemonEntry(role, ident, pid, started, domid, http, control_socket)
         directory = paths.private(paths.private(run_dir) / "daemons")
         self.path = directory / f"{role}-{ident}.json"
         fresh = directory / f".{role}-{ident}.{pid}"
@@ -59,7 +59,7 @@ class Registration(Closing):
             self.path.unlink(missing_ok=True)
 
 
-def running(run_dir: Path) -> list[Entry]:
+def running(run_dir: Path) -> list[DaemonEntry]:
     """Return the entries of all daemons that live, sorted by role and id. Raises DaemonError if the list cannot be
     read.
     """
@@ -81,16 +81,15 @@ def running(run_dir: Path) -> list[Entry]:
     return entries
 
 
-def _lives(entry: Entry) -> bool:
+def _lives(entry: DaemonEntry) -> bool:
     """Return whether a daemon lives. That is seen by its socket, also from another container, or by its process if the
     socket was removed.
     """
-    served = entry.orders is not None and is_served(Path(entry.orders))
-    return served or start_time(entry.pid) == entry.start_time
+    return is_served(Path(entry.control_socket)) or start_time(entry.pid) == entry.start_time
 
 
 @dataclass(frozen=True, slots=True)
-class Process:
+class DaemonProcess:
     """A daemon that elsewhere() has found by its command line, whether it has an entry or not."""
 
     role: str
@@ -98,7 +97,7 @@ class Process:
     user: str
 
 
-def elsewhere(proc: Path = Path("/proc")) -> list[Process]:
+def elsewhere(proc: Path = Path("/proc")) -> list[DaemonProcess]:
     """Return the primaries and secondaries in /proc that root or this user runs, whatever run directory they use."""
     found = []
     for entry in proc.iterdir():
@@ -109,7 +108,7 @@ def elsewhere(proc: Path = Path("/proc")) -> list[Process]:
                 continue
             role = _role_of((entry / "cmdline").read_bytes().decode(errors="replace").split("\0"))
             if role is not None:
-                found.append(Process(role, int(entry.name), _user(entry.stat().st_uid)))
+                found.append(DaemonProcess(role, int(entry.name), _user(entry.stat().st_uid)))
     return found
 
 
@@ -133,10 +132,10 @@ def _user(uid: int) -> str:
         return str(uid)
 
 
-def _read(path: Path) -> Entry | None:
+def _read(path: Path) -> DaemonEntry | None:
     with suppress(OSError, ValueError, TypeError, RecursionError):
         with path.open("rb") as file:
             fields = json.loads(file.read(_LARGEST))
         if isinstance(fields, dict) and fields.pop("schema", None) == SCHEMA:
-            return Entry(**fields)
+            return DaemonEntry(**fields)
     return None

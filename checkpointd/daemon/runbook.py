@@ -10,12 +10,12 @@ from pathlib import Path
 
 FILE = Path(__file__).parents[1] / "runbook.md"  # a link in the checkout, and a file once installed
 # States in which somebody has to look after a guest. The others are well, or pass by themselves.
-TROUBLE = frozenset({"holding", "unprotected", "engine-lost", "active", "ended", "failed", "failover-interrupted"})
+NEEDS_ACTION = frozenset({"holding", "unprotected", "engine-lost", "active", "ended", "failed", "failover-interrupted"})
 
 
 def advice(state: str) -> str:
     """Return what a message about this state ends with: the command that says what to do; "": nobody has to act."""
-    return f" (what to do: `checkpointd runbook {state}`)" if state in TROUBLE else ""
+    return f" (what to do: `checkpointd runbook {state}`)" if state in NEEDS_ACTION else ""
 
 
 def sections() -> dict[str, str]:

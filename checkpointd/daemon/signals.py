@@ -28,7 +28,7 @@ def handled(*numbers: signal.Signals, by: Callable[[int, object], None]) -> Iter
 
 
 @contextmanager
-def ending_a_daemon(end: Callable[[], None], consequence: str) -> Iterator[None]:
+def shutdown_on_signal(end: Callable[[], None], consequence: str) -> Iterator[None]:
     """Until the context ends, call `end` at SIGTERM and SIGINT, and log the signal and its `consequence`.
 
     SIGHUP ends nothing. It comes from a terminal that closes, or from somebody who means "reload", and neither wants a
@@ -51,7 +51,7 @@ def ending_a_daemon(end: Callable[[], None], consequence: str) -> Iterator[None]
 
 
 @contextmanager
-def ending_orderly() -> Iterator[None]:
+def exit_on_signal() -> Iterator[None]:
     """Until the context ends, let the first SIGTERM or SIGHUP raise SystemExit, so that a command removes what it has
     half made and lets its guest go. A second signal does not interrupt that: a terminal that closes sends two.
     """

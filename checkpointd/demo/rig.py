@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
 from checkpointd.daemon import registry
-from checkpointd.daemon.control import ask
+from checkpointd.daemon.control import send_command
 from checkpointd.demo.ports import free_port
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
@@ -141,7 +141,8 @@ class Rig(Closing):
             "CHECKPOINTD_STATE_DIR": str(directory / "state"),
             "CHECKPOINTD_RUN_DIR": str(directory / "run"),
             "PYTHONUNBUFFERED": "1",
-            "CHECKPOINTD_HOLD_LIMIT": "0s",  # a machine that is busy for seconds must not cost a guest its replica
+            # a machine that is busy for seconds must not cost a guest its replica
+            "CHECKPOINTD_MAX_OUTPUT_DELAY": "0s",
             "CHECKPOINTD_DISK_JOURNAL": "16MiB",  # the guests' disks are small, and a journal takes its room at once
         }
         for name in ("state", "run", "logs"):
@@ -221,9 +222,9 @@ class Rig(Closing):
         """Yield the status of each daemon of that role that answers."""
         for entry in self.entries(role):
             with suppress(CheckpointdError):
-                yield ask(entry, "status")
+                yield send_command(entry, "status")
 
-    def entries(self, role: str) -> list[registry.Entry]:
+    def entries(self, role: str) -> list[registry.DaemonEntry]:
         """Return the daemons of that role, as the run directory lists them."""
         return [entry for entry in registry.running(self.run_dir) if entry.role == role]
 

@@ -90,7 +90,7 @@ class Activation:
     boot_id: str  # the secondary's boot_id() at that time: after a reboot the new domain is gone
     proof: str = ""  # from FEEDING on: why the old guest counts as stopped, or that nothing has stopped it
     domid: int | None = None  # from SEALED on: the new domain's
-    paused: bool = False  # from SEALED on: the new domain stays paused (activate-paused)
+    paused: bool = False  # from SEALED on: the new domain stays paused (promote-paused)
 
     def is_of(self, record: Ownership) -> bool:
         """Return whether `record` holds the term of this failover. Then only this host may run the guest."""

@@ -42,7 +42,7 @@ class Arena:
         self._audit_pages = audit_pages
         self.nr_pfns = nr_pfns
         size = lib.ck_arena_size(pages, context_bytes, audit_pages)
-        self._memory = reserve(size, "--arena")
+        self._memory = reserve(size, "--checkpoint-buffer")
         try:
             self._memory.madvise(mmap.MADV_HUGEPAGE)  # fewer TLB misses on the way in and out
         except OSError as error:

@@ -46,7 +46,7 @@ class PageCache:
         if sets < 1:
             raise ValueError(f"a history of {nbytes} bytes: must be {lib.ck_page_cache_size(1)} at least")
         self.capacity = sets * lib.CK_PAGE_CACHE_WAYS  # pages
-        self._memory = reserve(lib.ck_page_cache_size(sets), "delta-history")
+        self._memory = reserve(lib.ck_page_cache_size(sets), "delta-cache")
         try:
             # A page of one set is 32 KiB from the next one's first: huge pages would take all of it for a few.
             self._memory.madvise(mmap.MADV_NOHUGEPAGE)

@@ -74,12 +74,12 @@ class Wanted:
     arena: int
     arenas: int
     mapping_budget: int | None  # None: not set by the user
-    delta_history: int  # 0: there is none
+    delta_cache: int  # 0: there is none
     unsafe_disk: bool
     unsafe_output: bool
     unsafe_untested_xen: bool
     secondary: str  # its address, for messages
-    # Why --standby-fence-command cannot be run; "": it can, as far as is known; None: there is none.
+    # Why --peer-fence-command cannot be run; "": it can, as far as is known; None: there is none.
     standby_fence: str | None = None
     interval: int = 0  # ns; the longest time between two epochs; 0: not known
 

@@ -52,15 +52,15 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
         kind = "xen" if versions.is_dom0() else "embedded"
     facts = Facts(
         wanted=Wanted(
-            arena=options.arena,
-            arenas=options.arenas,
+            arena=options.checkpoint_buffer,
+            arenas=options.checkpoint_buffers,
             mapping_budget=options.mapping_budget,
-            delta_history=options.delta_history if options.reduce != "off" else 0,
+            delta_cache=options.delta_cache if options.compression != "off" else 0,
             unsafe_disk=options.unsafe_disk,
             unsafe_output=options.unsafe_output,
             unsafe_untested_xen=options.unsafe_untested_xen,
             secondary=str(options.secondary),
-            standby_fence=_trouble_of(options.standby_fence_command),
+            standby_fence=_trouble_of(options.peer_fence_command),
             interval=options.interval or options.max_interval,  # --interval auto has no fixed value: assume a long one
         ),
         hypervisor=kind,
@@ -91,7 +91,7 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
 
 def _trouble_of(standby_fence: tuple[str, ...] | None) -> str | None:
     """See Wanted.standby_fence."""
-    return None if standby_fence is None else unusable("--standby-fence-command", standby_fence)
+    return None if standby_fence is None else unusable("--peer-fence-command", standby_fence)
 
 
 def xen_libraries(maps: Path = Path("/proc/self/maps")) -> tuple[str, ...]:
@@ -118,7 +118,7 @@ def _with_status(engine: Engine, info: DomainInfo, run_dir: Path) -> Engine:
     with suppress(CheckpointdError):
         for entry in registry.running(run_dir):
             if (entry.role, entry.id, entry.domid) == ("primary", info.uuid, info.domid):
-                status = control.ask(entry, "status")
+                status = control.send_command(entry, "status")
                 return replace(engine, pid=entry.pid, secondary=status.get("secondary"), problem=status["not_ready"])
     return engine
 

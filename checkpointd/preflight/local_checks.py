@@ -290,7 +290,7 @@ def _memory_here(domain: DomainFacts, facts: Facts, here: Capacity) -> Item:
     mapped = min(ram, most)
     # A PV dom0, and any process elsewhere, pays for a mapping with entries of page tables, 8 bytes a page.
     mappings = mapped if here.ballooned else mapped // 512
-    history = min(wanted.delta_history, info.ram_pages * PAGE_SIZE)
+    history = min(wanted.delta_cache, info.ram_pages * PAGE_SIZE)
     digests = DIGEST_SIZE * info.ram_pages  # for a copy to a secondary that has an image already
     record = RING_BYTES if any(device.ours for device in domain.devices) else 0  # of what the guest writes to its disks
     need = arenas + mappings + history + digests + record + PER_PFN * info.nr_pfns
@@ -302,7 +302,5 @@ def _memory_here(domain: DomainFacts, facts: Facts, here: Capacity) -> Item:
     if need <= here.memory_free:
         return Item("memory here", Verdict.OK, text)
     return refused(
-        "memory here",
-        text,
-        "lower --arena, or mapping-budget or delta-history in the file of --config; or give this machine memory",
+        "memory here", text, "lower --checkpoint-buffer, --mapping-budget or --delta-cache; or give this machine memory"
     )

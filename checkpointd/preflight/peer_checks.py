@@ -123,14 +123,16 @@ def _memory_there(domain: DomainFacts, checked: Checked) -> Item:
     bookkeeping = PER_PFN * info.nr_pfns
     xen = checked.hypervisor == "xen"
     # libxenguest keeps a whole epoch before it applies it, beside our copy of it.
-    epochs = checked.epoch_memory * (2 if xen else 1)
-    # Memory that the daemon needs, by the choice of --image.
+    epochs = checked.receive_buffer * (2 if xen else 1)
+    # Memory that the daemon needs, by the choice of --replica-storage.
     domain0 = {"memory": ram + epochs + bookkeeping, "disk": epochs + bookkeeping}
-    needs = f"--image memory {mib(domain0['memory'])}, --image disk {mib(domain0['disk'])} and {mib(disk)} of disk"
-    text = f"the daemon has {mib(checked.memory_free)} and needs: {needs}; it runs with --image {checked.image}"
+    needs = f"{mib(domain0['memory'])} for a replica in memory, or {mib(domain0['disk'])} and {mib(disk)} of disk"
+    text = (
+        f"the daemon has {mib(checked.memory_free)} and needs: {needs}; it runs with --replica-storage {checked.image}"
+    )
     short = []
     if domain0.get(checked.image, 0) > checked.memory_free:
-        short.append(f"its memory is too small for --image {checked.image}")
+        short.append(f"its memory is too small for --replica-storage {checked.image}")
     if checked.image == "disk" and disk > checked.disk_free:
         short.append(f"its disk has {mib(checked.disk_free)} free")
     if xen:
@@ -139,7 +141,7 @@ def _memory_there(domain: DomainFacts, checked: Checked) -> Item:
         if guest > checked.guest_memory_free:
             short.append("Xen has not enough for the guest")
     most = ram * XL_ROUNDS
-    if not short and xen and domain0.get(checked.image, 0) - checked.epoch_memory + most > checked.memory_free:
+    if not short and xen and domain0.get(checked.image, 0) - checked.receive_buffer + most > checked.memory_free:
         return Item(
             "memory there",
             Verdict.WARNING,
@@ -148,10 +150,10 @@ def _memory_there(domain: DomainFacts, checked: Checked) -> Item:
         )
     if not short:
         return Item("memory there", Verdict.OK, text)
-    hint = "give that host memory, or choose another --image there"
+    hint = "give that host memory, or choose another --replica-storage there"
     room = checked.memory_free - (domain0.get(checked.image, 0) - epochs)
     if 0 < room < epochs:
-        hint += f", or an --epoch-memory of {room * checked.epoch_memory // epochs >> 20} MiB at most"
+        hint += f", or an --receive-buffer of {room * checked.receive_buffer // epochs >> 20} MiB at most"
     return refused("memory there", f"{' and '.join(short)}: {text}", hint, RefusedError)
 
 
@@ -259,7 +261,7 @@ def _without_standby(trouble: str | None) -> Item:
         "standby lost",
         Verdict.WARNING,
         trouble or "the guest's users get no answers until somebody says that the secondary's host is off",
-        "give this side --standby-loss run and a --standby-fence-command, which switches that host off",
+        "give this side --on-peer-loss continue and a --peer-fence-command, which switches that host off",
     )
 
 

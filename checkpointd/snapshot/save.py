@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.daemon.signals import ending_orderly
+from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.hypervisor.base import PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.snapshot.writer import CaptureLimits, SnapshotWriter, refuse_disks
@@ -115,7 +115,7 @@ def run_save(wanted: SaveOptions, progress: Callable[[int, int], None]) -> SaveR
         )
     _check_target(wanted, info)
     with ExitStack() as stack:
-        stack.enter_context(ending_orderly())
+        stack.enter_context(exit_on_signal())
         domain = hypervisor.attach(info.domid)
         stack.callback(domain.close)  # which lets a suspended guest go on
         with ExitStack() as unless_named:

@@ -47,7 +47,7 @@ class CaptureLimits:
     mapping_budget: int  # bytes
     suspend_timeout_ns: int
     # How many times over the guest's memory may be copied while it runs. A guest that needs more writes too fast.
-    max_live_rounds: int
+    max_precopy_iterations: int
 
 
 class SnapshotWriter:
@@ -76,7 +76,7 @@ class SnapshotWriter:
         self._progress = progress
         self._seen = seen
         self._arena_pages = min(limits.arena // PAGE_SIZE, info.nr_pfns)
-        self._most_live = limits.max_live_rounds * max(1, info.ram_pages)
+        self._most_live = limits.max_precopy_iterations * max(1, info.ram_pages)
         self._rounds = self._new_rounds()  # for the epoch in the making
         self._config = domain.configuration()
         self._sent = native.Bitmap(info.nr_pfns)  # pages, so far
@@ -195,7 +195,8 @@ class SnapshotWriter:
     def _outrun(self, left: int) -> ProtectionLostError:
         return ProtectionLostError(
             f"{self._domain.info.name} dirties its memory faster than it can be copied: after {self._rounds.staged} "
-            f"pages {left} are still to be sent, and a pause takes {self._arena_pages}. Give a larger --arena (one as "
+            f"pages {left} are still to be sent, and a pause takes {self._arena_pages}. Give a larger "
+            "--checkpoint-buffer (one as "
             "large as the guest is always enough)"
         )
 

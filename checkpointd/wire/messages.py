@@ -56,7 +56,7 @@ class Hello:
     static_records: bytes  # the beginning of the guest's stream, up to STATIC_DATA_END
     first_epoch: int  # number of the first epoch that this session will ship
     resume: bool  # the secondary has answered this session by Welcome before
-    # The primary may have the secondary's host switched off once that is silent (--standby-fence-command), so the two
+    # The primary may have the secondary's host switched off once that is silent (--peer-fence-command), so the two
     # take turns (checkpointd/ha/fencing/windows.py).
     fences: bool = False
     generations: tuple[str, ...] = ()  # the ancestry of the guest's data, oldest first (ha/ownership.py)
@@ -145,7 +145,7 @@ class Welcome:
     has_image: bool  # the secondary holds pages, whose digests the primary may ask for
     epoch_limit_bytes: int  # most memory that one part may take on the secondary
     secondary: HostIdentity
-    silence_ns: int  # the secondary takes the primary for lost after so long without a word (--silence)
+    silence_ns: int  # the secondary takes the primary for lost after so long without a word (--peer-timeout)
     fence_ns: int  # and a command that has a host switched off may take so long, on either side (--fence-timeout)
     disks: SyncedDisks | None = None  # None: the guest has none
 

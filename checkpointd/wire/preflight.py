@@ -52,9 +52,9 @@ class Checked:
     xen: str  # version of Xen, such as "4.17"; empty: there is no Xen
     memory_free: int  # memory that the daemon could take; on Xen that of dom0
     guest_memory_free: int  # memory that a guest could take; on Xen that of the hypervisor
-    image: str  # the daemon's --image: memory or disk
-    disk_free: int  # free space in the directory for images, which --image disk needs
-    epoch_memory: int  # the daemon's --epoch-memory
+    image: str  # the daemon's --replica-storage: memory or disk
+    disk_free: int  # free space in the directory for images, which --replica-storage disk needs
+    receive_buffer: int  # the daemon's --receive-buffer
     cpu_features: str  # all features that a guest can have on this host, as Xen numbers their words: "0183fbff:..."
     cpu_leaves: str  # the highest leaves of CPUID: basic, of leaf 7, extended; "0000000d:00000002:80000021"
     fence: str  # how the secondary would stop the old guest at a failover; empty: it would not
@@ -129,7 +129,7 @@ def decode_checked(document: Fields) -> Checked:
         guest_memory_free=document.integer("guest_memory_free"),
         image=document.text("image", 32, 1),
         disk_free=document.integer("disk_free"),
-        epoch_memory=document.integer("epoch_memory"),
+        receive_buffer=document.integer("receive_buffer"),
         cpu_features=document.text("cpu_features", FEATURES_MAX),
         cpu_leaves=document.text("cpu_leaves", WORD_MAX),
         fence=document.text("fence", NAME_MAX),

@@ -27,10 +27,10 @@ groups:
             {{ end -}}
 
       - alert: CheckpointdOutputWaits
-        # Each packet waits for its epoch, and for --hold-limit at most while the standby is heard.
+        # Each packet waits for its epoch, and for --max-output-delay at most while the standby is heard.
         expr: >-
           max by (domain, uuid) (checkpointd_output_waiting_seconds
-          > 5 + 2 * checkpointd_interval_seconds + checkpointd_output_hold_limit_seconds)
+          > 5 + 2 * checkpointd_interval_seconds + checkpointd_output_max_delay_seconds)
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#the-standby-is-silent"
@@ -43,7 +43,7 @@ groups:
       - alert: CheckpointdOutputLeftShut
         # Only the exporter can say so: the engine has ended. One that is restarted takes the guest up within the minute.
         expr: >-
-          max by (domain, uuid) (checkpointd_output_left_shut) == 1 unless on (uuid) checkpointd_state{role="primary"}
+          max by (domain, uuid) (checkpointd_output_blocked) == 1 unless on (uuid) checkpointd_state{role="primary"}
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -195,11 +195,11 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#the-guest-stands-still-too-long"
           summary: "{{ $labels.domain }} stands still for {{ $value | humanizeDuration }} in an epoch (p99)"
           description: >-
-            Set a shorter --interval, or `--interval auto --pause-share 2%`. For a guest above 64 GiB see what `checkpointd check`
+            Set a shorter --interval, or `--interval auto --max-overhead 2%`. For a guest above 64 GiB see what `checkpointd check`
             says of vm.max_map_count.
 
       - alert: CheckpointdDaemonStuck
-        expr: checkpointd_daemon_answers == 0
+        expr: checkpointd_daemon_up == 0
         for: 1m
         labels: {severity: critical}
         annotations:

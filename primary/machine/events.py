@@ -276,7 +276,7 @@ class CaptureDisks(Instruction):
     part: int
     copy: bool = False  # first begin to copy all that the standby lacks of the disks; no part is in flight
     # The user's rate for a copy does not count, because the guest's output is held and its users wait until all is
-    # copied. After --hold-limit the standby drops its replica, the output opens, and the rate counts again.
+    # copied. After --max-output-delay the standby drops its replica, the output opens, and the rate counts again.
     hurry: bool = False
 
 

@@ -3,7 +3,7 @@
     connecting ─► syncing ◄─► protected ◄─► holding ─► unprotected
                      ▲             │           │           │    holding: the standby is silent, acks nothing, or drops
                      │             │           │           │             its replica, because it ends or users wait
-                     └─────────────┴───────────┴───────────┘    unprotected: --standby-loss run, standby proved gone
+                     └─────────────┴───────────┴───────────┘   unprotected: --on-peer-loss continue, standby proved gone
                        a new standby begins with a full copy    back to syncing: the last epoch is old, or given up
     connecting ─► unprotected     (the same, if a new standby dies before it takes the session)
     any ─► retiring ─► over       (SIGTERM, or protection given up: the standby drops its replica first)
@@ -47,12 +47,12 @@ if TYPE_CHECKING:
 
 
 # -------------------------------------------------------------------- peer_exit
-# Lets a guest run on without its standby, once that standby is proved gone (--standby-loss run). (Pure.)
+# Lets a guest run on without its standby, once that standby is proved gone (--on-peer-loss continue). (Pure.)
 
 
 class StandbyProof:
     """Has a silent standby's process looked for, and opens the guest's output once that process has exited. Does
-    nothing without --standby-loss run.
+    nothing without --on-peer-loss continue.
     """
 
     def __init__(self, machine: PrimaryMachine) -> None:
@@ -87,7 +87,7 @@ class StandbyProof:
             return
         if event.proved:
             machine.enter(PrimaryState.UNPROTECTED, "the secondary is gone")
-            machine.open(f"--standby-loss run, and {event.detail}")
+            machine.open(f"--on-peer-loss continue, and {event.detail}")
         else:
             machine.tell(event, f"output stays shut: the secondary may still live ({event.detail})")
 
@@ -281,9 +281,9 @@ class Word:
 class Dismissal:
     """Has the standby of one Protection drop its replica. Then all output opens, and a new session begins.
 
-    This happens when the secondary ends, when output has waited for --hold-limit, and when the guest does not stop for
-    an epoch while its output waits. Meanwhile the state is `holding`. A standby that is silent drops nothing: output
-    stays held until it is heard, or is known to be off.
+    This happens when the secondary ends, when output has waited for --max-output-delay, and when the guest does not
+    stop for an epoch while its output waits. Meanwhile the state is `holding`. A standby that is silent drops nothing:
+    output stays held until it is heard, or is known to be off.
     """
 
     def __init__(self, machine: PrimaryMachine) -> None:
@@ -326,8 +326,11 @@ class Dismissal:
                 waiting_ns, machine.policy.max_output_delay_ns, machine.scheduler.interval.least_ns, machine.now
             )
         ):
-            why = "the guest's answers had waited for longer than --hold-limit"
-            self._let_out(why, "use a faster link or a longer --hold-limit; if epochs do not fit, a larger --arena")
+            why = "the guest's answers had waited for longer than --max-output-delay"
+            self._let_out(
+                why,
+                "use a faster link or a longer --max-output-delay; if epochs do not fit, a larger --checkpoint-buffer",
+            )
 
     def guest_did_not_stop(self) -> None:
         """Let output leave, because the guest was asked to stop for an epoch and did not while some output waited."""
@@ -373,7 +376,7 @@ class Dismissal:
         self._machine.do(e.SendInvalidate(word.why, word.keep_pages))
 
 
-# A standby without an epoch may be silent for so many times --standby-timeout. None of the guest's output waits for it,
+# A standby without an epoch may be silent for so many times --peer-timeout. None of the guest's output waits for it,
 # and where answers are slow, as between hosts that have just booted, a copy that rests at each silence may never end.
 FULL_SYNC_TIMEOUT_FACTOR = 10
 # ns between two sessions that the standby refuses because of its storage: first, and at most. Each attempt is logged.
@@ -397,9 +400,9 @@ class PrimaryMachine:
         alone: str = "",
         term: int = 1,
     ) -> None:
-        """`output_shut`: an earlier engine left the guest's output held. `replicated`: a standby may have a replica
-        that an earlier engine made. `alone`: why the guest goes on without its standby, if that is so.
-        `term`: the term in which the guest lives here.
+        """`output_buffering`: an earlier engine left the guest's output held. `replicated`: a standby may have a
+        replica that an earlier engine made. `alone`: why the guest goes on without its standby, if that is so. `term`:
+        the term in which the guest lives here.
         """
         self.policy = policy
         self.state = PrimaryState.UNPROTECTED if alone else PrimaryState.CONNECTING
@@ -540,7 +543,7 @@ class PrimaryMachine:
             case e.ReplicaDropped():
                 if self.acked_epoch is not None and self.state in REPLICATING:
                     text = "the secondary had no room for a large copy beside its replica: none until that is whole"
-                    self.do(e.Alarm(f"{text}; a larger --epoch-memory there avoids it"))
+                    self.do(e.Alarm(f"{text}; a larger --receive-buffer there avoids it"))
                     self.enter(PrimaryState.SYNCING, text)
                 self.acked_epoch = None
             case e.Invalidated():
@@ -621,7 +624,7 @@ class PrimaryMachine:
         # While the standby says which pages it has, another limit counts (primary/send/sender.py).
         copying = self._next.phase is not CapturePhase.WAITING and self.state in REPLICATING
         if copying and self._next.stall.is_over(self.now):
-            self.ending.give_up("no progress within --give-up-after")
+            self.ending.give_up("no progress within --stall-timeout")
 
     def _welcomed(self, event: e.HelloAcked) -> None:
         self.peer_up = True
@@ -709,7 +712,7 @@ class PrimaryMachine:
         if self._next.outrun:
             self.ending.give_up(
                 f"the guest dirties memory faster than it can be shipped: {event.dirty} pages after "
-                f"{self.policy.max_live_rounds} rounds; enlarge --arena or use a faster link"
+                f"{self.policy.max_precopy_iterations} rounds; enlarge --checkpoint-buffer or use a faster link"
             )
 
     def _land(self) -> bool:
@@ -740,7 +743,10 @@ class PrimaryMachine:
         self.do(abort_part)
         if self.acked_epoch is not None:
             return  # a guest with a replica comes before those without, so this one waits for a moment only
-        text = "the secondary's --epoch-memory is less than --arena and 3 MiB for each guest: they are copied in turns"
+        text = (
+            "the secondary's --receive-buffer is less than --checkpoint-buffer and 3 MiB for each guest: "
+            "they are copied in turns"
+        )
         self.tell(event, text)
         if self.state is PrimaryState.SYNCING:
             self.reason = text

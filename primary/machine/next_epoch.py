@@ -229,4 +229,4 @@ class NextEpoch:
 
     def _new_rounds(self) -> PrecopyBudget:
         policy = self._policy
-        return PrecopyBudget(policy.arena_pages, policy.max_live_rounds * max(policy.ram_pages, 1))
+        return PrecopyBudget(policy.arena_pages, policy.max_precopy_iterations * max(policy.ram_pages, 1))

@@ -1,4 +1,5 @@
-"""Limits how long the guest's output waits (--hold-limit), and finds guests that cannot bear it. (Pure; times are ns.)
+"""Limits how long the guest's output waits (--max-output-delay), and finds guests that cannot bear it. (Pure; times are
+ns.)
 
 Such a guest has its own disk on the network.
 """
@@ -18,7 +19,7 @@ MAX_BACKOFF_NS = 960_000_000_000
 # ns; a disk on the network answers within milliseconds once its requests leave, and the guest stops. The engine looks
 # twenty times a second whether it has.
 PROMPT_SUSPEND_NS = 1_000_000_000
-PROMPT_SUSPEND_DIVISOR = 5  # of --hold-limit, if that is longer: it is set where hosts are slow
+PROMPT_SUSPEND_DIVISOR = 5  # of --max-output-delay, if that is longer: it is set where hosts are slow
 # ns; a guest whose disk is on the network shows it twice within this time.
 RECURRENCE_NS = 600_000_000_000
 
@@ -48,7 +49,9 @@ class OutputDelayLimit:
             self._protected_ns = now
 
     def is_reached(self, waiting_ns: int, limit_ns: int, interval_ns: int, now: int) -> bool:
-        """Return whether output has waited for too long. `waiting_ns`: how long. `limit_ns`: --hold-limit; 0: none."""
+        """Return whether output has waited for too long. `waiting_ns`: how long. `limit_ns`: --max-output-delay; 0:
+        none.
+        """
         if not limit_ns or waiting_ns <= max(limit_ns, MIN_INTERVALS * interval_ns):
             return False
         return self._silent_ns is None or now - self._silent_ns > RECONNECT_GRACE_NS
@@ -92,7 +95,7 @@ class NetworkDiskDetector:
         self._opened_ns = now
 
     def is_proved(self, limit_ns: int, now: int) -> bool:
-        """Return whether the guest, which has stopped just now, has such a disk. `limit_ns`: --hold-limit.
+        """Return whether the guest, which has stopped just now, has such a disk. `limit_ns`: --max-output-delay.
 
         A guest that was only slow to stop may do so at that moment by chance. So it has to happen twice.
         """

@@ -1,6 +1,6 @@
 """Decides when a silent standby's host is switched off, so that the guest's users have their answers again. (Pure.)
 
-Only the engine of a guest whose output is held asks for that, and only with --standby-fence-command.
+Only the engine of a guest whose output is held asks for that, and only with --peer-fence-command.
 """
 
 from __future__ import annotations

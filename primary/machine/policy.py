@@ -23,12 +23,14 @@ class PrimaryPolicy:
     arena_pages: int  # pages that one arena takes
     ram_pages: int  # pages that the guest has
     output_depth: int  # how many closed epochs the output buffer can tell apart
-    continue_on_peer_loss: bool  # --standby-loss run
+    continue_on_peer_loss: bool  # --on-peer-loss continue
     peer_timeout_ns: int
     ack_timeout_ns: int
     stall_timeout_ns: int
-    max_output_delay_ns: int  # the guest's output waits for an ack at most so long (--hold-limit); 0: without limit
-    max_live_rounds: int  # how many times over the guest's memory may be copied live, for one epoch
+    max_output_delay_ns: (
+        int  # the guest's output waits for an ack at most so long (--max-output-delay); 0: without limit
+    )
+    max_precopy_iterations: int  # how many times over the guest's memory may be copied live, for one epoch
     disks: bool = False  # the guest has disks that are part of its epochs
     # A standby may take so long to retire its replica before the engine ends without its answer. Retiring has to wait
     # for one commit at most.
@@ -51,16 +53,16 @@ def primary_policy(
 ) -> PrimaryPolicy:
     return PrimaryPolicy(
         pace=interval_policy(options),
-        arenas=options.arenas,
+        arenas=options.checkpoint_buffers,
         arena_pages=arena_pages,
         ram_pages=info.ram_pages,
         output_depth=output_depth,
-        continue_on_peer_loss=options.standby_loss == "run",
-        peer_timeout_ns=options.standby_timeout,
+        continue_on_peer_loss=options.on_peer_loss == "continue",
+        peer_timeout_ns=options.peer_timeout,
         ack_timeout_ns=options.ack_timeout,
-        stall_timeout_ns=options.give_up_after,
-        max_output_delay_ns=options.hold_limit,
-        max_live_rounds=options.max_live_rounds,
+        stall_timeout_ns=options.stall_timeout,
+        max_output_delay_ns=options.max_output_delay,
+        max_precopy_iterations=options.max_precopy_iterations,
         disks=disks,
     )
 
@@ -68,13 +70,13 @@ def primary_policy(
 def interval_policy(options: PrimaryOptions) -> IntervalPolicy:
     """Return the interval that the user has set, or the target by which it is chosen."""
     # The interval stays below the limits for an ack and for progress, because each takes an epoch.
-    longest = min(LONGEST_NS, options.ack_timeout, options.give_up_after // 2)
+    longest = min(LONGEST_NS, options.ack_timeout, options.stall_timeout // 2)
     if options.interval is not None and options.on_demand:
         most = max(options.interval, min(options.max_interval, longest))
-        return OnDemand(options.interval, most, options.pause_share, longest)
+        return OnDemand(options.interval, most, options.max_overhead, longest)
     if options.interval is not None:
         return Fixed(options.interval)
-    if options.pause_share is not None:
-        return MaxOverhead(options.pause_share, longest)
+    if options.max_overhead is not None:
+        return MaxOverhead(options.max_overhead, longest)
     assert options.added_latency is not None, "--interval auto has one of the two targets"
     return AddedLatency(options.added_latency, longest)

@@ -27,8 +27,8 @@ def trouble(
 ) -> str:
     """Return why the guest is not protected, or its users get no answers, and what to do. "" if all is well.
 
-    `waiting_ns`: for how long output has been held. `limited`: --hold-limit ends that. `heard`: the secondary is heard.
-    `fences`: --standby-fence-command has its host switched off while it is silent. `since`: when the state began,
+    `waiting_ns`: for how long output has been held. `limited`: --max-output-delay ends that. `heard`: the secondary is
+    heard. `fences`: --peer-fence-command has its host switched off while it is silent. `since`: when the state began,
     and `now`, in seconds since 1970.
     """
     why = ""
@@ -43,12 +43,12 @@ def trouble(
         blocked = f"its users get no answers since {utc(now - waiting_ns / 1e9)}"
         why = f"{blocked}; {why or 'no epoch was acknowledged since'}"
     if waits and heard:
-        return f"{why}. They do once the secondary has a whole epoch{', or after --hold-limit' * limited}"
+        return f"{why}. They do once the secondary has a whole epoch{', or after --max-output-delay' * limited}"
     if waits or (state is PrimaryState.HOLDING and not heard):
         off = f"make sure that its host is off, and run here: checkpointd standalone {shlex.quote(guest)} --force"
         if fences:
             return (
-                f"{why}. They do once the secondary at {secondary} is started, or --standby-fence-command has switched "
+                f"{why}. They do once the secondary at {secondary} is started, or --peer-fence-command has switched "
                 f"its host off. If it cannot, {off}"
             )
         return f"{why}. Start the secondary at {secondary}; or, if it will not come back, {off}"

@@ -81,7 +81,7 @@ class Fixed:
 
 @dataclass(frozen=True, slots=True)
 class MaxOverhead:
-    """--interval auto --pause-share: the guest stands still for at most this share of the time.
+    """--interval auto --max-overhead: the guest stands still for at most this share of the time.
 
     The interval grows faster than it shrinks, because an interval that is too short takes processor time from the
     guest.
@@ -124,8 +124,8 @@ class OnDemand:
 
     least_ns: int
     longest_ns: int
-    share: float | None = None  # --pause-share, which makes both times longer if need be; None: no such bound
-    limit_ns: int = LONGEST_NS  # --pause-share makes neither time longer than this
+    share: float | None = None  # --max-overhead, which makes both times longer if need be; None: no such bound
+    limit_ns: int = LONGEST_NS  # --max-overhead makes neither time longer than this
 
     def begin(self) -> Interval:
         return OnDemandInterval(self)

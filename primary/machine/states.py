@@ -16,7 +16,9 @@ class PrimaryState(StrEnum):
     SYNCING = "syncing"  # the standby has no epoch of this session, or its last one is old
     PROTECTED = "protected"  # the standby can run the guest from a recent epoch
     HOLDING = "holding"  # the standby is silent, acks nothing, or drops its replica: nothing is sent; output stays held
-    UNPROTECTED = "unprotected"  # the standby is proved gone, and the guest runs on without one (--standby-loss run)
+    UNPROTECTED = (
+        "unprotected"  # the standby is proved gone, and the guest runs on without one (--on-peer-loss continue)
+    )
     RETIRING = "retiring"  # the engine ends, and has told the standby to drop its replica
     OVER = "over"
 

@@ -83,7 +83,7 @@ class _Refusals:
 
 
 class AlwaysCompress:
-    """The policy of --reduce always: both stages are on, however long they take."""
+    """The policy of --compression always: both stages are on, however long they take."""
 
     every = 1
     compress = True
@@ -166,7 +166,7 @@ class _Stage:
 
 
 class AdaptiveCompression:
-    """The policy of --reduce auto: each stage is on while it pays."""
+    """The policy of --compression auto: each stage is on while it pays."""
 
     def __init__(self) -> None:
         self.every = 1

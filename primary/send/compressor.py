@@ -31,8 +31,8 @@ GAIN = 16  # a frame is reduced only if that saves at least one byte in so many,
 
 
 def create_compressor(mode: str, history: int) -> Compressor | None:
-    """Return the reducer that --reduce asks for; None: off. `history`: how many bytes it may keep of what the standby
-    has (--delta-history). Raises CheckpointdError if there is no memory for that.
+    """Return the reducer that --compression asks for; None: off. `history`: how many bytes it may keep of what the
+    standby has (--delta-cache). Raises CheckpointdError if there is no memory for that.
     """
     if mode == "off":
         return None

@@ -268,7 +268,7 @@ class Sender:
         session = job.session
         # This memory is touched only where digests come. A bytearray would be zeroed while no other thread can run, and
         # the watcher of a slow host took its engine for stuck.
-        digests = reserve(job.nr_pfns * DIGEST_BYTES, "--arena")
+        digests = reserve(job.nr_pfns * DIGEST_BYTES, "--checkpoint-buffer")
         self._send(Header(Kind.DIGESTS_WANTED, session.number, session.term), b"")
         waited = 0.0
         while waited < DIGESTS_TIMEOUT:

@@ -405,7 +405,7 @@ class GuestDisks:
         """Have a part written to the volumes, and with a final part make them a whole epoch."""
         has_room = self._fit(store, sum(map(len, frames)))
         if store.unsynced and not has_room:
-            raise JournalFullError("the memory for epochs (--epoch-memory) is in use")
+            raise JournalFullError("the memory for epochs (--receive-buffer) is in use")
         try:
             writes = [*self._writes(frames)]
             if store.state is DiskState.CONSISTENT:
@@ -460,8 +460,8 @@ class GuestDisks:
         if self._fit(store, more):
             return
         if store.unsynced or (final and not store.waiting):
-            raise JournalFullError("the memory for epochs (--epoch-memory) is in use")
-        raise TooLargeError("a copy of the guest's disks does not fit the memory for epochs (--epoch-memory)")
+            raise JournalFullError("the memory for epochs (--receive-buffer) is in use")
+        raise TooLargeError("a copy of the guest's disks does not fit the memory for epochs (--receive-buffer)")
 
     def _fit(self, store: DiskStore, more: int = 0) -> bool:
         """Reserve as much memory as the store needs, and `more`. False: there is no room."""

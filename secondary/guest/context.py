@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from fractions import Fraction
 
-    from checkpointd.daemon.history import Change
+    from checkpointd.daemon.history import StateChange
     from checkpointd.ha.failover_log import Activations
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.fencing.windows import Contact, Turns
@@ -38,7 +38,7 @@ class DriverConfig:
     stuck_ns: int  # a primary that is heard and makes no progress for so long is an alarm
     tick_ns: int
     fence_timeout_ns: int
-    activate_paused: bool  # the guest is started paused, and an operator lets it run
+    promote_paused: bool  # the guest is started paused, and an operator lets it run
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class DriverContext:
     image_exists: Callable[[str], bool]  # whether an earlier process has left an image file of the guest with this UUID
     # Whether a guest that was activated still runs on this host; None: nobody can tell. May take long.
     runs_here: Callable[[str], bool | None]
-    on_state: Callable[[Change], None]  # to be called when a guest's state has changed
+    on_state: Callable[[StateChange], None]  # to be called when a guest's state has changed
     # Gets a guest's host and UUID, and a share of the silence by which an engine counts as lost. Returns when an engine
     # of another guest spoke last that a fence of this guest would end, too. None: none has spoken within that share.
     others_spoke: Callable[[HostIdentity, str, Fraction], int | None]

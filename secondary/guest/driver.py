@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
     from pathlib import Path
 
-    from checkpointd.daemon.history import Change
-    from checkpointd.daemon.metrics import StandbyMetrics
+    from checkpointd.daemon.history import StateChange
+    from checkpointd.daemon.metrics import ReplicaMetrics
     from checkpointd.ha.ownership import Activation, Ownership
     from checkpointd.secondary.guest.context import DriverContext, Link
     from checkpointd.secondary.replica.worker import ReplicaWorker
@@ -68,9 +68,9 @@ class GuestDriver:
         around: DriverContext,
         link: Link,
         worker: ReplicaWorker,
-        metrics: StandbyMetrics,
+        metrics: ReplicaMetrics,
         left: Activation | None = None,
-        last: Change | None = None,
+        last: StateChange | None = None,
         name: str = "",
     ) -> None:
         """`name`: the guest's, if it is known already. `left`: an activation that an earlier process did not finish.
@@ -83,7 +83,7 @@ class GuestDriver:
         self.signs = PeerLiveness(self.uuid, self.machine, around)
         self.callers = Connections(self.machine, link)
         self._around = around
-        self._paused = limits.activate_paused
+        self._paused = limits.promote_paused
         self._link = link
         self._worker = worker
         self._metrics = metrics
@@ -125,7 +125,7 @@ class GuestDriver:
         self._digests: DigestSender | None = None  # the answer to the session's last DIGESTS_WANTED
         self._alarm = ""  # text of the last alarm, for status
         self._seen_at: int | None = 0  # ns; when to look again whether the guest runs here. None: a look is under way
-        self._cause = "silence"  # why the next activation would come, for the metrics
+        self._cause = "peer-timeout"  # why the next activation would come, for the metrics
         self._doubted_ns = 0  # when the replica last came into doubt; an operator's earlier word is not about that
         self.parting = Parting(self.machine, self.story, lambda session: self._send(messages.RetireWanted(session)))
         self._metrics.state(str(self.machine.state))
@@ -260,7 +260,7 @@ class GuestDriver:
         instructions = self.machine.handle(event)
         if trusted and self.machine.doubt:
             self._doubted_ns = self._around.clock()
-        self.story.trail.note(event, instructions, self.machine.state)
+        self.story.trail.record(event, instructions, self.machine.state)
         for instruction in instructions:
             self._perform(instruction)
         after = self.machine.state
@@ -272,7 +272,7 @@ class GuestDriver:
             if after is SecondaryState.ENGINE_LOST:
                 self._cause = "engine-lost"
             elif after is SecondaryState.STANDBY:
-                self._cause = "silence"
+                self._cause = "peer-timeout"
                 if before is not SecondaryState.PROBING:
                     self._rehearsal.hurry()
             elif before is SecondaryState.PROMOTING and after is SecondaryState.ACTIVE:

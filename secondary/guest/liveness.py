@@ -66,7 +66,7 @@ class PeerLiveness:
         detector.beat(beat.count, beat.sent_ns)
         if detector.is_far(beat.round_trip_us * 1000):
             log.warning(
-                "%s: a round trip takes %d ms: silence counts from %.1f s on, which is longer than --silence",
+                "%s: a round trip takes %d ms: silence counts from %.1f s on, which is longer than --peer-timeout",
                 who,
                 beat.round_trip_us // 1000,
                 detector.limit_ns / 1e9,

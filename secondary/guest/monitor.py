@@ -44,16 +44,16 @@ class BackgroundCheck:
 
     def begin(self, now_ns: int) -> None:
         """Call `look` in the background, unless a call is under way. Does not wait."""
-        if not self._call.under_way:
+        if not self._call.running:
             self._began_ns = now_ns
-            self._call.begin(self._run)
+            self._call.start(self._run)
 
     def trouble(self, now_ns: int) -> str:
         """Return why a failover would fail, as the last look found; "": nothing is missing. A look that hangs is a
         reason, too.
         """
         took_ns = now_ns - self._began_ns
-        if self._call.under_way and took_ns > CHECK_HUNG_NS:
+        if self._call.running and took_ns > CHECK_HUNG_NS:
             return (
                 f"a look at what a failover needs has not ended for {took_ns // 1_000_000_000} s: a file system here "
                 "or --fence-check does not answer, and a failover would hang as well"

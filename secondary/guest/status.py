@@ -7,8 +7,8 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import runbook
-from checkpointd.daemon.crash_report import Trail
-from checkpointd.daemon.history import Change, utc
+from checkpointd.daemon.crash_report import EventTrace
+from checkpointd.daemon.history import StateChange, utc
 from checkpointd.secondary.machine import PROMOTED, SecondaryState
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class GuestReporter:
         machine: SecondaryMachine,
         name: str = "",
         left: Activation | None = None,
-        last: Change | None = None,
+        last: StateChange | None = None,
     ) -> None:
         """`left`: an activation that an earlier process did not finish. `last`: the guest's last change of state in
         that process.
@@ -46,7 +46,7 @@ class GuestReporter:
         self.since = time.time()  # s; when the guest came to its state
         self._announced = machine.state  # the state that `since` is about; set by changed()
         self.acked_ns: int | None = None  # when the last epoch was acked, by the driver's clock
-        self.trail = Trail()
+        self.trail = EventTrace()
         self._machine = machine
         self._epoch = left.epoch if left else None
         self._activation = ""  # a sentence on how the guest was taken over, as long as it runs here
@@ -104,7 +104,7 @@ class GuestReporter:
         """Note the guest's name and the address of its primary, which begins a session."""
         self.name, self.address = name, address
 
-    def changed(self, before: SecondaryState, heard: float | None) -> Change:
+    def changed(self, before: SecondaryState, heard: float | None) -> StateChange:
         """Log that the state has changed from `before`, and return the change. If a takeover fails again and again,
         only the first time is news. `heard`: when the primary was heard last, in s since 1970; None: no session has
         begun.
@@ -125,7 +125,7 @@ class GuestReporter:
             level = logging.DEBUG if again else logging.INFO
             why = reason and f": {reason}"
             log.log(level, "%s: %s -> %s%s%s", self.called, before, state, why, runbook.advice(state))
-        return Change("secondary", self.name, self.uuid, before, state, reason, self.since, news=not again)
+        return StateChange("secondary", self.name, self.uuid, before, state, reason, self.since, news=not again)
 
     def _fails_again(self, state: SecondaryState, reason: str) -> bool:
         again = state in _TRYING and self._failed_at is not None and reason == self._failed_by

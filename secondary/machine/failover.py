@@ -35,7 +35,8 @@ class Takeover:
     def __init__(self, standby: SecondaryMachine, policy: FailoverPolicy) -> None:
         self.step = FailoverStep.NONE
         self.attempt = 0  # number of the last Probe or Fence. enter() raises it
-        # The guest has stalled beyond --engine-restart, and its host is spared for other guests. Each tick sets it.
+        # The guest has stalled beyond --engine-restart-timeout, and its host is spared for other guests. Each tick sets
+        # it.
         self.fence_withheld = False
         self._standby = standby
         self._fence_timeout_ns = policy.fence_timeout_ns

@@ -1,4 +1,4 @@
-"""The memory of arriving epochs, which all guests of a standby share (--epoch-memory, invariant 6)."""
+"""The memory of arriving epochs, which all guests of a standby share (--receive-buffer, invariant 6)."""
 
 from __future__ import annotations
 

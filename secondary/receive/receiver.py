@@ -19,7 +19,7 @@ from checkpointd.wire import messages
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.daemon.metrics import StandbyMetrics
+    from checkpointd.daemon.metrics import ReplicaMetrics
     from checkpointd.secondary.guest.jobs import JobThread
     from checkpointd.secondary.machine import SecondaryMachine
     from checkpointd.secondary.receive.budget import Budget
@@ -81,7 +81,7 @@ class EpochReceiver:
         worker: ReplicaWorker,
         jobs: JobThread,
         budget: Budget,
-        metrics: StandbyMetrics,
+        metrics: ReplicaMetrics,
         *,
         handle: Callable[[ev.SecondaryEvent], None],
         send: Callable[[messages.FromSecondary], None],
@@ -156,7 +156,7 @@ class EpochReceiver:
         session = self._machine.session.number
         if self.assembler.is_stuck and session is not None:
             used = f"{self._budget.used} of {self._budget.limit}"
-            self._handle(ev.OutOfSpace(session, f"{used} bytes of --epoch-memory have been in use for seconds"))
+            self._handle(ev.OutOfSpace(session, f"{used} bytes of --receive-buffer have been in use for seconds"))
 
     def heard(self) -> None:
         """Decide about a live part that had no room beside the replica, now that the primary has spoken. The primary
@@ -293,7 +293,7 @@ class EpochReceiver:
         # Its reduced frames do not fit the replica, so it has to come without being reduced. The replica may be wrong:
         # that is for the audit to find, and for people to know.
         self._alarm(f"epoch {part.epoch}: {error}; asking for it again")
-        self._metrics.not_held()
+        self._metrics.delta_rejected()
         if self._awaits(session, part):
             self._answer(messages.Missing(part.epoch, part.number, messages.EVERYTHING))
 

@@ -1,4 +1,4 @@
-"""The pages of a replica: a memfd, or a file that outlives the process (--image disk)."""
+"""The pages of a replica: a memfd, or a file that outlives the process (--replica-storage disk)."""
 
 from __future__ import annotations
 
@@ -166,7 +166,8 @@ class Image:
         if missing and self._reserved.count() + len(missing) > limit:
             raise NoSpaceError(
                 f"the guest has scattered its {self.max_pages * PAGE_SIZE >> 20} MiB of memory over its address space, "
-                f"and its replica would exceed {limit * EXTENT_BYTES >> 20} MiB. Restart the guest, or use --image disk"
+                f"and its replica would exceed {limit * EXTENT_BYTES >> 20} MiB. Restart the guest, "
+                "or use --replica-storage disk"
             )
         for extent, offset, length in missing:
             try:
@@ -228,10 +229,10 @@ class Image:
         old ones.
         """
         lost = self._lost
-        if self.files is not None and not lost and not self._syncing.under_way:
+        if self.files is not None and not lost and not self._syncing.running:
             with suppress(OSError):  # no descriptor is free: the next call tries again
                 fd = os.dup(self.fd)  # ours may be closed meanwhile
-                if not self._syncing.begin(lambda: self._write_out(fd)):
+                if not self._syncing.start(lambda: self._write_out(fd)):
                     os.close(fd)
         return lost
 
@@ -323,7 +324,7 @@ class Overlay:
         if not self._reserved.resize(before + new * PAGE_SIZE + sum(map(len, part[GONE]))):
             raise NoSpaceError(
                 f"the pages of epoch {part.epoch} do not fit beside the replica: "
-                f"{self._budget.used} of {self._budget.limit} bytes of --epoch-memory are in use"
+                f"{self._budget.used} of {self._budget.limit} bytes of --receive-buffer are in use"
             )
         try:
             self._allocate(part)

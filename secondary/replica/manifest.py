@@ -1,4 +1,4 @@
-"""The manifest of an image file (--image disk), written when an activation of its guest begins.
+"""The manifest of an image file (--replica-storage disk), written when an activation of its guest begins.
 
 An image file outlives the process. The manifest has what else a guest is built of: which pages of the file count, the
 rest of the epoch, and the guest's description. With it the next process can finish an activation. It is valid for this

@@ -65,7 +65,7 @@ class ReplicaWorker:
         disks: GuestDisks,
         consent: OverwriteCheck,
         *,
-        image_dir: Path | None,
+        replica_dir: Path | None,
         keeper: ImageExporter | None,
         clock: Callable[[], int] = time.monotonic_ns,
     ) -> None:
@@ -75,7 +75,7 @@ class ReplicaWorker:
         self._restorer = restorer
         self._activations = activations
         self._uuid = uuid
-        self._image_dir = image_dir
+        self._image_dir = replica_dir
         self._keeper = keeper
         self._clock = clock
         self._described: Description | None = None  # how the current session describes its guest

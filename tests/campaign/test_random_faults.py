@@ -93,7 +93,7 @@ def test_whatever_happens_the_replica_is_right_afterwards(tmp_path: Path, seed: 
     misfortune = Misfortune(seed)
     with pair_in(tmp_path) as pair:
         guest = pair.guest("dirty:700@20", 8 * MIB)
-        standby = pair.standby(silence=60_000 * MS)
+        standby = pair.standby(peer_timeout=60_000 * MS)
         control, bulk = standby.ports
         with closing(Proxy(control)) as one, closing(Proxy(bulk)) as other:
             # An arena below the dirty set at its worst, and mappings for half of the guest.
@@ -102,9 +102,9 @@ def test_whatever_happens_the_replica_is_right_afterwards(tmp_path: Path, seed: 
                 standby,
                 via=(one.port, other.port),
                 tap=misfortune.tap,
-                arena=2 * MIB,
+                checkpoint_buffer=2 * MIB,
                 mapping_budget=4 * MIB,
-                standby_timeout=300 * MS,
+                peer_timeout=300 * MS,
                 ack_timeout=500 * MS,
                 audit_pages=32,
             )

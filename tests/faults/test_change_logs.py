@@ -56,7 +56,9 @@ class Hosts:
             "DISK_METER": str(self._meter),
             "DISK_METER_PLANT": "1" * plant,
         }
-        secondary = self.rig.secondary("--namespace", target, "--silence", "2s", "--engine-restart", "60s").ready()
+        secondary = self.rig.secondary(
+            "--namespace", target, "--peer-timeout", "2s", "--engine-restart-timeout", "60s"
+        ).ready()
         primary = self.rig.primary(self.info(source).domid, "--namespace", source, "--interval", "20ms")
         self.rig.environment = plain
         primary.state("protected")

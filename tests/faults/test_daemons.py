@@ -17,7 +17,7 @@ import pytest
 
 from checkpointd.daemon import registry
 from checkpointd.daemon.client import held_alone
-from checkpointd.daemon.control import ask
+from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import ExporterMetrics
 from checkpointd.demo.proof import prove_guest, prove_image
 from checkpointd.demo.rig import Daemon, Rig
@@ -41,7 +41,7 @@ from tests.support.processes import state_of, until
 
 DOMID = 4
 PATIENCE = 60.0  # s; for an answer that a failure, and nothing else, keeps away
-QUICK = ("--silence", "1s", "--engine-restart", "0s")
+QUICK = ("--peer-timeout", "1s", "--engine-restart-timeout", "0s")
 SILENCE_NS = 1_000_000_000  # as in QUICK
 
 
@@ -202,7 +202,7 @@ def test_a_standby_that_is_lost_for_good_is_given_up_by_an_operators_word(site: 
     site.client("user").set("key", "before")
     (entry,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
     with pytest.raises(FenceError, match="is heard"):
-        ask(entry, "standalone", guest=site.info.uuid)
+        send_command(entry, "standalone", guest=site.info.uuid)
     secondary.kill()
     primary.state("holding")
     until(lambda: _takes(entry, site.info), "a silence that is long enough")
@@ -211,16 +211,16 @@ def test_a_standby_that_is_lost_for_good_is_given_up_by_an_operators_word(site: 
     assert status_of(site.rig, primary)["term"] == 3, "the lost standby could have taken term 2"
 
 
-def _takes(entry: registry.Entry, guest: DomainInfo) -> bool:
+def _takes(entry: registry.DaemonEntry, guest: DomainInfo) -> bool:
     try:
-        return bool(ask(entry, "standalone", guest=guest.uuid))
+        return bool(send_command(entry, "standalone", guest=guest.uuid))
     except FenceError:
         return False
 
 
 def test_it_is_given_up_where_no_engine_runs_any_more(site: Site) -> None:
     standalone = "standalone", site.info.name, "--force"
-    primary, secondary = site.protect(secondary=("--silence", "1h"))
+    primary, secondary = site.protect(secondary=("--peer-timeout", "1h"))
     primary.kill()
     refused = site.checkpointd(*standalone)
     assert refused.returncode == OwnershipError.exit_code
@@ -228,8 +228,8 @@ def test_it_is_given_up_where_no_engine_runs_any_more(site: Site) -> None:
     secondary.kill()
     assert site.view().shut
     own = ExporterMetrics()
-    own.left_shut = lambda: held_alone(site.rig.run_dir, [])
-    shut = f'checkpointd_output_left_shut{{domain="{site.info.name}",role="exporter",uuid="{site.info.uuid}"}} 1.0'
+    own.blocked_guests = lambda: held_alone(site.rig.run_dir, [])
+    shut = f'checkpointd_output_blocked{{domain="{site.info.name}",role="exporter",uuid="{site.info.uuid}"}} 1.0'
     assert shut in own.text()
     assert "unprotected" in site.checkpointd(*standalone).stdout
     assert shut not in own.text()
@@ -237,7 +237,9 @@ def test_it_is_given_up_where_no_engine_runs_any_more(site: Site) -> None:
 
 
 def test_an_engine_does_not_forget_another_standby_that_may_start_its_guest(site: Site) -> None:
-    primary, _ = site.protect(secondary=("--silence", "1h"))  # else it has the guest before the next engine is there
+    primary, _ = site.protect(
+        secondary=("--peer-timeout", "1h")
+    )  # else it has the guest before the next engine is there
     primary.kill()
     elsewhere = site.rig.start("elsewhere", "primary", "--domid", str(DOMID), "--secondary", "127.0.0.1:1:2")
     assert elsewhere.wait() == UsageError.exit_code
@@ -295,7 +297,7 @@ def test_a_reboot_is_followed(site: Site) -> None:
 
 
 def test_without_a_standby_the_output_is_held(site: Site) -> None:
-    primary, secondary = site.protect("--standby-loss", "hold", "--standby-timeout", "400ms")
+    primary, secondary = site.protect("--on-peer-loss", "block", "--peer-timeout", "400ms")
     secondary.kill()
     said = primary.catch_up()
     primary.state("holding")
@@ -303,7 +305,7 @@ def test_without_a_standby_the_output_is_held(site: Site) -> None:
     until(lambda: site.view().held, "an answer held")
     site.runs_on()
     assert site.view().shut
-    assert status_of(site.rig, primary)["standby_loss"] == "hold"
+    assert status_of(site.rig, primary)["on_peer_loss"] == "block"
     site.rig.secondary(*QUICK).ready()
     primary.state("protected", since=said)
     assert site.client("writer").set("key", "value").version == 1  # by the answer that was held
@@ -311,7 +313,7 @@ def test_without_a_standby_the_output_is_held(site: Site) -> None:
 
 def test_without_a_standby_the_guest_runs_if_that_is_wanted(site: Site) -> None:
     """Silence is not enough: only once the secondary's process is found gone does the output open."""
-    primary, secondary = site.protect("--standby-loss", "run", "--standby-timeout", "400ms")
+    primary, secondary = site.protect("--on-peer-loss", "continue", "--peer-timeout", "400ms")
     os.kill(secondary.pid, signal.SIGSTOP)
     primary.state("holding")
     site.tell("writer 1 set key value")
@@ -330,10 +332,10 @@ def test_without_a_standby_the_guest_runs_if_that_is_wanted(site: Site) -> None:
 
 
 def test_a_secondary_that_was_frozen_blames_nobody(site: Site) -> None:
-    """A secondary that slept longer than --silence has heard nothing, which does not mean that the primary was silent:
-    nothing is activated, and the session goes on.
+    """A secondary that slept longer than --peer-timeout has heard nothing, which does not mean that the primary was
+    silent: nothing is activated, and the session goes on.
     """
-    primary, secondary = site.protect("--standby-timeout", "2s")
+    primary, secondary = site.protect("--peer-timeout", "2s")
     session = status_of(site.rig, secondary)["domains"][0]["session"]
     secondary.catch_up()
     before = len(secondary.said)
@@ -363,8 +365,8 @@ def test_a_second_engine_is_turned_away(site: Site) -> None:
 @pytest.mark.parametrize("site", [("--memory", "16MiB", "--program", "dirty:4000@200")], indirect=True)
 def test_a_guest_too_fast_for_the_link_is_given_up(site: Site) -> None:
     secondary = site.rig.secondary(*QUICK).ready()
-    site.rig.environment["CHECKPOINTD_MAX_LIVE_ROUNDS"] = "2"
-    primary = site.rig.primary(DOMID, "--arena", "1MiB")
+    site.rig.environment["CHECKPOINTD_MAX_PRECOPY_ITERATIONS"] = "2"
+    primary = site.rig.primary(DOMID, "--checkpoint-buffer", "1MiB")
     assert primary.wait() == ProtectionLostError.exit_code
     secondary.state("invalidated")
     assert not site.view().shut
@@ -413,7 +415,7 @@ def test_a_replica_on_disk_and_kept_images(site: Site, tmp_path: Path) -> None:
     """A kept image is a stream that the command line accepts. The guest is activated from the image on disk."""
     keep, images = tmp_path / "keep", tmp_path / "images"
     site.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(keep)
-    _, secondary = site.protect(secondary=(*QUICK, "--image", "disk", "--image-dir", str(images)))
+    _, secondary = site.protect(secondary=(*QUICK, "--replica-storage", "disk", "--replica-dir", str(images)))
     assert (images / f"{site.info.uuid}.image").stat().st_size == 4 << 20
     assert site.client("writer").set("key", "value").version == 1
     site.guest.kill()
@@ -455,7 +457,7 @@ def test_guests_with_one_domid_in_two_namespaces_are_told_apart(tmp_path: Path) 
             rig.guest_is_up(rig.guest(DOMID, "--namespace", namespace, "--name", f"of-{namespace}"))
             rig.primary(DOMID, "--namespace", namespace).state("protected")
         engines = [entry for entry in registry.running(rig.run_dir) if entry.role == "primary"]
-        assert {ask(entry, "status")["domain"] for entry in engines} == {"of-primary", "of-secondary"}
+        assert {send_command(entry, "status")["domain"] for entry in engines} == {"of-primary", "of-secondary"}
 
 
 def test_check_protected_guest_exits_with_zero(site: Site) -> None:

@@ -200,12 +200,12 @@ def test_a_session_that_sends_garbage_ends_alone(pair: Pair, what: str) -> None:
     """One engine's frame is malformed: its session is suspended, and its next hello takes it up again; the other
     guest's goes on.
     """
-    standby = pair.standby(silence=30_000 * MS)
+    standby = pair.standby(peer_timeout=30_000 * MS)
     guests = [pair.guest("dirty:32@50", domid=domid) for domid in (4, 5)]
     kind, at = SPOILT[what]
     reduce = "always" if kind is Kind.REDUCED else "off"
-    mad = pair.engine(guests[0], standby, ack_timeout=400 * MS, reduce=reduce)
-    sane = pair.engine(guests[1], standby, reduce=reduce)
+    mad = pair.engine(guests[0], standby, ack_timeout=400 * MS, compression=reduce)
+    sane = pair.engine(guests[1], standby, compression=reduce)
     for engine in (mad, sane):
         engine.wait("protected")
         engine.committed()

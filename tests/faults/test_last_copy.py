@@ -92,7 +92,7 @@ def test_an_engine_that_is_stopped_as_its_guests_host_dies_leaves_the_guest_to_t
 
 def test_an_engine_gives_up_no_guest_that_stands_still(pair: Pair) -> None:
     """The guest's host is stopped or starved, so the copy is all that could run."""
-    guest, standby, engine = pair.protected(give_up_after=1000 * MS, suspend_timeout=200 * MS)
+    guest, standby, engine = pair.protected(stall_timeout=1000 * MS, suspend_timeout=200 * MS)
     os.kill(guest.process.pid, signal.SIGSTOP)
     try:
         until(lambda: engine.thread.over or standby.state(guest) in ("invalidated", "active"), "its end")

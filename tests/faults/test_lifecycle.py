@@ -51,7 +51,7 @@ def test_where_nothing_holds_the_output_nobody_says_so(pair: Pair, monkeypatch: 
     """On Xen nothing holds the output."""
     monkeypatch.setattr(EmbeddedOutput, "table", None)
     _, _, engine = pair.protected()
-    assert engine.service.status()["output_shut"] is False
+    assert engine.service.status()["output_buffering"] is False
 
 
 def test_dropped_output_is_an_alarm_once_for_each_burst(
@@ -72,7 +72,7 @@ def test_dropped_output_is_an_alarm_once_for_each_burst(
     assert "dropped 3 packets of vif4.0" in caplog.text
     status = engine.service.status()
     assert (status["output_dropped"], status["output_dropped_of"]) == (6, {"vif4.0": 6})
-    assert status["output_held_bytes"] == 900
+    assert status["output_buffered_bytes"] == 900
 
 
 def test_a_full_buffer_of_output_does_not_wait_for_the_interval(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,7 +115,7 @@ def steps_go_on(guest: Guest) -> None:
 
 def test_a_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
     """The default arena has room for 32 MiB: a guest of 1 MiB once ended the engine with a traceback."""
-    guest, standby, _ = pair.protected(memory=MIB, arena=32 * MIB)
+    guest, standby, _ = pair.protected(memory=MIB, checkpoint_buffer=32 * MIB)
     assert standby.replica(guest).equal
 
 
@@ -179,7 +179,7 @@ def test_a_guest_that_cannot_be_resumed_is_left_to_its_host(pair: Pair) -> None:
     """The engine ends, which makes the host resume the guest with its output shut (invariant 5)."""
     failpoints.arm(f"hv.resume@{SETTLED}=fail")
     guest = pair.guest("dirty:256@20", 6 * MIB)
-    standby = pair.standby(engine_restart=10_000 * MS)
+    standby = pair.standby(engine_restart_timeout=10_000 * MS)
     engine = pair.engine(guest, standby)
     until(lambda: engine.thread.over, "the engine's end")
     assert isinstance(engine.thread.error, HypervisorError)
@@ -221,7 +221,7 @@ def test_a_call_that_fails_without_a_standby_does_not_end_the_engine(pair: Pair,
         return int(original(*arguments))
 
     guest, standby, engine = pair.protected(
-        "dirty:64@20", standby_timeout=200 * MS, tap=lambda table: table.replace(call, fail)
+        "dirty:64@20", peer_timeout=200 * MS, tap=lambda table: table.replace(call, fail)
     )
     voice = standby.acks(guest)
     voice.mute = True
@@ -268,7 +268,7 @@ def test_a_mapping_budget_smaller_than_the_guest(pair: Pair) -> None:
 def test_a_history_smaller_than_what_the_guest_writes(pair: Pair) -> None:
     """Two sets of pages, for 512 that are written: what made room for another page travels whole."""
     guest, standby, engine = pair.protected(
-        "dirty:512@4", memory=8 * MIB, reduce="always", delta_history=MIB, audit_pages=64
+        "dirty:512@4", memory=8 * MIB, compression="always", delta_cache=MIB, audit_pages=64
     )
     engine.acked_beyond(2048 // 64 + 1)
     shipper = engine.service._sender
@@ -280,7 +280,7 @@ def test_a_history_smaller_than_what_the_guest_writes(pair: Pair) -> None:
 
 
 def test_a_burst_larger_than_the_arena_comes_through_live_rounds(pair: Pair) -> None:
-    guest, standby, engine = pair.protected("dirty:2000@1", memory=8 * MIB, arena=MIB)
+    guest, standby, engine = pair.protected("dirty:2000@1", memory=8 * MIB, checkpoint_buffer=MIB)
     with engine.no_epochs():
         start = guest.step
         until(lambda: guest.step > start + 2000, "all its pages rewritten")
@@ -290,13 +290,13 @@ def test_a_burst_larger_than_the_arena_comes_through_live_rounds(pair: Pair) -> 
     assert standby.replica(guest).equal
 
 
-@pytest.mark.parametrize("target", [{"pause_share": 0.2}, {"added_latency": 400 * MS}])
+@pytest.mark.parametrize("target", [{"max_overhead": 0.2}, {"added_latency": 400 * MS}])
 def test_an_engine_chooses_its_interval(pair: Pair, target: dict[str, Any]) -> None:
     """The interval begins at 100 ms. It falls until the guest would stand still for a fifth of the time, or rises to
     what answers may wait.
     """
     guest, standby, engine = pair.protected("dirty:64@20", interval=None, **target)
-    least, most = (0, 50 * MS) if "pause_share" in target else (200 * MS, 1000 * MS)
+    least, most = (0, 50 * MS) if "max_overhead" in target else (200 * MS, 1000 * MS)
     until(lambda: least <= engine.service.status()["interval_ns"] <= most, "an interval that suits it")
     engine.committed()
     assert standby.replica(guest).equal
@@ -315,7 +315,9 @@ def test_a_guest_that_always_rewrites_everything_is_given_up(pair: Pair) -> None
 
         table.replace("harvest", harvest)
 
-    guest, standby, engine = pair.protected("dirty:64@20", memory=4 * MIB, arena=MIB, max_live_rounds=2, tap=dirty_all)
+    guest, standby, engine = pair.protected(
+        "dirty:64@20", memory=4 * MIB, checkpoint_buffer=MIB, max_precopy_iterations=2, tap=dirty_all
+    )
     opened_when: list[str] = []
     open_ = engine.domain.output.open
 
@@ -372,7 +374,7 @@ def test_three_guests_into_one_standby(pair: Pair) -> None:
 
 def test_a_returning_engine_sends_only_what_differs(pair: Pair) -> None:
     guest = pair.guest("dirty:1500@20", 8 * MIB)
-    standby = pair.standby(engine_restart=10_000 * MS)
+    standby = pair.standby(engine_restart_timeout=10_000 * MS)
     failpoints.arm("hv.resume@30=fail")  # the engine dies without a word
     engine = pair.engine(guest, standby)
     until(lambda: engine.thread.over, "the engine's end")
@@ -397,12 +399,10 @@ def test_a_returning_engine_sends_only_what_differs(pair: Pair) -> None:
 def test_a_cut_shorter_than_the_silence_resumes_the_session(pair: Pair) -> None:
     """The connection is cut when the secondary has all pages of an epoch, and not its end. Only that is sent again."""
     guest = pair.guest("dirty:600@20", 4 * MIB)
-    standby = pair.standby(silence=30_000 * MS)
+    standby = pair.standby(peer_timeout=30_000 * MS)
     control, bulk = standby.ports
     with closing(Proxy(control)) as first, closing(Proxy(bulk)) as second:
-        engine = pair.engine(
-            guest, standby, via=(first.port, second.port), interval=100 * MS, standby_timeout=20_000 * MS
-        )
+        engine = pair.engine(guest, standby, via=(first.port, second.port), interval=100 * MS, peer_timeout=20_000 * MS)
         engine.wait("protected")
         engine.committed()
         session = engine.service._peer.session

@@ -22,7 +22,7 @@ PATIENCE = 60.0  # s; for an answer that a failure, and nothing else, keeps away
 
 
 def test_epochs_that_do_not_get_through_cost_the_users_no_more_than_the_limit(pair: Pair) -> None:
-    guest, standby, engine = pair.protected(hold_limit=500 * MS)
+    guest, standby, engine = pair.protected(max_output_delay=500 * MS)
     client = guest.client("user")
     engine.gate.hold(lambda header: True)
     assert client.set("key", "value").version == 1
@@ -36,7 +36,7 @@ def test_epochs_that_do_not_get_through_cost_the_users_no_more_than_the_limit(pa
 
 def test_the_copy_that_follows_sends_only_what_has_changed(pair: Pair) -> None:
     # What the guest writes fits an arena.
-    guest, standby, engine = pair.protected("dirty:800@20", 8 << 20, hold_limit=500 * MS)
+    guest, standby, engine = pair.protected("dirty:800@20", 8 << 20, max_output_delay=500 * MS)
     sent = engine.service._sender.sent_bytes
     toolstack.pause(guest.info)  # it changes no more
     engine.committed()
@@ -99,8 +99,8 @@ def test_users_do_not_wait_for_the_copy_of_a_new_engine(tmp_path: Path) -> None:
     with nothing_leaks(), Rig(tmp_path) as rig, closing(Proxy(rig.ports["bulk"])) as link:
         address = f"127.0.0.1:{rig.udp_port()}"
         rig.guest_is_up(rig.guest(4, "--listen", address, "--memory", "64MiB"))
-        secondary = rig.secondary("--silence", "1s").ready()
-        via = ("--secondary", f"127.0.0.1:{rig.ports['control']}:{link.port}", "--hold-limit", "1s")
+        secondary = rig.secondary("--peer-timeout", "1s").ready()
+        via = ("--secondary", f"127.0.0.1:{rig.ports['control']}:{link.port}", "--max-output-delay", "1s")
         engine = rig.primary(4, *via)
         engine.state("protected")
         with closing(UdpTransport(address)) as transport:

@@ -103,7 +103,7 @@ def _dirty_pages(guest: Guest) -> list[int]:
 @planted_or_not
 def test_a_history_of_pages_that_the_standby_does_not_have(pair: Pair, planted: bool) -> None:
     """Found by the digest of what was staged, before anything is taken in; the part then comes as it is."""
-    guest, standby, engine = pair.protected("dirty:64@50", reduce="always")
+    guest, standby, engine = pair.protected("dirty:64@50", compression="always")
     reducer = engine.service._sender._compressor
     assert reducer is not None
     reduce = reducer.reduce
@@ -120,7 +120,7 @@ def test_a_history_of_pages_that_the_standby_does_not_have(pair: Pair, planted: 
     engine.committed()
     assert standby.replica(guest).equal
     assert engine.machine.state == "protected"
-    refused = value_of(standby.metrics, "reduced_parts_refused_total", uuid=guest.info.uuid)
+    refused = value_of(standby.metrics, "delta_parts_rejected_total", uuid=guest.info.uuid)
     verdict("refused" if refused else "", planted)
 
 
@@ -161,7 +161,7 @@ def test_an_arena_free_at_the_ship_and_not_at_the_ack(
 @planted_or_not
 def test_an_arena_overwritten_before_it_is_sent(pair: Pair, planted: bool) -> None:
     """Below the native check: two epochs are staged into the same memory. Found by the digest of what was staged."""
-    guest, standby, engine = pair.protected("dirty:16@200", reduce="off")  # as it lies in the arena
+    guest, standby, engine = pair.protected("dirty:16@200", compression="off")  # as it lies in the arena
     taker = engine.service._memory
     with engine.at_rest():
         held = engine.epoch

@@ -44,7 +44,7 @@ def test_a_guest_wanders_between_two_hosts_and_loses_no_answer(tmp_path: Path) -
     with nothing_leaks(), Rig(tmp_path / "a") as a, Rig(tmp_path / "b") as b:
         address = f"127.0.0.1:{Rig.udp_port()}"
         a.guest_is_up(a.guest(DOMID, "--listen", address, "--disk", f"{DISK >> 20}MiB"))
-        standby = {host: host.secondary("--engine-restart", "0s").ready() for host in (a, b)}
+        standby = {host: host.secondary("--engine-restart-timeout", "0s").ready() for host in (a, b)}
         host, other, namespace = a, b, "primary"
         with closing(UdpTransport(address)) as transport:
             client = KvClient(transport, "c", patience=PATIENCE)

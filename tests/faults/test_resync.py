@@ -29,7 +29,7 @@ REGIONS = 32
 STOP = 24 * MIB  # bytes that are sent before the interruption
 # Bytes that may be repeated: the parts in transit and the one before them, of 2 MiB at most, and partial regions.
 REPEATED = 8 * MIB
-OPTIONS: dict[str, Any] = {"disk_journal": MIB, "silence": 3600 * 10**9}
+OPTIONS: dict[str, Any] = {"disk_journal": MIB, "peer_timeout": 3600 * 10**9}
 
 
 @pytest.fixture(autouse=True)
@@ -146,7 +146,7 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     before = disk_of(guest).read_bytes()
     standby = outdated_standby(pair, guest, disk_undo_log=STOP // 2 if overflow else 2 * STOP)
     stalled(pair, guest, standby, monkeypatch)
-    until(lambda: value_of(standby.metrics, "disks_copied_bytes", uuid=guest.info.uuid) > STOP * 3 // 4, "the resync")
+    until(lambda: value_of(standby.metrics, "disks_resynced_bytes", uuid=guest.info.uuid) > STOP * 3 // 4, "the resync")
     assert value_of(standby.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid) == overflow
     volume = standby.volume(guest)
     host_dir = EmbeddedHypervisor("secondary", guest.run_dir).records(pair.directory / "state").host_dir

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from checkpointd.block import resize
-from checkpointd.cli import storage
+from checkpointd.cli import disk_online as storage
 from checkpointd.cli.main import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.client import gather
-from checkpointd.daemon.control import ask
+from checkpointd.daemon.control import send_command
 from checkpointd.demo.rig import Rig
 from checkpointd.util.errors import StateError, VolumeSizeError
 from tests.support.processes import until
@@ -86,7 +86,7 @@ def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_sessi
     assert site.disk("resize") == VolumeSizeError.exit_code
     assert site.status()["since"] == since
     (primary,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
-    ask(primary, "resize")
+    send_command(primary, "resize")
     until(lambda: (now := site.status()).get("state") == "protected" and now["since"] > since, "a new session")
 
 

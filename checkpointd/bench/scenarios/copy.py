@@ -106,7 +106,7 @@ def _seconds(guest: Guest, reduce: str) -> float:
     """Return how many s a first copy takes, from an engine that is ready until the guest is protected. The guest is
     paused.
     """
-    engine = guest.begin("100ms", primary=("--reduce", reduce))
+    engine = guest.begin("100ms", primary=("--compression", reduce))
     began = time.monotonic()
     engine.state("protected", timeout=600.0)
     taken = time.monotonic() - began

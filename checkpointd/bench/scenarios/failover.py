@@ -34,7 +34,7 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
 def once(silence: str) -> float:
     with Guest("kv", "64MiB") as guest:
         guest.rig.environment["CHECKPOINTD_HEARTBEAT"] = HEARTBEAT
-        guest.protect("25ms", secondary=("--silence", silence))
+        guest.protect("25ms", secondary=("--peer-timeout", silence))
         guest.epochs(4)
         client = guest.client(retry=RETRY)
         began = time.monotonic()

@@ -29,7 +29,9 @@ SETTLING = 3  # first epochs of a turn, which do not count: they have what the f
 INTERVAL = 0.2  # s from the end of an epoch to the next one: so long the guest runs, whoever stops it
 LIMIT = 600.0  # s for a turn; in software emulation an epoch takes seconds
 LESS = Goal(0.1)  # ours to that of xl remus, counting only the time beyond a suspend and resume
-LIMITS = CaptureLimits(arena=64 << 20, mapping_budget=1 << 30, suspend_timeout_ns=60_000_000_000, max_live_rounds=10)
+LIMITS = CaptureLimits(
+    arena=64 << 20, mapping_budget=1 << 30, suspend_timeout_ns=60_000_000_000, max_precopy_iterations=10
+)
 
 
 def run(size: Size, machine: Machine, which: Which) -> Iterator[Figure]:

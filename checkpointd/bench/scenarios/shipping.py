@@ -40,7 +40,7 @@ PAGE = 4096
 FIRST = WARM + 4  # parts that do not count
 PART_END = 16  # bytes that end each part
 PATIENCE = 60.0  # s, for one part
-HISTORY = 64 << 20  # bytes; --delta-history as it is by default
+HISTORY = 64 << 20  # bytes; --delta-cache as it is by default
 LIMITS = {"curve": ("CURVE alone", Goal(0.9, least=True)), "zmq": ("plain pyzmq", None), "tcp": ("plain TCP", None)}
 
 
@@ -63,7 +63,7 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
     for kind, (name, goal) in LIMITS.items():
         yield compare("parts of noise", "GB/s", found["ours"], name, found[kind], goal, scale=1e-9)
     yield compare(
-        "parts of noise", "GB/s", found["ours"], "--reduce off", found["off"], Goal(1.0, least=True), scale=1e-9
+        "parts of noise", "GB/s", found["ours"], "--compression off", found["off"], Goal(1.0, least=True), scale=1e-9
     )
     what = "parts of noise, processor time of both ends"
     yield compare(what, "ns/byte", costs["ours"], "CURVE alone", costs["curve"])

@@ -60,7 +60,7 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
 
 
 def _reduced(what: str, guest: Guest, turns: int, epochs: int, goal: Goal) -> Figure:
-    """Compare the bytes that an epoch sends with those that it staged, with --reduce auto."""
+    """Compare the bytes that an epoch sends with those that it staged, with --compression auto."""
     guest.protect(INTERVAL)
     guest.epochs(30)  # until each page was sent once, and the engine knows what does not pay
     sent, staged = [], []
@@ -99,10 +99,10 @@ def _zeroed(pages: int) -> Figure:
 
 
 def _rates(what: str, guest: Guest, turns: int, epochs: int, goal: Goal) -> Figure:
-    """Compare the highest rates of epochs with --reduce auto and with --reduce off, in turns."""
+    """Compare the highest rates of epochs with --compression auto and with --compression off, in turns."""
 
     def rate(choice: str) -> float:
-        guest.protect(FASTEST, primary=("--reduce", choice))
+        guest.protect(FASTEST, primary=("--compression", choice))
         guest.epochs(30)
         first, began = guest.epochs(1), time.monotonic()
         last, ended = guest.epochs(epochs), time.monotonic()
@@ -110,7 +110,7 @@ def _rates(what: str, guest: Guest, turns: int, epochs: int, goal: Goal) -> Figu
         return float(last["acked_epoch"] - first["acked_epoch"]) / (ended - began)
 
     rates = in_turns({choice: partial(rate, choice) for choice in ("auto", "off")}, turns)
-    return compare(what, "/s", rates["auto"], "--reduce off", rates["off"], goal)
+    return compare(what, "/s", rates["auto"], "--compression off", rates["off"], goal)
 
 
 def _clients(transport: UdpTransport) -> Callable[[], None]:

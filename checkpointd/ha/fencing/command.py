@@ -1,6 +1,6 @@
 """Stops a guest on the other host by a command that the operator gives, such as one that switches that host off.
 
-A standby has it for the primary's host (--fence-command), and a primary for the standby's (--standby-fence-command).
+A standby has it for the primary's host (--fence-command), and a primary for the standby's (--peer-fence-command).
 
 The command runs without a shell, split into words as a shell would. Its environment says whom it is to stop:
 

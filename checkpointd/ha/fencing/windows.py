@@ -1,7 +1,7 @@
 """Says when each of two hosts may have the other one switched off, while neither hears the other. (Pure, except for
 uptime_ns().)
 
-Where the primary has a fence command as well (--standby-fence-command), a cut link could have both hosts switched off
+Where the primary has a fence command as well (--peer-fence-command), a cut link could have both hosts switched off
 at the same moment, and nobody would run the guest. So the two sides take turns, and the standby has the first one:
 
     last contact                                   the standby's next turn

@@ -129,7 +129,7 @@ class EmbeddedIncoming:
             raise
         self._socket.close()
         # The guest's process outlives this one. Until then this one is its parent, and has to wait for its end.
-        BackgroundCall("guest-reaper").begin(self._process.wait)
+        BackgroundCall("guest-reaper").start(self._process.wait)
         return parse_info(answer["info"])
 
     def _order_start(self, state: tuple[bytes, bytes, bytes], paused: bool, term: int) -> protocol.Message:

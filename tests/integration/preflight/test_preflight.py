@@ -14,7 +14,7 @@ import pytest
 
 from checkpointd.cli import main as cli
 from checkpointd.daemon.config import PrimaryOptions
-from checkpointd.daemon.options import Endpoint
+from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.demo.ports import free_port
 from checkpointd.ha import start_gate
 from checkpointd.ha.arbiter import Reason
@@ -48,7 +48,8 @@ def check(pair: Pair, ports: tuple[int, int], timeout: float = TIMEOUT, **option
     chosen = {"state_dir": pair.directory / "state", "domid": 4, "hypervisor": "embedded", **options}
     return judge(
         gather(
-            PrimaryOptions(run_dir=pair.directory / "run", secondary=Endpoint("127.0.0.1", *ports), **chosen), timeout
+            PrimaryOptions(run_dir=pair.directory / "run", secondary=SecondaryAddress("127.0.0.1", *ports), **chosen),
+            timeout,
         )
     )
 
@@ -183,7 +184,7 @@ def test_a_secondary_with_another_key_is_told_apart(pair: Pair, guest: Guest, st
 
 
 def test_arenas_and_mappings_are_no_larger_than_the_guest(pair: Pair, guest: Guest, standby: Standby) -> None:
-    items = check(pair, standby.ports, arena=1 << 40, arenas=16, mapping_budget=1 << 40)
+    items = check(pair, standby.ports, checkpoint_buffer=1 << 40, checkpoint_buffers=16, mapping_budget=1 << 40)
     assert not refused(items)
 
 
@@ -204,7 +205,7 @@ def test_the_command_takes_the_options_of_primary_and_speaks_json(
     assert cli.main([*arguments, "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert (document["schema"], document["exit_code"]) == (1, 0)
-    # The pair has no --standby-fence-command.
+    # The pair has no --peer-fence-command.
     assert [item["name"] for item in document["items"] if item["verdict"] != "ok"] == ["standby lost"]
     assert cli.main(arguments) == 0
     lines = capsys.readouterr().out.splitlines()

@@ -34,7 +34,7 @@ ARENA_PAGES = 512  # the whole guest
 def test_an_idle_guest_is_protected_again_without_sending_a_page(pair: Pair) -> None:
     """Every page is known, so no live part comes to be: its dirty bits must not stay in the arena."""
     guest = pair.guest()
-    standby = pair.standby(silence=int(LIMIT) * 1000 * MS)  # no time without an engine is long
+    standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)  # no time without an engine is long
     first = pair.engine(guest, standby)
     first.wait("protected")
     first.committed()
@@ -54,7 +54,7 @@ def test_an_idle_guest_is_protected_again_without_sending_a_page(pair: Pair) -> 
 def test_an_engine_that_has_just_attached_is_not_taken_for_one_that_is_stuck(pair: Pair, tmp_path: Path) -> None:
     """The standby looks at the host after the new engine has attached, and before its Hello has come."""
     guest = pair.guest()
-    standby = pair.standby(engine_restart=int(LIMIT) * 1000 * MS)
+    standby = pair.standby(engine_restart_timeout=int(LIMIT) * 1000 * MS)
     engine = pair.engine(guest, standby)
     engine.wait("protected")
     engine.committed()
@@ -95,7 +95,7 @@ def test_a_pause_voids_what_is_known(pair: Pair, tmp_path: Path) -> None:
 def test_a_reboot_is_followed_to_the_new_domain(pair: Pair, tmp_path: Path) -> None:
     """The new domain is not there yet when the old one ends."""
     guest = pair.guest()
-    standby = pair.standby(silence=int(LIMIT) * 1000 * MS)
+    standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)
     engine = pair.engine(guest, standby)
     engine.wait("protected")
     guest.transport().send(b"c 1 reboot")
@@ -175,23 +175,23 @@ def test_words_of_a_session_that_was_given_up_are_not_about_the_next(
 def test_an_arena_that_just_does_not_fit_the_secondary_is_refused_at_once(pair: Pair) -> None:
     """A full arena and all that goes with its pages would be larger than the secondary takes, each time it is sent."""
     guest = pair.guest(memory=8 << 20)
-    standby = pair.standby(epoch_memory=4 << 20)
-    engine = pair.engine(guest, standby, arena=4 << 20)
+    standby = pair.standby(receive_buffer=4 << 20)
+    engine = pair.engine(guest, standby, checkpoint_buffer=4 << 20)
     engine.thread.join()
     assert engine.thread.ending is not None
-    assert "--epoch-memory" in engine.thread.ending.text
+    assert "--receive-buffer" in engine.thread.ending.text
 
 
 def test_an_engine_whose_arena_does_not_fit_retires_the_replica_of_the_one_before(pair: Pair) -> None:
     """The engine has the session by then. If it just left, the standby would activate a guest that is well."""
     guest = pair.guest(memory=8 << 20)
-    standby = pair.standby(epoch_memory=5 << 20, silence=int(LIMIT) * 1000 * MS)
-    first = pair.engine(guest, standby, arena=1 << 20)
+    standby = pair.standby(receive_buffer=5 << 20, peer_timeout=int(LIMIT) * 1000 * MS)
+    first = pair.engine(guest, standby, checkpoint_buffer=1 << 20)
     first.wait("protected")
     first.service._events.put(RuntimeError("the engine dies"))
     first.thread.join()
     first.stop()
-    engine = pair.engine(guest, standby, arena=4 << 20)
+    engine = pair.engine(guest, standby, checkpoint_buffer=4 << 20)
     engine.thread.join()
     standby.wait(guest, "invalidated")
 
@@ -208,7 +208,7 @@ def test_an_engine_that_has_no_thread_to_spare_ends_and_says_so(pair: Pair, monk
 def test_what_ends_the_shipper_is_what_the_engine_ends_with(pair: Pair) -> None:
     """The error's traceback holds frames, so their arena cannot be freed. The engine must not report that instead."""
     guest = pair.guest()
-    standby = pair.standby(silence=int(LIMIT) * 1000 * MS)
+    standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)
     engine = pair.engine(guest, standby)
     engine.wait("protected")
 
@@ -223,7 +223,7 @@ def test_what_ends_the_shipper_is_what_the_engine_ends_with(pair: Pair) -> None:
 
 
 def test_the_watchdog_waits_longer_than_an_idle_loop(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An idle loop turns once a heartbeat. With rare ones and a short --give-up-after idle engines were once killed."""
+    """An idle loop turns once a heartbeat. With rare ones and a short --stall-timeout idle engines were once killed."""
     limits: list[float] = []
 
     class Watched(Watchdog):
@@ -238,8 +238,8 @@ def test_the_watchdog_waits_longer_than_an_idle_loop(pair: Pair, monkeypatch: py
         pair.guest(),
         standby,
         heartbeat=3 * second,
-        standby_timeout=9 * second,
-        give_up_after=second,
+        peer_timeout=9 * second,
+        stall_timeout=second,
         suspend_timeout=second,
     )
     engine.wait("protected")

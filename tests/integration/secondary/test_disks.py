@@ -66,7 +66,7 @@ def test_the_primary_learns_which_epoch_is_on_stable_storage(lab: Lab) -> None:
     until(lambda: any(isinstance(got, m.Echo) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
     assert volume(lab) == X
     engine.close()
-    lab.restart_secondary(silence=60 * 10**9)
+    lab.restart_secondary(peer_timeout=60 * 10**9)
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("epoch") == 2, "what is left")
     assert lab.secondary.domain()["state"] == SecondaryState.WAITING
     again = lab.engine(session=8, info=GUEST, first_epoch=3)
@@ -82,7 +82,7 @@ def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_overwritten_o
     engine.close()
     lab.secondary.close()
     (lab.directory / "xvda").write_bytes(b"?" * SIZE)
-    lab.restart_secondary(silence=60 * 10**9)
+    lab.restart_secondary(peer_timeout=60 * 10**9)
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("state") == "unknown", "a look at what is left")
     refused = lab.engine(session=8, info=GUEST)
     assert refused.wait(m.Refused).code == "split-brain"
@@ -141,7 +141,7 @@ def test_a_copy_that_does_not_fit_the_journal_costs_the_old_epoch(lab: Lab) -> N
 def test_a_guest_lost_with_its_host_while_its_memory_is_copied_anew_starts_from_its_disks(
     lab: Lab, copying: bool
 ) -> None:
-    """Its users had waited for --hold-limit, so the replica of its memory was dropped."""
+    """Its users had waited for --max-output-delay, so the replica of its memory was dropped."""
     engine = protected(lab)
     engine.control.send(m.Retire("its users waited for too long", keep_pages=True))
     engine.wait(m.Retired)

@@ -340,7 +340,7 @@ def keep_saying(watcher: Notices, seconds: float) -> None:
 
 def test_a_host_is_not_switched_off_for_one_engine_while_others_there_are_heard(lab: Lab) -> None:
     """The silent engine is stuck, or its connection is dead. A fence command cannot look which."""
-    lab.restart_secondary(engine_restart=10**12, silence=4 * SILENCE_NS)
+    lab.restart_secondary(engine_restart_timeout=10**12, peer_timeout=4 * SILENCE_NS)
     lab.secondary.fence.view = HostView(None, None, "it cannot be looked at")
     other, engine = lab.engine(session=8, info=OTHER), lab.engine()
     other.protect()
@@ -357,7 +357,7 @@ def test_stranded_guest_with_live_neighbour_does_not_get_host_fenced(
     lab: Lab, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The watcher keeps sending, so the heartbeat timeout of this guest does not expire."""
-    lab.restart_secondary(silence=10**12)
+    lab.restart_secondary(peer_timeout=10**12)
     lab.engine(session=8, info=OTHER).protect()
     with closing(lost_engine(lab)) as watcher:
         answered(watcher, STRANDED, m.EngineLostHeard)
@@ -372,7 +372,9 @@ def beside(lab: Lab) -> Path:
     """
     fenced = lab.directory / "fenced"
     fence = ["/usr/bin/touch", str(fenced)]
-    lab.restart_secondary(own_fence=True, fence_command=fence, engine_restart=10**12, silence=4 * SILENCE_NS)
+    lab.restart_secondary(
+        own_fence=True, fence_command=fence, engine_restart_timeout=10**12, peer_timeout=4 * SILENCE_NS
+    )
     neighbour = replace(OTHER, host=replace(OTHER.host, pid=OTHER.host.pid + 1))
     other, engine = lab.engine(session=8, info=neighbour), lab.engine()
     other.protect()
@@ -417,7 +419,7 @@ def test_a_watcher_of_a_guest_that_goes_on_keeps_the_standby_waiting_without_lim
 
 
 def test_a_watcher_that_falls_silent_too_is_a_lost_host(lab: Lab) -> None:
-    lab.restart_secondary(engine_restart=3600 * SILENCE_NS)
+    lab.restart_secondary(engine_restart_timeout=3600 * SILENCE_NS)
     with closing(lost_engine(lab)) as watcher:
         answered(watcher, LOST, m.EngineLostHeard)
         lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
@@ -427,7 +429,7 @@ def test_a_watcher_that_falls_silent_too_is_a_lost_host(lab: Lab) -> None:
 
 def test_a_replica_that_its_guest_has_outrun_waits_for_an_operator(lab: Lab) -> None:
     """The engine is lost, the guest goes on for longer than a new one is waited for, and then its host is silent."""
-    lab.restart_secondary(engine_restart=SILENCE_NS)
+    lab.restart_secondary(engine_restart_timeout=SILENCE_NS)
     with closing(lost_engine(lab)) as watcher:
         answered(watcher, LOST, m.EngineLostHeard)
         keep_saying(watcher, 1 + SILENCE_NS / 1e9)  # told in whole seconds
@@ -522,7 +524,7 @@ def test_a_watcher_that_says_an_engine_s_last_word_is_answered(lab: Lab) -> None
 
 
 def test_a_guest_that_ends_after_its_engine_is_not_activated(lab: Lab) -> None:
-    lab.restart_secondary(engine_restart=3600 * SILENCE_NS)
+    lab.restart_secondary(engine_restart_timeout=3600 * SILENCE_NS)
     lab.engine().protect().close()
     with closing(lab.watcher()) as watcher:
         answered(watcher, m.End(EndReason.POWEROFF), m.Retired)

@@ -106,8 +106,8 @@ def test_images_are_not_kept_where_a_full_disk_would_end_the_secondary(
                 run_dir=lab.directory,
                 control_port=0,
                 bulk_port=0,
-                image="disk",
-                image_dir=lab.directory / "images",
+                replica_storage="disk",
+                replica_dir=lab.directory / "images",
             ),
             lab.secondary.service._hypervisor,
             context=lab.context,
@@ -171,7 +171,7 @@ def test_a_guest_of_another_hypervisor_is_refused(lab: Lab) -> None:
 )
 def test_a_guest_that_began_anew_is_not_taken_back_to_what_it_was_before(lab: Lab, news: dict[str, Any]) -> None:
     """A reboot whose End was lost: the new domain's output is open, and the replica is of the old one."""
-    lab.restart_secondary(engine_restart=60 * SILENCE_NS)
+    lab.restart_secondary(engine_restart_timeout=60 * SILENCE_NS)
     lab.secondary.fence.view = HostView(True, False, "no engine is attached")
     engine = lab.engine().protect()
     engine.close()
@@ -242,16 +242,16 @@ def test_an_epoch_given_up_while_it_is_made_ready_is_not_acked(lab: Lab) -> None
 
 @pytest.mark.parametrize("disk", [False, True])
 def test_a_copy_that_does_not_fit_beside_the_replica_costs_it_and_goes_on(lab: Lab, disk: bool) -> None:
-    """300 pages of live parts, where --epoch-memory has room for 256."""
-    on_disk = {"image": "disk", "image_dir": lab.directory / "images"} if disk else {}
-    lab.restart_secondary(epoch_memory=1 << 20, **on_disk)
+    """300 pages of live parts, where --receive-buffer has room for 256."""
+    on_disk = {"replica_storage": "disk", "replica_dir": lab.directory / "images"} if disk else {}
+    lab.restart_secondary(receive_buffer=1 << 20, **on_disk)
     engine = lab.engine().protect()
     for part in range(3):
         pages = dict.fromkeys(range(part * 100, part * 100 + 100), 5 + part)
         engine.send(engine.frames(2, pages, part=part, final=False))
         engine.wait(m.Ack, 2 + part)
     assert lab.secondary.domain()["state"] == SecondaryState.SYNCING
-    assert "--epoch-memory" in lab.secondary.domain()["alarm"]
+    assert "--receive-buffer" in lab.secondary.domain()["alarm"]
     assert lab.secondary.service.not_ready()
     engine.send(engine.frames(2, {900: 9}, part=3))
     lab.secondary.wait_state(SecondaryState.STANDBY)
@@ -312,7 +312,7 @@ def test_the_replica_is_not_given_up_for_a_copy_whose_engine_has_died(
 
 
 def test_guests_that_are_copied_at_once_take_turns(lab: Lab) -> None:
-    lab.restart_secondary(epoch_memory=1 << 20)
+    lab.restart_secondary(receive_buffer=1 << 20)
     first, second = lab.engine(), lab.engine(session=17, info=OTHER)
     pages = dict.fromkeys(range(200), 5)  # of the 256 that there is room for
     frames = first.frames(1, pages, final=False)

@@ -213,7 +213,7 @@ def test_storage_hangs_is_reported_and_delays_the_fence(
 def test_storage_hangs_with_full_journal_releases_the_primary(
     lab: Lab, volume: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lab.restart_secondary(disk_journal=MIB, silence=NEVER_NS // 10**4)
+    lab.restart_secondary(disk_journal=MIB, peer_timeout=NEVER_NS // 10**4)
     engine = protect(lab)
     with hanging(monkeypatch, volume):
         commit(engine, 3, written(0, 0, Y, 3))

@@ -219,7 +219,7 @@ def test_a_guest_that_outruns_the_copy_is_told_and_runs_on(
     def outrun(done: int, total: int) -> None:
         wait_step(info, toolstack.look(info).step + 900)  # a step is a page
 
-    with pytest.raises(ProtectionLostError, match="larger --arena"):
+    with pytest.raises(ProtectionLostError, match="larger --checkpoint-buffer"):
         save(info, outrun, arena=1 << 20)
     assert left(run_dir) == []
     wait_step(info, toolstack.look(info).step + 2)

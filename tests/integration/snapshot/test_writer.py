@@ -55,8 +55,8 @@ def test_arena_overflow_at_every_pause_aborts(primary: Side) -> None:
 
     with (
         closing(primary.hypervisor.attach(info.domid)) as domain,
-        closing(SnapshotWriter(domain, slow_write, replace(LIMITS, max_live_rounds=3))) as capture,
+        closing(SnapshotWriter(domain, slow_write, replace(LIMITS, max_precopy_iterations=3))) as capture,
     ):
         capture.begin()
-        with pytest.raises(ProtectionLostError, match="larger --arena"):
+        with pytest.raises(ProtectionLostError, match="larger --checkpoint-buffer"):
             capture.take()

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.daemon.control import OrderServer
+from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import wait_exit
@@ -66,8 +66,8 @@ def test_who_lives_is_gone_for_nobody(primary: Side, where: str) -> None:
     info = primary.guest(domid=4)
     run_dir = primary.hypervisor.namespace.parent.parent
     with (
-        OrderServer(run_dir, "primary-4", {}) as orders,
-        Registration(run_dir, "primary", "4", domid=4, http=None, orders=str(orders.path)),
+        ControlServer(run_dir, "primary-4", {}) as orders,
+        Registration(run_dir, "primary", "4", domid=4, http=None, control_socket=str(orders.path)),
     ):
         found = look(where, primary, info.host)
     assert found["gone"] is not True

@@ -77,7 +77,7 @@ def play(plan: Plan, directory: Path) -> Report:
     report = Report(plan)
     dies_for_good = not plan.returns or plan.phase is Phase.ACTIVATION
     restart = ENGINE_RESTART if dies_for_good else NEVER
-    installation = Installation(directory, seed=plan.seed, engine_restart=restart)
+    installation = Installation(directory, seed=plan.seed, engine_restart_timeout=restart)
     try:
         if plan.phase is Phase.ACTIVATION:
             _Activation(plan, installation, report).play()

@@ -48,12 +48,12 @@ class Standoff(Estate):
         super().__init__(directory, 1, seed, tell)
 
     def engine_arguments(self, guest: Guest, life: Life) -> list[str]:
-        fence = ("--standby-loss", "run", "--standby-fence-command", str(self.switch.command))
+        fence = ("--on-peer-loss", "continue", "--peer-fence-command", str(self.switch.command))
         return [*super().engine_arguments(guest, life), *fence]
 
     def standby_arguments(self, machine: Machine) -> list[str]:
         arguments = super().standby_arguments(machine)
-        arguments[arguments.index("--silence") + 1] = f"{SILENCE * 1000:.0f}ms"
+        arguments[arguments.index("--peer-timeout") + 1] = f"{SILENCE * 1000:.0f}ms"
         return arguments
 
     def play(self, story: str) -> dict[str, Any]:

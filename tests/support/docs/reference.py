@@ -13,10 +13,9 @@ from checkpointd.cli import history as history_command
 from checkpointd.cli import status as status_command
 from checkpointd.cli.main import exit_codes
 from checkpointd.daemon import options as settings
-from checkpointd.daemon.collector import Metrics
 from checkpointd.daemon.config import CommonOptions, DaemonOptions, ExporterOptions, PrimaryOptions, SecondaryOptions
-from checkpointd.daemon.history import Change
-from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
+from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.metrics import ExporterMetrics, Metrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import Setting
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
@@ -68,7 +67,7 @@ DAEMON = {
     "start_time": "when the process was started, in ticks of the kernel since this host was booted",
     "domid": "the guest's number; null for a secondary",
     "http": "where the daemon serves its metrics",
-    "orders": "the socket by which commands ask the daemon",
+    "control_socket": "the socket by which commands ask the daemon",
     "trouble": "why the daemon does not answer, or null",
     "unsafe": "the options and circumstances that make it unsafe",
     "domains": "its guests: one of a primary, any number of a secondary",
@@ -102,19 +101,19 @@ PRIMARY = {
     "dirty_pages": "how many pages the guest had changed in the last epoch",
     "copied_pages": "how far the first copy of the guest's memory is",
     "mapped_bytes": "how much of the guest's memory the engine keeps mapped",
-    "output_held_packets": "how many packets of the guest are held",
-    "output_held_bytes": "how much that is",
+    "output_buffered_packets": "how many packets of the guest are held",
+    "output_buffered_bytes": "how much that is",
     "output_limit_bytes": "how much may be held (`output-buffer`)",
     "output_repairs": "how often the engine has restored a filter or tap that another program had removed or changed",
     "output_dropped": "how many packets were dropped because that buffer was full",
     "output_dropped_of": "the same for each of the guest's interfaces",
     "output_dropped_age_ns": "how long ago the last one was seen",
-    "output_shut": "whether the guest's output is held until it is acknowledged",
+    "output_buffering": "whether the guest's output is held until it is acknowledged",
     "sent_bytes": "how much of epochs was sent",
     "staged_bytes": "how much that was before it was made smaller",
-    "standby_loss": "`--standby-loss`",
+    "on_peer_loss": "`--on-peer-loss`",
     "secondary_volumes": "bytes of the secondary's volume for each disk; empty while it has none open",
-    "standby_fence": "the program of `--standby-fence-command`",
+    "standby_fence": "the program of `--peer-fence-command`",
     "secondary": "`--secondary`",
 }
 STANDBY = {
@@ -134,7 +133,7 @@ DISKS_HERE = {
     "bytes": "the size of all disks",
     "to_copy_bytes": "how much is still to be copied",
     "copied_per_s": "how fast they are copied, in bytes a second: over the last 10 to 20 s",
-    "copy_rate": "the most that a copy may take in a second (`disk-copy-rate`)",
+    "copy_rate": "the most that a copy may take in a second (`resync-rate`)",
     "to_copy_ns": "how long that will take",
     "sent_bytes": "how much of the disks was sent since the primary's start",
     "scrub": "in MiB, since its start: how much of the disks was `compared` in this turn, how much of them "
@@ -193,7 +192,7 @@ def fields_of(path: str, function: str) -> set[str]:
 
 def undescribed() -> list[str]:
     """Name the fields that the code has and the tables above have not, or the other way round."""
-    wrong = set(HISTORY) ^ {field.name for field in fields(Change)} - {"news"}
+    wrong = set(HISTORY) ^ {field.name for field in fields(StateChange)} - {"news"}
     for table, places in SOURCES:
         wrong |= set(table) ^ set().union(*(fields_of(*place) for place in places))
     return sorted(wrong)
@@ -240,7 +239,7 @@ def option(name: str, setting: Setting) -> tuple[str, ...]:
     called, kind = settings.name_of(name), setting.kind
     choices = kind.metavar.split("|")
     values = ", ".join([kind.bounds, *choices[1:]] if kind.bounds else choices)
-    return f"`{called}`" if setting.file_only else f"`--{called}`", values, setting.default, setting.help
+    return f"`--{called}`", values, setting.default, setting.help
 
 
 def other_commands() -> Iterator[str]:

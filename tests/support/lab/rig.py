@@ -31,11 +31,11 @@ FAILOVER_LIMIT = 300.0
 SILENCE = "15s"
 # The same for the primary, which else would begin anew again and again with a secondary that is merely slow.
 PATIENT = {
-    "standby-timeout": "20s",
+    "peer-timeout": "20s",
     "ack-timeout": "60s",
     "suspend-timeout": "30s",
-    "hold-limit": "60s",
-    "give-up-after": "10m",
+    "max-output-delay": "60s",
+    "stall-timeout": "10m",
     "heartbeat": "500ms",  # twenty a second would take a tenth of an emulated processor on either side
 }
 CHECK_LIMIT = 300.0  # s; a look at both hosts takes a second on real ones
@@ -145,13 +145,13 @@ class Rig(Closing):
             "secondary",
             "--listen",
             self.b.address,
-            "--silence",
+            "--peer-timeout",
             SILENCE,
-            "--engine-restart",
+            "--engine-restart-timeout",
             SILENCE,
             "--fence-timeout",
             "60s",
-            "--epoch-memory",
+            "--receive-buffer",
             EPOCH_MEMORY,
             "--allow-guest-settings",  # what lab.guests uses for consoles and for disks that are not replicated
             "serial=file:/var/log/xen/console/* disk=* device_model_args=*",

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd.daemon import registry
-from checkpointd.daemon.control import ask
+from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.demo.rig import Daemon, Rig
 
@@ -57,7 +57,7 @@ def get(url: str) -> str:
 
 def status_of(rig: Rig, daemon: Daemon) -> dict[str, Any]:
     (entry,) = (entry for entry in registry.running(rig.run_dir) if entry.pid == daemon.pid)
-    document: dict[str, Any] = ask(entry, "status")
+    document: dict[str, Any] = send_command(entry, "status")
     return document
 
 

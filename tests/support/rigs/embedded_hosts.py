@@ -78,7 +78,7 @@ class Host(Rig):
 
     def stand_by(self, silence: str = "1h") -> Daemon:
         """Start the secondary. By default it never fails over because of a heartbeat timeout."""
-        timeouts = "--silence", silence, "--engine-restart", "0s"
+        timeouts = "--peer-timeout", silence, "--engine-restart-timeout", "0s"
         return self.secondary("--namespace", self.namespace, *timeouts).ready()
 
     def primary_arguments(self, standby: Host) -> tuple[str, ...]:

@@ -55,9 +55,9 @@ class FailoverEpochs:
 class Installation:
     """A guest and its clients; secondary and primary as they are started. close() ends all of it."""
 
-    def __init__(self, directory: Path, *, seed: int, engine_restart: str = NEVER) -> None:
+    def __init__(self, directory: Path, *, seed: int, engine_restart_timeout: str = NEVER) -> None:
         self.rig = Rig(directory)
-        self._engine_restart = engine_restart
+        self._engine_restart = engine_restart_timeout
         self._keep = directory / "keep"
         self.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(self._keep)
         self._address = f"127.0.0.1:{self.rig.udp_port()}"
@@ -94,7 +94,7 @@ class Installation:
 
     def start_secondary(self, *arguments: str, faults: str = "") -> Daemon:
         self.secondary = self.rig.secondary(
-            *("--silence", f"{PEER_TIMEOUT * 1000:.0f}ms", "--engine-restart", self._engine_restart),
+            *("--peer-timeout", f"{PEER_TIMEOUT * 1000:.0f}ms", "--engine-restart-timeout", self._engine_restart),
             *arguments,
             faults=faults,
         ).ready()

@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Any
 from checkpointd.block.superblock import journal_of
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
-from checkpointd.daemon.options import Endpoint as Address
-from checkpointd.daemon.options import Listen
+from checkpointd.daemon.options import ListenAddress, SecondaryAddress
 from checkpointd.demo.ports import free_port
 from checkpointd.demo.proof import Snapshot, Verdict
 from checkpointd.ha import start_gate
@@ -249,9 +248,9 @@ class Standby:
             chosen = {
                 "control_port": 0,
                 "bulk_port": 0,
-                "silence": 1000 * MS,
-                "engine_restart": 0,
-                "metrics": Listen("127.0.0.1", 0),
+                "peer_timeout": 1000 * MS,
+                "engine_restart_timeout": 0,
+                "metrics": ListenAddress("127.0.0.1", 0),
                 **options,
             }
             self.metrics = SecondaryMetrics(list(standby.SecondaryState))
@@ -362,11 +361,11 @@ class Engine:
             chosen = {
                 "interval": 20 * MS,
                 "heartbeat": 20 * MS,
-                "arena": 4 << 20,
+                "checkpoint_buffer": 4 << 20,
                 "mapping_budget": 64 << 20,
-                "standby_timeout": 1000 * MS,
-                "hold_limit": 0,  # a machine that is busy for seconds must not cost a guest its replica
-                "metrics": Listen("127.0.0.1", 0),
+                "peer_timeout": 1000 * MS,
+                "max_output_delay": 0,  # a machine that is busy for seconds must not cost a guest its replica
+                "metrics": ListenAddress("127.0.0.1", 0),
                 **options,
             }
             stack.enter_context(DaemonLock(state, guest.info.uuid))
@@ -396,7 +395,7 @@ class Engine:
                     domid=guest.info.domid,
                     state_dir=state,
                     run_dir=directory / "run",
-                    secondary=Address("127.0.0.1", *ports),
+                    secondary=SecondaryAddress("127.0.0.1", *ports),
                     **chosen,
                 ),
                 Tapped(domain, self._table.address if tap else domain.table, info or domain.info),

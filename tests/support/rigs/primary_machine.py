@@ -26,7 +26,7 @@ BASE = PrimaryPolicy(
     ack_timeout_ns=5000 * MS,
     stall_timeout_ns=60_000 * MS,
     max_output_delay_ns=5000 * MS,
-    max_live_rounds=30,
+    max_precopy_iterations=30,
 )
 
 

@@ -169,7 +169,7 @@ class Secondary:
             control_port=0,
             bulk_port=0,
             keep_images=directory / "keep",
-            **{"silence": SILENCE_NS, "engine_restart": 0, **more},
+            **{"peer_timeout": SILENCE_NS, "engine_restart_timeout": 0, **more},
         )
         self.service = SecondaryService(
             options,

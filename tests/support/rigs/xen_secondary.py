@@ -98,14 +98,14 @@ class XenStandby:
         images = folder / "images"
         on_disk: dict[str, Any] = {}
         if images.exists():
-            on_disk = {"image": "disk", "image_dir": images}
+            on_disk = {"replica_storage": "disk", "replica_dir": images}
         options = SecondaryOptions(
             state_dir=folder,
             run_dir=folder,
             control_port=control_port,
             bulk_port=bulk_port,
-            silence=SILENCE_NS,
-            engine_restart=0,
+            peer_timeout=SILENCE_NS,
+            engine_restart_timeout=0,
             **on_disk,
         )
         self.service = SecondaryService(

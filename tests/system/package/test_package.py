@@ -113,7 +113,7 @@ def test_all_that_belongs_to_it_works(debian: Path) -> None:
     inside(debian, "python3 -c 'from checkpointd import _embedded, _xen, native; native.self_test()'", alone=True)
     assert "checkpointd" in inside(debian, "checkpointd --version && checkpointd status --help", alone=True)
     assert inside(debian, f"bash -c {shlex.quote(COMPLETE)}").split() == [
-        "--standby-loss",
+        "--on-peer-loss",
         "standalone",
         "status",
         "trust",

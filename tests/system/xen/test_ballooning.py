@@ -17,7 +17,7 @@ from tests.support.lab.rig import Living, Rig
 # page of the load was a moment ago.
 PRESSED = Guest("pressed", pages=1024, rate=500, pressure=48)
 # More than it may change between two looks, or the first copy never comes to its end.
-ARENA = ("--arena", "64MiB")
+ARENA = ("--checkpoint-buffer", "64MiB")
 FULL, SMALL = 160, 130  # MiB
 BACK = 600  # s for the guest's kernel to have so much memory again
 NEVER_BACK = 120.0  # s; several times what it takes where it comes back

@@ -189,7 +189,7 @@ def test_a_paused_guest_is_given_up_and_stays_paused(rig: Rig) -> None:
     living = rig.create(IDLE)
     rig.secondary()
     primary = rig.primary(
-        living, "--give-up-after", "20s", environment={"CHECKPOINTD_SUSPEND_TIMEOUT": "5s"}, name="patient"
+        living, "--stall-timeout", "20s", environment={"CHECKPOINTD_SUSPEND_TIMEOUT": "5s"}, name="patient"
     )
     rig.protected(living, primary)
     rig.a.ssh(f"xl pause {living.domid}")

@@ -88,7 +88,7 @@ def lose_host_a(rig: Rig, wire: Wire, delay: float) -> Moved:
         held_without_acks(wire, user, secondary)
         there = rig.console(rig.b, living.guest.name)
         runs = rig.tell_when_it_runs(rig.b)
-        # Answers do not prove protection: if an emulated host stands still, output opens at --hold-limit.
+        # Answers do not prove protection: if an emulated host stands still, output opens at --max-output-delay.
         rig.protected(living, primary)
         assert "beginning again" not in primary.said(), "an audit has failed, or the engine has found itself wrong"
         time.sleep(delay)
@@ -174,7 +174,7 @@ def test_a_card_that_is_attached_under_protection_is_held_from_the_start(rig: Ri
 @pytest.mark.loses_host
 def test_users_have_answers_again_after_host_b_is_lost(rig: Rig, wire: Wire) -> None:
     """Nobody acknowledges anything any more. Host a makes sure that host b is off, and lets its guest speak."""
-    protect(rig, "--standby-loss", "run", "--standby-fence-command", "lab-fence")
+    protect(rig, "--on-peer-loss", "continue", "--peer-fence-command", "lab-fence")
     with User(wire) as user:
         user.wait(3)
         pulled = time.monotonic()
@@ -187,7 +187,7 @@ def test_one_host_is_left_after_the_link_between_them_was_cut(rig: Rig, wire: Wi
     """Either host may have the other one switched off. Exactly one does, and its guest answers. An emulated host
     may be too late for its first turn, so turns are short enough for several.
     """
-    words = ("--standby-loss", "run", "--standby-fence-command", "lab-fence")
+    words = ("--on-peer-loss", "continue", "--peer-fence-command", "lab-fence")
     protect(rig, *words, standby=("--fence-timeout", "20s"))
     with User(wire) as user:
         user.wait(3)

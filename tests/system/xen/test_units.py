@@ -24,7 +24,7 @@ START_LIMIT = "600"  # s; systemd's own 90 are for machines that are not emulate
 PRIMARY, SECONDARY = "checkpointd-primary@{uuid}", "checkpointd-secondary"
 # Of the secondary: nobody tells it of an engine that was killed with its watcher, and it would fence host a.
 NEVER_SILENT = "10m"
-STANDBY = {"silence": SILENCE, "fence-command": "lab-fence", "fence-timeout": "60s", "epoch-memory": "256MiB"}
+STANDBY = {"peer-timeout": SILENCE, "fence-command": "lab-fence", "fence-timeout": "60s", "receive-buffer": "256MiB"}
 TICKS_AFTER = 3
 # Replaces systemd's limit, and nothing else of a unit.
 SLOW = f"[Service]\\nTimeoutStartSec={START_LIMIT}\\n"
@@ -89,8 +89,9 @@ def test_units_protect_a_guest_and_let_it_run_on(
         "secondary",
         {
             "listen": rig.b.address,
-            "silence": NEVER_SILENT,
-            "engine-restart": NEVER_SILENT,  # on a busy machine systemd may take longer than a real host would be given
+            "peer-timeout": NEVER_SILENT,
+            # on a busy machine systemd may take longer than a real host would be given
+            "engine-restart-timeout": NEVER_SILENT,
             "fence-command": "lab-fence",
         },
     )

@@ -23,7 +23,7 @@ DAEMON_OPTIONS: dict[str, Any] = {
     "secondary": SecondaryOptions,
     "exporter": ExporterOptions,
 }
-LINES = ["primary --domid 4", "check --domid 4", "secondary", "exporter", "status", "top", "history", "diagnose"]
+LINES = ["primary --domid 4", "check --domid 4", "secondary", "exporter", "status", "history", "diagnose"]
 LINES += ["disk list", "disk add backend/vbd/4/51712", "keys show", "recover --domid 4"]
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.cli.diagnose import PARTS, Secrets
 from checkpointd.cli.main import main
-from checkpointd.daemon.history import Change, History
+from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.wire.keys import KeyStore
 
 # Each is planted where it may really stand.
@@ -43,8 +43,8 @@ def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
         directory.mkdir(parents=True)
     (run / "daemons" / "secondary-10946.json").write_text('{"schema": 1, "role": "secondary"}')  # a killed one's
     (state / "disks" / "2f1e.journal").write_text(PLANTED["disk"])
-    with History(state) as history:
-        history.add(Change("secondary", "web", "2f1e", "standby", "active", f"fenced with {PLANTED['config']}"))
+    with HistoryWriter(state) as history:
+        history.add(StateChange("secondary", "web", "2f1e", "standby", "active", f"fenced with {PLANTED['config']}"))
     (state / "failure-secondary.txt").write_text(f"Arrived(data=b'\\x00 {PLANTED['memory']}\n")
     config = tmp_path / "checkpointd.toml"
     config.write_text(

@@ -62,7 +62,7 @@ def test_each_command_is_what_the_list_says(command: str, capsys: pytest.Capture
         (["--jso", "status"], "unknown arguments: --jso"),
         (["primary", "--domid"], "argument --domid: expected one argument"),
         (["primary", "--frob", "4"], "--frob: no such option"),
-        (["secondary", "--silence", "1"], "--silence: '1' is not a duration"),
+        (["secondary", "--peer-timeout", "1"], "--peer-timeout: '1' is not a duration"),
         (["demo", "--memory", "3"], "--memory: '3' is not a size"),
         (["guest", "--namespace", "a/b"], "--namespace: 'a/b' is not a name"),  # no engine could look there
         (["save", "--domid", "4", "--namespace", "", "x"], "--namespace: '' is not a name"),

@@ -16,7 +16,7 @@ import pytest
 from checkpointd.admin import overrides
 from checkpointd.cli import main
 from checkpointd.daemon import registry
-from checkpointd.daemon.control import OrderServer
+from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
 from checkpointd.ha.ownership import Content, Side
 from checkpointd.util.errors import DaemonError, OwnershipError, UsageError
@@ -57,11 +57,11 @@ class Shell(OwnedHost):
             "status": lambda: {"domains": listed, "unsafe": []} if role == "secondary" else listed[0] | {"unsafe": []},
             **{command: partial(order, command) for command in ("failover", "release", "standalone")},
         }
-        server = self._stack.enter_context(OrderServer(self.state_dir, f"{role}-1", handlers))
+        server = self._stack.enter_context(ControlServer(self.state_dir, f"{role}-1", handlers))
         self.register(role, str(server.path))
 
-    def register(self, role: str, orders: str | None) -> None:
-        self._stack.enter_context(Registration(self.state_dir, role, "1", domid=None, http=None, orders=orders))
+    def register(self, role: str, orders: str) -> None:
+        self._stack.enter_context(Registration(self.state_dir, role, "1", domid=None, http=None, control_socket=orders))
 
     def run(self, *argv: str) -> int:
         code = main.main([*argv, "--run-dir", str(self.state_dir), "--state-dir", str(self.state_dir)])
@@ -97,15 +97,12 @@ def test_failover_suspect_replica_is_reported_with_its_epoch(shell: Shell) -> No
 
 
 @pytest.mark.parametrize("argv", [("failover", "--force"), ("standalone", "--force"), ("discard",)])
-@pytest.mark.parametrize(("orders", "why"), [(None, "older version"), ("/no/socket", "does not answer.*retry")])
-def test_override_unresponsive_secondary_changes_nothing(
-    shell: Shell, argv: tuple[str, ...], orders: str | None, why: str
-) -> None:
+def test_override_unresponsive_secondary_changes_nothing(shell: Shell, argv: tuple[str, ...]) -> None:
     shell.stand_by()
     before = shell.record
-    shell.register("secondary", orders)
+    shell.register("secondary", "/no/socket")
     assert (shell.run(*argv, "web"), shell.record) == (DaemonError.exit_code, before)
-    assert re.search(why, shell.output)
+    assert re.search("does not answer.*retry", shell.output)
 
 
 @pytest.mark.parametrize(("domains", "why"), [([], "no ownership record"), ([WAITS, WAITS], "2 guests")])

@@ -16,7 +16,7 @@ import pytest
 from checkpointd.cli import main, status
 from checkpointd.daemon import client as fleet
 from checkpointd.daemon import registry
-from checkpointd.daemon.control import OrderServer
+from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
 from checkpointd.ha.ownership import Content, Ownership, Volume
 from checkpointd.ha.store import OwnershipStore
@@ -58,8 +58,8 @@ def daemon(tmp_path: Path) -> Iterator[Start]:
 
         def start(said: dict[str, Any], role: str = "primary", ident: str = "4") -> dict[str, Any]:
             said = {"since": time.time() - 200, **said}
-            server = stack.enter_context(OrderServer(tmp_path, f"{role}-{ident}", {"status": lambda: said}))
-            entry = Registration(tmp_path, role, ident, domid=None, http=None, orders=str(server.path))
+            server = stack.enter_context(ControlServer(tmp_path, f"{role}-{ident}", {"status": lambda: said}))
+            entry = Registration(tmp_path, role, ident, domid=None, http=None, control_socket=str(server.path))
             stack.enter_context(entry)
             return said
 
@@ -167,7 +167,7 @@ def test_users_who_wait_are_seen(daemon: Start, run: Run) -> None:
 
 
 def test_what_the_output_buffer_holds_and_drops_is_told_in_words(daemon: Start, run: Run) -> None:
-    held = {"output_held_packets": 300, "output_held_bytes": 16 << 20, "output_limit_bytes": 64 << 20}
+    held = {"output_buffered_packets": 300, "output_buffered_bytes": 16 << 20, "output_limit_bytes": 64 << 20}
     dropped = {"output_dropped_of": {"vif4.0": 7, "vif4.1": 0}, "output_dropped_age_ns": 60 * 10**9}
     said = daemon({**PROTECTED, **held, "output_waiting_ns": 75 * 10**9})
     assert "kv, primary: 300 packets are held: 25% of its output buffer (64MiB)" in run()[1]
@@ -207,14 +207,10 @@ def test_a_daemon_that_talks_nonsense(daemon: Start, run: Run, domains: object) 
 
 def test_daemons_that_cannot_be_asked_are_listed(tmp_path: Path, daemon: Start, run: Run) -> None:
     daemon(PROTECTED)
-    with (
-        Registration(tmp_path, "primary", "5", domid=5, http=None, orders=str(tmp_path / "gone")),
-        Registration(tmp_path, "secondary", "1", domid=None, http="http://127.0.0.1:1"),
-    ):
+    with Registration(tmp_path, "primary", "5", domid=5, http=None, control_socket=str(tmp_path / "gone")):
         code, text = run("--exit-code")
     assert code == 1
     assert "does not answer at" in text
-    assert "older version" in text
     assert "kv" in text
 
 
@@ -232,7 +228,7 @@ def test_a_run_directory_that_may_not_be_read_is_not_empty(
 
 
 def test_daemons_of_others_are_named(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registry, "elsewhere", lambda: [registry.Process("secondary", 123, "root")])
+    monkeypatch.setattr(registry, "elsewhere", lambda: [registry.DaemonProcess("secondary", 123, "root")])
     code, text = run()
     assert code == DaemonError.exit_code
     assert "secondary (pid 123, user root)" in text

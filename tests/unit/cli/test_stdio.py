@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.cli.main import COMMANDS
-from checkpointd.daemon.history import Change, History
+from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.demo.ports import free_port
 from checkpointd.util.errors import KeyFileError, StateError
 from checkpointd.util.spawn import run_module
@@ -51,8 +51,8 @@ def test_a_closed_standard_output_is_told(tmp_path: Path) -> None:
 
 
 def test_a_letter_that_the_terminal_has_not_ends_no_command(tmp_path: Path) -> None:
-    with History(tmp_path / "state") as history:
-        history.add(Change("primary", "münchen", "uuid", "connecting", "syncing", ""))
+    with HistoryWriter(tmp_path / "state") as history:
+        history.add(StateChange("primary", "münchen", "uuid", "connecting", "syncing", ""))
     command = ("env", "PYTHONIOENCODING=ascii", *run_module("checkpointd.cli.main", "history"))
     assert "m\\xfcnchen, primary" in started(tmp_path, "", *command).stdout
 

@@ -35,26 +35,26 @@ def disk() -> Iterator[Disk]:
 
 def test_a_call_that_hangs_is_not_made_again_nor_waited_for(disk: Disk) -> None:
     call = BackgroundCall("disk")
-    assert call.begin(disk.read)
-    assert not call.begin(disk.read)
+    assert call.start(disk.read)
+    assert not call.start(disk.read)
     began = time.monotonic()
     call.wait(0.01)
     assert time.monotonic() - began < PATIENCE / 2
-    assert call.under_way
+    assert call.running
     disk.answers.set()
     call.wait()
-    assert call.begin(disk.read)
+    assert call.start(disk.read)
     call.wait()
     assert disk.calls == 2
 
 
 def test_a_mistake_in_a_call_is_logged_and_the_next_one_is_made(disk: Disk, caplog: pytest.LogCaptureFixture) -> None:
     call = BackgroundCall("disk")
-    assert call.begin(lambda: 1 // 0)
+    assert call.start(lambda: 1 // 0)
     call.wait()
     assert "ZeroDivisionError" in caplog.text
     disk.answers.set()
-    assert call.begin(disk.read)
+    assert call.start(disk.read)
     call.wait()
 
 
@@ -62,8 +62,8 @@ def test_without_a_thread_the_call_is_put_off(disk: Disk, monkeypatch: pytest.Mo
     call = BackgroundCall("disk")
     with monkeypatch.context() as full:
         full.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("can't start new thread")))
-        assert not call.begin(disk.read)
-    assert not call.under_way
+        assert not call.start(disk.read)
+    assert not call.running
     disk.answers.set()
-    assert call.begin(disk.read)
+    assert call.start(disk.read)
     call.wait()

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from checkpointd.daemon import config
 from checkpointd.daemon import options as settings
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
-from checkpointd.daemon.options import Endpoint, Listen
+from checkpointd.daemon.options import ListenAddress, SecondaryAddress
 from checkpointd.daemon.units import BadValueError
 from checkpointd.util.errors import UsageError
 from tests.support import ROOT
@@ -48,9 +48,9 @@ def test_defaults_of_the_primary() -> None:
     options = primary("--domid", "4")
     assert options.domid == 4
     assert options.interval == 100 * MS
-    assert options.secondary == Endpoint("127.0.0.1", 10946, 10947)
-    assert options.metrics == Listen("127.0.0.1", None)
-    assert options.arena == 32 << 20
+    assert options.secondary == SecondaryAddress("127.0.0.1", 10946, 10947)
+    assert options.metrics == ListenAddress("127.0.0.1", None)
+    assert options.checkpoint_buffer == 32 << 20
     assert options.unsafe == []
     assert options == PrimaryOptions(domid=4)  # the dataclass has the same defaults
 
@@ -58,51 +58,51 @@ def test_defaults_of_the_primary() -> None:
 def test_defaults_of_the_secondary() -> None:
     options = secondary()
     assert (options.control_port, options.bulk_port) == (10946, 10947)
-    assert options.metrics == Listen("127.0.0.1", 10949)
-    assert options.silence == 1000 * MS
-    assert options.image_dir is None
+    assert options.metrics == ListenAddress("127.0.0.1", 10949)
+    assert options.peer_timeout == 1000 * MS
+    assert options.replica_dir is None
     assert options == SecondaryOptions()
 
 
 def test_flag_before_environment_before_file_before_default(tmp_path: Path) -> None:
     file = tmp_path / "c.toml"
-    file.write_text('[primary]\ndomid = 4\ninterval = "10ms"\nheartbeat = "11ms"\narenas = 3\n')
+    file.write_text('[primary]\ndomid = 4\ninterval = "10ms"\nheartbeat = "11ms"\ncheckpoint-buffers = 3\n')
     environ = {"CHECKPOINTD_INTERVAL": "20ms", "CHECKPOINTD_HEARTBEAT": "21ms"}
     options = primary("--config", str(file), "--interval", "30ms", environ=environ)
     assert options.interval == 30 * MS
     assert options.heartbeat == 21 * MS
-    assert options.arenas == 3
-    assert options.standby_timeout == 1000 * MS
+    assert options.checkpoint_buffers == 3
+    assert options.peer_timeout == 1000 * MS
 
 
 def test_an_interval_that_is_chosen() -> None:
-    options = primary("--domid", "4", "--interval", "auto", "--pause-share", "2.5%")
-    assert (options.interval, options.pause_share, options.added_latency) == (None, 0.025, None)
+    options = primary("--domid", "4", "--interval", "auto", "--max-overhead", "2.5%")
+    assert (options.interval, options.max_overhead, options.added_latency) == (None, 0.025, None)
     options = primary("--domid", "4", "--interval", "auto", "--added-latency", "30ms")
-    assert (options.interval, options.pause_share, options.added_latency) == (None, None, 30 * MS)
+    assert (options.interval, options.max_overhead, options.added_latency) == (None, None, 30 * MS)
 
 
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (["--interval", "auto"], "auto needs one goal: give --pause-share or --added-latency"),
+        (["--interval", "auto"], "auto needs one goal: give --max-overhead or --added-latency"),
         (
-            ["--interval", "auto", "--pause-share", "1%", "--added-latency", "30ms"],
-            "auto needs one goal: give --pause-share or --added-latency",
+            ["--interval", "auto", "--max-overhead", "1%", "--added-latency", "30ms"],
+            "auto needs one goal: give --max-overhead or --added-latency",
         ),
     ],
 )
 def test_an_interval_that_is_chosen_needs_one_target(words: list[str], told: str) -> None:
-    assert faults_of("--domid", "4", *words) == [f"--interval and --pause-share and --added-latency: {told}"]
+    assert faults_of("--domid", "4", *words) == [f"--interval and --max-overhead and --added-latency: {told}"]
 
 
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (["--pause-share", "1%"], "--interval and --pause-share: this goal goes with --interval auto or --on-demand"),
+        (["--max-overhead", "1%"], "--interval and --max-overhead: this goal goes with --interval auto or --on-demand"),
         (["--added-latency", "30ms"], "--interval and --added-latency: this goal goes with --interval auto only"),
         (
-            ["--on-demand", "--interval", "auto", "--pause-share", "1%"],
+            ["--on-demand", "--interval", "auto", "--max-overhead", "1%"],
             "--on-demand and --interval: give the least time between two epochs, not auto",
         ),
         (
@@ -117,8 +117,8 @@ def test_options_of_the_interval_that_do_not_go_together(words: list[str], told:
 
 @pytest.mark.parametrize("text", ["5", "0%", "51%", "five%", "1e1%", "5 %"])
 def test_what_is_no_share_is_refused(text: str) -> None:
-    (told,) = faults_of("--domid", "4", "--interval", "auto", "--pause-share", text)
-    assert told.startswith("--pause-share: ")
+    (told,) = faults_of("--domid", "4", "--interval", "auto", "--max-overhead", text)
+    assert told.startswith("--max-overhead: ")
 
 
 def test_an_empty_variable_is_unset() -> None:
@@ -130,7 +130,7 @@ def test_variables_that_the_project_uses_for_something_else_are_no_mistakes() ->
     texts = [path.read_text(encoding="utf-8") for path in sources if path.name != Path(__file__).name]
     used = {name for text in texts for name in re.findall(r"\bCHECKPOINTD_[A-Z_]+[A-Z]\b", text)}
     assert {"CHECKPOINTD_FAULTS", "CHECKPOINTD_FENCE_HOST", "CHECKPOINTD_RUN_DIR"} <= used
-    faults = settings.Faults()
+    faults = settings.OptionErrors()
     settings._find_strange_variables(dict.fromkeys(used, "x"), PrimaryOptions.names_of_all_roles(), faults)
     assert [line for line in faults.lines if "_H:" not in line] == []  # C's guards against a header read twice
 
@@ -150,28 +150,32 @@ def test_every_fault_of_every_source_is_told_at_once(tmp_path: Path) -> None:
         "[primary]\n"
         "interval = 100\n"
         'hart-beat = "1s"\n'
-        '"arenas" = 1\n'
+        '"checkpoint-buffers" = 1\n'
         'no-metrics = "yes"\n'
         "[primry]\n"
     )
     told = faults_of(
         "--config",
         str(file),
-        "--standby-loss",
+        "--on-peer-loss",
         "pray",
         "--intreval=3",
-        environ={"CHECKPOINTD_ARENA": "32", "CHECKPOINTD_ARENAA": "32MiB", "CHECKPOINTD_SILENCE": "the other role's"},
+        environ={
+            "CHECKPOINTD_DELTA_CACHE": "32",
+            "CHECKPOINTD_DELTA_CACHEE": "32MiB",
+            "CHECKPOINTD_LISTEN": "other role",
+        },
     )
     assert told == [
         "--intreval=3: no such option; did you mean --interval?",
-        "CHECKPOINTD_ARENAA: no such option; did you mean CHECKPOINTD_ARENA?",
+        "CHECKPOINTD_DELTA_CACHEE: no such option; did you mean CHECKPOINTD_DELTA_CACHE?",
         f"{file}:9: 'primry' is not one of the tables [primary], [secondary], [exporter]",
         f"{file}:5: interval must be a string in quotes, not 100",
         f"{file}:6: no such option: hart-beat; did you mean heartbeat?",
         f"{file}:8: no-metrics must be true or false, not 'yes'",
-        f"{file}:7: arenas: 1 is not between 2 and 16",
-        "CHECKPOINTD_ARENA: '32' is not a size with its unit, such as 64KiB, 256MiB or 1GB",
-        "--standby-loss: 'pray' is not one of hold, run",
+        f"{file}:7: checkpoint-buffers: 1 is not between 2 and 16",
+        "CHECKPOINTD_DELTA_CACHE: '32' is not a size with its unit, such as 64KiB, 256MiB or 1GB",
+        "--on-peer-loss: 'pray' is not one of block, continue",
         "--domid: which guest? give its domid (or --uuid)",
     ]
 
@@ -184,7 +188,7 @@ def test_every_fault_of_every_source_is_told_at_once(tmp_path: Path) -> None:
         (b"primary = 3\n", ":1: 'primary' is not one of the tables"),
         (b"[primary]\nconfig = 'x'\n", ":2: no such option: config"),
         (b"[primary]\nack_timeout = '1s'\n", ":2: no such option: ack_timeout; did you mean ack-t"),
-        (b"[primary]\narenas = true\n", ":2: arenas must be a whole number, not True"),
+        (b"[primary]\ncheckpoint-buffers = true\n", ":2: checkpoint-buffers must be a whole number, not True"),
     ],
 )
 def test_a_faulty_file(tmp_path: Path, content: bytes, told: str) -> None:
@@ -205,8 +209,8 @@ def test_a_missing_file() -> None:
     ("argv", "told"),
     [
         (["--domid", "1", "--uuid", "0" * 8 + "-0000-0000-0000-" + "0" * 12], "--domid and --uuid"),
-        (["--domid", "1", "--standby-timeout", "149ms"], "--standby-timeout and heartbeat: one"),
-        (["--domid", "1", "--interval", "10s", "--ack-timeout", "9s"], "ack-timeout and --inter"),
+        (["--domid", "1", "--peer-timeout", "149ms"], "--peer-timeout and --heartbeat: one"),
+        (["--domid", "1", "--interval", "10s", "--ack-timeout", "9s"], "--ack-timeout and --inter"),
         (["--domid", "1", "--interval", "4ms"], "--interval: 4ms is not between 5ms and 10s"),
         (["--domid", "-1"], "--domid: -1 is not between 0 and 32751"),
         (["--domid", "1", "--uuid", "x"], "--uuid: 'x' is not a UUID"),
@@ -220,33 +224,14 @@ def test_what_contradicts_or_exceeds(argv: list[str], told: str) -> None:
 
 def test_a_faulty_option_contradicts_nothing() -> None:
     """The default takes the place of a faulty option, and must not be blamed for what nobody wrote."""
-    assert len(faults_of("--domid", "1", "--heartbeat", "x", "--standby-timeout", "100ms")) == 1
+    assert len(faults_of("--domid", "1", "--heartbeat", "x", "--peer-timeout", "100ms")) == 1
 
 
-def test_a_removed_option_is_ignored_and_says_so() -> None:
-    assert primary("--domid", "4").warnings == ()
-    (told,) = primary("--domid", "4", "--copy-ahead", "off").warnings
-    assert told == (
-        "--copy-ahead has no effect since 0.2: pages are copied in the pause, and none ahead of it. "
-        "Remove it: the next release refuses it"
-    )
-    (told,) = primary("--domid", "4", environ={"CHECKPOINTD_COPY_AHEAD": "on"}).warnings
-    assert told.startswith("CHECKPOINTD_COPY_AHEAD has no effect")
-    assert "A shorter interval makes shorter pauses. Remove it" in told
-    assert secondary(environ={"CHECKPOINTD_COPY_AHEAD": "on"}).warnings == ()  # one environment serves both
-
-
-def test_an_option_of_the_file_is_accepted_as_a_flag_with_a_warning(tmp_path: Path) -> None:
-    options = primary("--domid", "4", "--heartbeat", "40ms", "--arenas", "3")
-    assert (options.heartbeat, options.arenas) == (40 * MS, 3)
-    assert [text.partition(", and")[2] for text in options.warnings] == [
-        ' the next release refuses it: write `heartbeat = "40ms"` into the file of --config, or set '
-        "CHECKPOINTD_HEARTBEAT",
-        " the next release refuses it: write `arenas = 3` into the file of --config, or set CHECKPOINTD_ARENAS",
-    ]
-    file = tmp_path / "c.toml"
-    file.write_text('[primary]\nheartbeat = "40ms"\n')
-    assert primary("--domid", "4", "--config", str(file), environ={"CHECKPOINTD_ARENAS": "3"}).warnings == ()
+def test_advanced_option_is_accepted_as_flag_but_omitted_from_help() -> None:
+    assert primary("--domid", "4", "--heartbeat", "40ms").heartbeat == 40 * MS
+    parser = argparse.ArgumentParser()
+    settings.add_arguments(parser, PrimaryOptions)
+    assert "--heartbeat" not in parser.format_help()
 
 
 def test_the_example_configuration_is_what_a_daemon_does_without_one(tmp_path: Path) -> None:
@@ -265,16 +250,16 @@ def test_every_choice_can_be_chosen() -> None:
     for cls, load, needed in ((PrimaryOptions, primary, ("--domid", "4")), (SecondaryOptions, secondary, ())):
         for name, row in settings.rows(cls).items():
             for choice in row.kind.metavar.split("|") if row.kind.metavar.islower() else ():
-                more = ("--image-dir", "/x") if choice == "disk" else ()
+                more = ("--replica-dir", "/x") if choice == "disk" else ()
                 load(*needed, f"--{settings.name_of(name)}={choice}", *more)
 
 
 def test_contradictions_of_the_secondary() -> None:
-    with pytest.raises(UsageError, match="--image and --image-dir"):
-        secondary("--image", "disk")
+    with pytest.raises(UsageError, match="--replica-storage and --replica-dir"):
+        secondary("--replica-storage", "disk")
     with pytest.raises(UsageError, match="the two ports must differ"):
         secondary("--control-port", "1", "--bulk-port", "1")
-    assert secondary("--image", "disk", "--image-dir", "/x").image_dir == Path("/x")
+    assert secondary("--replica-storage", "disk", "--replica-dir", "/x").replica_dir == Path("/x")
 
 
 def test_switches_may_be_turned_off_again() -> None:
@@ -287,15 +272,15 @@ def test_switches_may_be_turned_off_again() -> None:
 @pytest.mark.parametrize(
     ("text", "endpoint"),
     [
-        ("standby.lan", Endpoint("standby.lan", 10946, 10947)),
-        ("h:1:2", Endpoint("h", 1, 2)),
-        ("[fe80::1]", Endpoint("fe80::1", 10946, 10947)),
-        ("[::1]:3:65535", Endpoint("::1", 3, 65535)),
-        ("fd77::2", Endpoint("fd77::2", 10946, 10947)),
-        ("fe80::1%eth0", Endpoint("fe80::1%eth0", 10946, 10947)),
+        ("standby.lan", SecondaryAddress("standby.lan", 10946, 10947)),
+        ("h:1:2", SecondaryAddress("h", 1, 2)),
+        ("[fe80::1]", SecondaryAddress("fe80::1", 10946, 10947)),
+        ("[::1]:3:65535", SecondaryAddress("::1", 3, 65535)),
+        ("fd77::2", SecondaryAddress("fd77::2", 10946, 10947)),
+        ("fe80::1%eth0", SecondaryAddress("fe80::1%eth0", 10946, 10947)),
     ],
 )
-def test_addresses_of_a_secondary(text: str, endpoint: Endpoint) -> None:
+def test_addresses_of_a_secondary(text: str, endpoint: SecondaryAddress) -> None:
     read = primary("--domid", "1", "--secondary", text).secondary
     assert read == endpoint
     assert primary("--domid", "1", "--secondary", str(read)).secondary == endpoint
@@ -320,7 +305,7 @@ def test_an_address_to_listen_on_may_have_brackets(text: str) -> None:
 
 
 def test_metrics_addresses() -> None:
-    assert primary("--domid", "1", "--metrics", "[::]:0").metrics == Listen("::", 0)
+    assert primary("--domid", "1", "--metrics", "[::]:0").metrics == ListenAddress("::", 0)
     assert faults_of("--domid", "1", "--metrics", "h") == ["--metrics: 'h' is not HOST:PORT"]
     with pytest.raises(UsageError, match="'auto' is not a port"):
         secondary("--metrics", "h:auto")

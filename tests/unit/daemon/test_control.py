@@ -10,15 +10,14 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from checkpointd.daemon import control
-from checkpointd.daemon.control import OrderServer, ask
-from checkpointd.daemon.registry import Entry
+from checkpointd.daemon.control import ControlServer, send_command
+from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, UsageError
 from checkpointd.util.fs import near
 
@@ -39,17 +38,17 @@ HANDLERS: dict[str, Callable[..., Any]] = {
 }
 
 
-def entry(server: OrderServer) -> Entry:
-    return Entry("primary", "4", os.getpid(), 1, 4, None, str(server.path))
+def entry(server: ControlServer) -> DaemonEntry:
+    return DaemonEntry("primary", "4", os.getpid(), 1, 4, None, str(server.path))
 
 
 @pytest.fixture
-def server(tmp_path: Path) -> Iterator[OrderServer]:
-    with OrderServer(tmp_path / ("long" * 40), "primary-4", HANDLERS) as server:
+def server(tmp_path: Path) -> Iterator[ControlServer]:
+    with ControlServer(tmp_path / ("long" * 40), "primary-4", HANDLERS) as server:
         yield server
 
 
-def raw(server: OrderServer, request: bytes) -> dict[str, Any]:
+def raw(server: ControlServer, request: bytes) -> dict[str, Any]:
     with socket.socket(socket.AF_UNIX) as connection, near(server.path) as short:
         connection.connect(short)
         connection.sendall(request)
@@ -58,15 +57,15 @@ def raw(server: OrderServer, request: bytes) -> dict[str, Any]:
     return answer
 
 
-def test_an_order_is_answered_and_the_next_one_too(server: OrderServer) -> None:
-    assert ask(entry(server), "greet", name="you") == {"hello": "you"}
-    assert ask(entry(server), "greet", name="you", loud=True) == {"hello": "YOU"}
-    assert len(ask(entry(server), "large")) == 1_000_000
+def test_an_order_is_answered_and_the_next_one_too(server: ControlServer) -> None:
+    assert send_command(entry(server), "greet", name="you") == {"hello": "you"}
+    assert send_command(entry(server), "greet", name="you", loud=True) == {"hello": "YOU"}
+    assert len(send_command(entry(server), "large")) == 1_000_000
 
 
-def test_a_refusal_comes_back_as_what_it_was(server: OrderServer) -> None:
+def test_a_refusal_comes_back_as_what_it_was(server: ControlServer) -> None:
     with pytest.raises(FenceError, match=r"^its host is heard$"):
-        ask(entry(server), "refuse")
+        send_command(entry(server), "refuse")
 
 
 @pytest.mark.parametrize(
@@ -79,36 +78,36 @@ def test_a_refusal_comes_back_as_what_it_was(server: OrderServer) -> None:
     ],
 )
 def test_a_wrong_order_is_explained(
-    server: OrderServer, order: str, arguments: dict[str, Any], kind: type[CheckpointdError], why: str
+    server: ControlServer, order: str, arguments: dict[str, Any], kind: type[CheckpointdError], why: str
 ) -> None:
     with pytest.raises(kind, match=why):
-        ask(entry(server), order, **arguments)
-    assert ask(entry(server), "greet", name="you")
+        send_command(entry(server), order, **arguments)
+    assert send_command(entry(server), "greet", name="you")
 
 
 @pytest.mark.parametrize(
     "request_", [b"", b"{", b"[]", b"3", b'{"order": ["greet"]}', b'{"order": "greet", "arguments": 3}', b"[" * 50_000]
 )
-def test_nonsense_is_answered(server: OrderServer, request_: bytes) -> None:
+def test_nonsense_is_answered(server: ControlServer, request_: bytes) -> None:
     assert raw(server, request_)["exit_code"] == UsageError.exit_code
 
 
-def test_too_long_a_request_is_cut_off(server: OrderServer) -> None:
+def test_too_long_a_request_is_cut_off(server: ControlServer) -> None:
     with pytest.raises((OSError, ValueError)):
         raw(server, b" " * (control.LARGEST_REQUEST + 1))
-    assert ask(entry(server), "greet", name="you")
+    assert send_command(entry(server), "greet", name="you")
 
 
 def test_a_client_that_says_nothing_holds_up_the_next_for_a_bounded_time(
-    server: OrderServer, monkeypatch: pytest.MonkeyPatch
+    server: ControlServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control, "REQUEST_TIME", 0.05)
     with socket.socket(socket.AF_UNIX) as idle, near(server.path) as short:
         idle.connect(short)
-        assert ask(entry(server), "greet", name="you")
+        assert send_command(entry(server), "greet", name="you")
 
 
-def test_only_the_owner_may_use_it(server: OrderServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_owner_may_use_it(server: ControlServer, monkeypatch: pytest.MonkeyPatch) -> None:
     assert stat.S_IMODE(server.path.stat().st_mode) == 0o600
     assert stat.S_IMODE(server.path.parent.stat().st_mode) == 0o700
     if os.geteuid():
@@ -126,29 +125,27 @@ print(s.recv(100))  # nothing, before it has said anything
 """
     said = subprocess.run([sys.executable, "-c", stranger], capture_output=True, text=True, check=False)
     assert said.stdout == "b''\n", said.stderr
-    assert ask(entry(server), "greet", name="you"), "root may"
+    assert send_command(entry(server), "greet", name="you"), "root may"
 
 
 def test_a_successor_takes_the_socket_and_keeps_it(tmp_path: Path) -> None:
-    first = OrderServer(tmp_path, "primary-4", {"who": lambda: "first"})
-    second = OrderServer(tmp_path, "primary-4", {"who": lambda: "second"})
+    first = ControlServer(tmp_path, "primary-4", {"who": lambda: "first"})
+    second = ControlServer(tmp_path, "primary-4", {"who": lambda: "second"})
     first.close()
     first.close()
-    assert ask(entry(second), "who") == "second"
+    assert send_command(entry(second), "who") == "second"
     second.close()
     assert list((tmp_path / "daemons").iterdir()) == []
 
 
 def test_a_daemon_that_cannot_be_asked_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with OrderServer(tmp_path, "primary-4", {}) as server:
+    with ControlServer(tmp_path, "primary-4", {}) as server:
         here = entry(server)
     with pytest.raises(DaemonError, match=r"primary \(pid \d+\) does not answer at .*No such file"):
-        ask(here, "status")
-    with pytest.raises(DaemonError, match="older version"):
-        ask(replace(here, orders=None), "status")
+        send_command(here, "status")
     monkeypatch.setattr(control, "ANSWER_TIME", 0.05)
     ended = threading.Event()
-    with OrderServer(tmp_path, "primary-4", {"wait": ended.wait}) as server:
+    with ControlServer(tmp_path, "primary-4", {"wait": ended.wait}) as server:
         with pytest.raises(DaemonError, match="stopped"):
-            ask(entry(server), "wait")
+            send_command(entry(server), "wait")
         ended.set()

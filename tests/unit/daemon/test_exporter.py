@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from checkpointd.daemon.control import OrderServer
+from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.exporter import joined, metrics_of_host
 from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.registry import Registration
@@ -50,8 +50,8 @@ def test_of_two_that_say_the_same_the_first_counts() -> None:
 
 def test_a_daemon_that_does_not_answer_is_told_and_hides_no_other(tmp_path: Path) -> None:
     def daemon(role: str, ident: str, metrics: Callable[[], str]) -> None:
-        server = stack.enter_context(OrderServer(tmp_path, f"{role}-{ident}", {"metrics": metrics}))
-        entry = Registration(tmp_path, role, ident, domid=None, http=None, orders=str(server.path))
+        server = stack.enter_context(ControlServer(tmp_path, f"{role}-{ident}", {"metrics": metrics}))
+        entry = Registration(tmp_path, role, ident, domid=None, http=None, control_socket=str(server.path))
         stack.enter_context(entry)
 
     own = ExporterMetrics()
@@ -59,7 +59,7 @@ def test_a_daemon_that_does_not_answer_is_told_and_hides_no_other(tmp_path: Path
         daemon("primary", "4", PrimaryMetrics("mail", "b", STATES).text)
         daemon("secondary", "10946", Mock(side_effect=ValueError))
         text = metrics_of_host(tmp_path, own)
-    assert 'checkpointd_daemon_answers{id="4",role="primary"} 1.0' in text
-    assert 'checkpointd_daemon_answers{id="10946",role="secondary"} 0.0' in text
+    assert 'checkpointd_daemon_up{id="4",role="primary"} 1.0' in text
+    assert 'checkpointd_daemon_up{id="10946",role="secondary"} 0.0' in text
     assert 'checkpointd_interval_seconds{domain="mail",role="primary",uuid="b"}' in text
-    assert "checkpointd_daemon_answers{" not in metrics_of_host(tmp_path, own)
+    assert "checkpointd_daemon_up{" not in metrics_of_host(tmp_path, own)

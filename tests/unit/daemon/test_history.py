@@ -14,16 +14,16 @@ import pytest
 
 from checkpointd.cli import main
 from checkpointd.daemon import history
-from checkpointd.daemon.crash_report import EVENTS_KEPT, Report, Trail
-from checkpointd.daemon.history import Change, History
+from checkpointd.daemon.crash_report import EVENTS_KEPT, CrashReport, EventTrace
+from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.util.errors import HypervisorError, StateError
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
-EVENT = Change("secondary", "shop", UUID, "promoting", "active", "its host is lost", 1_700_000_000.5)
+EVENT = StateChange("secondary", "shop", UUID, "promoting", "active", "its host is lost", 1_700_000_000.5)
 
 
-def write(directory: Path, *events: Change) -> None:
-    with History(directory) as writer:
+def write(directory: Path, *events: StateChange) -> None:
+    with HistoryWriter(directory) as writer:
         for event in events:
             writer.add(event)
 
@@ -121,12 +121,12 @@ def test_the_command_shows_them(tmp_path: Path, capsys: pytest.CaptureFixture[st
 
 
 def test_a_failure_report_has_the_last_events(tmp_path: Path) -> None:
-    trail = Trail()
+    trail = EventTrace()
     for number in range(3 * EVENTS_KEPT):
-        trail.note(f"event {number}", [f"step {number}"] if number % 2 else [], "syncing")
+        trail.record(f"event {number}", [f"step {number}"] if number % 2 else [], "syncing")
     assert len(trail.lines()) == EVENTS_KEPT
     path = tmp_path / "failure.txt"
-    with pytest.raises(ZeroDivisionError), Report(path, lambda: {"state": "syncing"}, lambda: {"shop": trail}):
+    with pytest.raises(ZeroDivisionError), CrashReport(path, lambda: {"state": "syncing"}, lambda: {"shop": trail}):
         _ = 1 // 0
     text = path.read_text()
     for part in ("ZeroDivisionError", '"state": "syncing"', "last events of shop", f"step {3 * EVENTS_KEPT - 1}"):
@@ -135,8 +135,8 @@ def test_a_failure_report_has_the_last_events(tmp_path: Path) -> None:
 
 
 def test_an_error_that_explains_itself_needs_no_report(tmp_path: Path) -> None:
-    with pytest.raises(HypervisorError), Report(tmp_path / "failure.txt", dict, dict):
+    with pytest.raises(HypervisorError), CrashReport(tmp_path / "failure.txt", dict, dict):
         raise HypervisorError("no Xen")
-    with pytest.raises(KeyError), Report(tmp_path / "no" / "directory", dict, dict):
+    with pytest.raises(KeyError), CrashReport(tmp_path / "no" / "directory", dict, dict):
         raise KeyError("the error itself is what matters")
     assert list(tmp_path.iterdir()) == []

@@ -114,7 +114,7 @@ def test_a_blocked_stderr_stops_nobody_and_is_counted(pipe: tuple[int, int], dea
     read, write = pipe
     fill(write)
     limit = 10
-    writer = logs.Writer(logs.TextFormatter(), write, limit)
+    writer = logs.LogWriter(logs.TextFormatter(), write, limit)
     logger = logging.Logger("checkpointd.test")
     logger.addHandler(writer)
     for number in range(limit + 1):  # one record is in the thread's hands or still queued

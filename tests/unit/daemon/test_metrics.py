@@ -8,8 +8,14 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
-from checkpointd.daemon.collector import NOT_MEANT, PROTECTED
-from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, SecondaryMetrics, StandbyMetrics
+from checkpointd.daemon.metrics import (
+    FAILOVER_REASONS,
+    NOT_EXPECTED,
+    PROTECTED,
+    PrimaryMetrics,
+    ReplicaMetrics,
+    SecondaryMetrics,
+)
 from checkpointd.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
@@ -53,12 +59,12 @@ def primary() -> PrimaryMetrics:
 def test_every_series_is_there_from_the_start(primary: PrimaryMetrics) -> None:
     before = lasting(primary.registry)
     primary.paused(outcome(status=1, pause_ns=1, suspend_ns=1, dirty=3))
-    primary.live_round(outcome(pages=1))
+    primary.precopy_iteration(outcome(pages=1))
     primary.failed()
     primary.abandoned()
     primary.acked(1)
     primary.committed(1)
-    primary.shipped(1)
+    primary.sent(1)
     primary.alarm()
     primary.state("protected")
     primary.heartbeat_rtt(1)
@@ -77,13 +83,13 @@ def test_every_series_of_a_standby_is_there_from_the_start() -> None:
     standby.discarded()
     standby.audited(16, 1)
     standby.state("protected")
-    metrics.strangers_denied(3)
+    metrics.auth_failures(3)
     metrics.bad_frame()
     assert lasting(metrics.registry) == before
 
 
 @pytest.mark.parametrize(
-    ("side", "metrics"), [("primary", PrimaryMetrics), ("secondary", SecondaryMetrics), ("secondary", StandbyMetrics)]
+    ("side", "metrics"), [("primary", PrimaryMetrics), ("secondary", SecondaryMetrics), ("secondary", ReplicaMetrics)]
 )
 def test_every_series_is_set_by_somebody(side: str, metrics: type) -> None:
     """A series whose method nobody calls shows 0 for ever."""
@@ -102,7 +108,7 @@ def test_a_pause_in_numbers(primary: PrimaryMetrics) -> None:
     assert found['checkpointd_epoch_phase_seconds_count{phase="stage"}'] == 1
     assert found['checkpointd_epoch_phase_seconds_count{phase="audit"}'] == 0  # did not take place
     assert found["checkpointd_dirty_pages_total"] == 70
-    for kind, count in {"data": 60, "zero": 7, "gone": 1, "known": 2}.items():
+    for kind, count in {"data": 60, "zero": 7, "unpopulated": 1, "unchanged": 2}.items():
         assert found[f'checkpointd_staged_pages_total{{kind="{kind}"}}'] == count
 
 
@@ -126,10 +132,10 @@ def test_totals_kept_elsewhere_are_followed_also_when_they_begin_anew(primary: P
 def test_output_is_shown(primary: PrimaryMetrics) -> None:
     primary.output(OutputStats(3, 300, 1000, 2, 40, shut=True), {"vif4.0": 2, "vif4.1": 0})
     found = values(primary.registry)
-    assert found["checkpointd_output_held_packets"] == 3
+    assert found["checkpointd_output_buffered_packets"] == 3
     assert found['checkpointd_output_dropped_packets_total{interface="vif4.0"}'] == 2
     assert found['checkpointd_output_dropped_packets_total{interface="vif4.1"}'] == 0, "so that an increase is seen"
-    assert found["checkpointd_output_shut"] == 1
+    assert found["checkpointd_output_buffering"] == 1
 
 
 def test_lost_log_records_are_shown(primary: PrimaryMetrics) -> None:
@@ -195,10 +201,10 @@ def test_every_series_says_whose_it_is(primary: PrimaryMetrics) -> None:
 
 def test_each_state_is_protection_or_not() -> None:
     """A new state has to be judged: what is in neither set counts as unprotected, and raises an alarm."""
-    assert not PROTECTED & NOT_MEANT
+    assert not PROTECTED & NOT_EXPECTED
     known = {str(state) for state in (*PrimaryState, *SecondaryState)}
-    assert known >= PROTECTED | NOT_MEANT
-    assert known - PROTECTED - NOT_MEANT == {
+    assert known >= PROTECTED | NOT_EXPECTED
+    assert known - PROTECTED - NOT_EXPECTED == {
         *("connecting", "syncing", "holding", "unprotected"),
         *("probing", "engine-lost", "fencing", "promoting", "active", "failed", "failover-interrupted"),
     }

@@ -13,9 +13,11 @@ from checkpointd.util.proc import start_time
 
 def test_a_daemon_is_listed_while_it_lives(tmp_path: Path) -> None:
     assert registry.running(tmp_path) == []
-    with Registration(tmp_path, "primary", "4", domid=4, http="http://127.0.0.1:11004") as mine:
+    with Registration(
+        tmp_path, "primary", "4", domid=4, http="http://127.0.0.1:11004", control_socket="/no/socket"
+    ) as mine:
         assert registry.running(tmp_path) == [mine.entry]
-        with Registration(tmp_path, "secondary", "10946", domid=None, http=None) as other:
+        with Registration(tmp_path, "secondary", "10946", domid=None, http=None, control_socket="/no/socket") as other:
             assert registry.running(tmp_path) == [mine.entry, other.entry]
     assert registry.running(tmp_path) == []
     assert list((tmp_path / "daemons").iterdir()) == []
@@ -25,7 +27,7 @@ def test_a_daemon_is_listed_while_it_lives(tmp_path: Path) -> None:
 def test_a_killed_daemon_and_a_reused_pid_are_passed_over(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         started = start_time(process.pid)
-        with Registration(tmp_path, "primary", "4", domid=4, http=None) as mine:
+        with Registration(tmp_path, "primary", "4", domid=4, http=None, control_socket="/no/socket") as mine:
             entry = json.loads(mine.path.read_text())
             for name, time in {"alive": started, "reused": 1}.items():
                 other = {**entry, "id": name, "pid": process.pid, "start_time": time}
@@ -37,7 +39,7 @@ def test_a_killed_daemon_and_a_reused_pid_are_passed_over(tmp_path: Path) -> Non
 
 
 def test_what_is_no_entry_is_passed_over(tmp_path: Path) -> None:
-    with Registration(tmp_path, "primary", "4", domid=4, http=None) as mine:
+    with Registration(tmp_path, "primary", "4", domid=4, http=None, control_socket="/no/socket") as mine:
         whole = mine.path.read_text()
         for number, text in enumerate(
             ["", "{", "[]", "3", whole[:-9], '{"schema": 1}', "[" * 5000, whole.replace(": 1,", ": 2,", 1)]
@@ -48,8 +50,8 @@ def test_what_is_no_entry_is_passed_over(tmp_path: Path) -> None:
 
 
 def test_closing_leaves_a_successor_alone(tmp_path: Path) -> None:
-    first = Registration(tmp_path, "primary", "4", domid=4, http=None)
-    second = Registration(tmp_path, "primary", "4", domid=4, http="http://127.0.0.1:1")
+    first = Registration(tmp_path, "primary", "4", domid=4, http=None, control_socket="/no/socket")
+    second = Registration(tmp_path, "primary", "4", domid=4, http="http://127.0.0.1:1", control_socket="/no/socket")
     first.close()
     assert registry.running(tmp_path) == [second.entry]
     second.close()

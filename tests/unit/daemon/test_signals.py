@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from checkpointd.daemon.signals import ending_a_daemon, ending_orderly
+from checkpointd.daemon.signals import exit_on_signal, shutdown_on_signal
 from tests.support.processes import TIMEOUT, until
 
 
@@ -20,7 +20,7 @@ def test_a_second_signal_does_not_break_the_undoing_off(number: signal.Signals) 
     before = signal.getsignal(number)
 
     def break_off() -> None:
-        with ending_orderly():
+        with exit_on_signal():
             try:
                 signal.raise_signal(number)
             finally:
@@ -56,7 +56,7 @@ def logged(caplog: pytest.LogCaptureFixture, text: str) -> bool:
 def test_a_daemon_says_who_ends_it_and_what_follows(number: signal.Signals, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "checkpointd")
     ended = threading.Event()
-    with signals_by_default(number), ending_a_daemon(ended.set, "the guest goes on unprotected"):
+    with signals_by_default(number), shutdown_on_signal(ended.set, "the guest goes on unprotected"):
         signal.raise_signal(number)
         assert ended.wait(TIMEOUT)
     assert logged(caplog, f"asked to end by {number.name}: the guest goes on unprotected")
@@ -65,7 +65,7 @@ def test_a_daemon_says_who_ends_it_and_what_follows(number: signal.Signals, capl
 def test_a_daemon_outlives_its_terminal(caplog: pytest.LogCaptureFixture) -> None:
     """SIGHUP ends no daemon. An operator who meant "reload" reads in the log what to do."""
     ended = threading.Event()
-    with signals_by_default(signal.SIGHUP), ending_a_daemon(ended.set, ""):
+    with signals_by_default(signal.SIGHUP), shutdown_on_signal(ended.set, ""):
         signal.raise_signal(signal.SIGHUP)
         until(lambda: logged(caplog, "SIGHUP changes nothing: to apply changed options, restart"), "the log's line")
         assert not ended.is_set()

@@ -303,7 +303,7 @@ def test_no_octets_harm_a_standby(data: st.DataObject) -> None:
 
 def test_want_of_memory_names_the_option_that_asks_for_it() -> None:
     """The error blames neither the file that a save goes to nor the program."""
-    with pytest.raises(CheckpointdError, match="delta-history smaller"):
+    with pytest.raises(CheckpointdError, match="delta-cache smaller"):
         PageCache(1 << 48)  # more than an address space has
-    with pytest.raises(CheckpointdError, match="--arena smaller"):
-        reserve(1 << 48, "--arena")
+    with pytest.raises(CheckpointdError, match="--checkpoint-buffer smaller"):
+        reserve(1 << 48, "--checkpoint-buffer")

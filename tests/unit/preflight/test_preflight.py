@@ -388,7 +388,7 @@ def test_memory_here_counts_all_that_an_engine_may_come_to_take() -> None:
 def test_a_history_is_no_larger_than_it_may_be_nor_there_where_nothing_is_reduced() -> None:
     rest = 64 * MIB + 160 * MIB // 512 + DIGESTS + BITMAPS
     for history in (0, 8 * MIB):
-        good = replace(GOOD, wanted=replace(GOOD.wanted, delta_history=history))
+        good = replace(GOOD, wanted=replace(GOOD.wanted, delta_cache=history))
         enough = replace(HERE, memory_free=rest + history)
         assert exit_code(judge(replace(good, here=enough))) == 0
         is_refused(replace(good, here=replace(HERE, memory_free=rest + history - 1)), "memory here")
@@ -413,8 +413,8 @@ def test_memory_there_depends_on_where_the_image_is(image: str, need: int) -> No
     assert exit_code(judge(facts)) == 0
     short = with_peer(image=image, memory_free=enough - 1, disk_free=INFO.nr_pfns * PAGE_SIZE)
     item = is_refused(short, "memory there", RefusedError)
-    assert all(f"--image {choice}" in item.text for choice in ("memory", "disk"))
-    assert "an --epoch-memory of 255 MiB at most" in item.hint  # of 256: one byte is missing
+    assert all(f"--replica-storage {choice}" in item.text for choice in ("memory", "disk"))
+    assert "an --receive-buffer of 255 MiB at most" in item.hint  # of 256: one byte is missing
 
 
 def test_memory_that_xl_may_come_to_hold_is_a_warning() -> None:
@@ -476,13 +476,13 @@ def test_a_fence_that_was_declined_there_is_a_warning() -> None:
 
 @pytest.mark.parametrize(
     ("trouble", "word"),
-    [(None, "no answers until somebody says"), ("--standby-fence-command: fence-b cannot be run", "cannot be run")],
+    [(None, "no answers until somebody says"), ("--peer-fence-command: fence-b cannot be run", "cannot be run")],
 )
 def test_users_who_would_wait_for_a_person_are_a_warning(trouble: str | None, word: str) -> None:
     item = the(wanting(standby_fence=trouble), "standby lost")
     assert item.verdict is Verdict.WARNING
     assert word in item.text
-    assert "--standby-fence-command" in item.hint
+    assert "--peer-fence-command" in item.hint
 
 
 @pytest.mark.parametrize(("ahead_ms", "word"), [(90_000, "1m30s ahead"), (-2_500, "2.5s behind")])
@@ -569,13 +569,13 @@ def answered(
 
 
 def test_a_secondary_says_what_it_has(tmp_path: Path) -> None:
-    checked = answered(tmp_path, epoch_memory=7 << 20)
-    assert (checked.image, checked.epoch_memory, checked.disk_free) == ("memory", 7 << 20, 0)
+    checked = answered(tmp_path, receive_buffer=7 << 20)
+    assert (checked.image, checked.receive_buffer, checked.disk_free) == ("memory", 7 << 20, 0)
     assert checked.memory_free == checked.guest_memory_free > 0
     assert not checked.starts_at_boot  # of an embedded guest nobody asks /etc/xen
-    disk = answered(tmp_path, image="disk", image_dir=tmp_path)
+    disk = answered(tmp_path, replica_storage="disk", replica_dir=tmp_path)
     assert disk.disk_free > 0
-    assert answered(tmp_path, image="disk", image_dir=tmp_path / "missing").disk_free == 0
+    assert answered(tmp_path, replica_storage="disk", replica_dir=tmp_path / "missing").disk_free == 0
 
 
 def test_a_secondary_says_whether_it_could_keep_the_guests_disks(

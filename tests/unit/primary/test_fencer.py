@@ -42,7 +42,7 @@ class Site:
         )
         self.peer = SimpleNamespace(welcome=WELCOME)
         self.told: SimpleQueue[e.PrimaryEvent] = SimpleQueue()
-        options = PrimaryOptions(domid=4, standby_loss="run", standby_fence_command=command or None)
+        options = PrimaryOptions(domid=4, on_peer_loss="continue", peer_fence_command=command or None)
         self.fence = SecondaryFencer(options, INFO, 3, cast("Any", self.peer), cast("Any", self.link), self.told.put)
 
 
@@ -61,19 +61,19 @@ def test_a_command_that_fails_says_so() -> None:
     site.fence.begin()
     stays = site.told.get(timeout=30)
     assert isinstance(stays, e.FenceFailed)
-    assert "--standby-fence-command /bin/sh for 192.0.2.2 failed (exit code 1)" in stays.why
+    assert "--peer-fence-command /bin/sh for 192.0.2.2 failed (exit code 1)" in stays.why
 
 
 def test_a_standby_that_is_heard_before_the_command_begins_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """A thread may begin late on a busy host."""
     site = Site(*WORKS)
-    begin = site.fence._call.begin
+    begin = site.fence._call.start
 
     def late(call: Callable[[], object]) -> bool:
         site.link.last_heard_ns += 1
         return begin(call)
 
-    monkeypatch.setattr(site.fence._call, "begin", late)
+    monkeypatch.setattr(site.fence._call, "start", late)
     site.fence.begin()
     assert site.told.get(timeout=30) == e.FenceFailed("")
 
@@ -113,4 +113,4 @@ def test_a_standby_that_is_far_away_has_a_longer_turn() -> None:
 
 def test_a_command_that_is_not_there_is_told_beforehand() -> None:
     assert Site(*WORKS).fence.trouble() == ""
-    assert "--standby-fence-command: no-such-program cannot be run" in Site("no-such-program").fence.trouble()
+    assert "--peer-fence-command: no-such-program cannot be run" in Site("no-such-program").fence.trouble()

@@ -17,7 +17,7 @@ import pytest
 
 from checkpointd.daemon import lifecycle, registry
 from checkpointd.daemon.config import PrimaryOptions
-from checkpointd.daemon.options import Endpoint
+from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.ha.ownership import Ownership, PeerAddress, Side
 from checkpointd.ha.store import EPOCH_BLOCK, OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
@@ -78,7 +78,7 @@ def find(tmp_path: Path, records: OwnershipStore, monkeypatch: pytest.MonkeyPatc
 
     def find(hypervisor: Any, **whom: Any) -> DomainInfo:
         whom = whom or {"uuid": UUID}
-        options = PrimaryOptions(state_dir=tmp_path, run_dir=tmp_path, secondary=Endpoint("b", 1, 2), **whom)
+        options = PrimaryOptions(state_dir=tmp_path, run_dir=tmp_path, secondary=SecondaryAddress("b", 1, 2), **whom)
         return main._find(hypervisor, options, lambda: False)
 
     return find
@@ -201,7 +201,9 @@ def test_what_an_unsafe_option_lets_pass_is_said_at_the_start(tmp_path: Path, ca
 def test_the_key_of_this_machines_own_secondary_is_none_of_another_ones(tmp_path: Path) -> None:
     """An operator who tried both daemons on one machine goes on with two, and may call the other one by any name."""
     loopback_pair(tmp_path / "keys")
-    options = PrimaryOptions(domid=4, state_dir=tmp_path, run_dir=tmp_path, secondary=Endpoint("standby.lan", 1, 2))
+    options = PrimaryOptions(
+        domid=4, state_dir=tmp_path, run_dir=tmp_path, secondary=SecondaryAddress("standby.lan", 1, 2)
+    )
     with pytest.raises(KeyFileError, match=r"standby\.lan"):
         main.client_keys(options)
     key = KeyStore(tmp_path / "other").own().public
@@ -211,10 +213,10 @@ def test_the_key_of_this_machines_own_secondary_is_none_of_another_ones(tmp_path
 
 def test_a_metrics_port_that_nobody_asked_for_costs_no_protection(tmp_path: Path) -> None:
     """The domain's own is in use, as one may be after a reboot."""
-    options = PrimaryOptions(secondary=Endpoint("b", 1, 2), run_dir=tmp_path)
+    options = PrimaryOptions(secondary=SecondaryAddress("b", 1, 2), run_dir=tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as taken, ExitStack() as stack:
         address = taken.getsockname()
-        about: dict[str, Any] = {"metrics": str, "ready": list, "orders": {"status": dict}}
+        about: dict[str, Any] = {"metrics": str, "ready": list, "commands": {"status": dict}}
         lifecycle.serve(stack, options, "4", address, role="primary", domid=4, **about)
         (daemon,) = registry.running(tmp_path)
         assert daemon.http is not None
@@ -223,10 +225,10 @@ def test_a_metrics_port_that_nobody_asked_for_costs_no_protection(tmp_path: Path
 
 
 def test_serve_metrics_address_of_another_host_runs_without_http(tmp_path: Path) -> None:
-    options = PrimaryOptions(secondary=Endpoint("b", 1, 2), run_dir=tmp_path)
+    options = PrimaryOptions(secondary=SecondaryAddress("b", 1, 2), run_dir=tmp_path)
     with ExitStack() as stack:
         lifecycle.serve(
-            stack, options, "4", ("192.0.2.1", 9), role="primary", domid=4, metrics=str, ready=list, orders={}
+            stack, options, "4", ("192.0.2.1", 9), role="primary", domid=4, metrics=str, ready=list, commands={}
         )
         (daemon,) = registry.running(tmp_path)
         assert daemon.http is None

@@ -64,7 +64,7 @@ def counted(name: str, labels: dict[str, str], before: float, then: float, after
 
 def held_for_long(minutes: float, limit: float = 5) -> Story:
     """The limit for output that waits. Without it no wait is too long."""
-    return series("output_hold_limit_seconds", ENGINE, (minutes, limit))
+    return series("output_max_delay_seconds", ENGINE, (minutes, limit))
 
 
 def healthy(minutes: float) -> Story:
@@ -73,7 +73,7 @@ def healthy(minutes: float) -> Story:
     interval = series("interval_seconds", ENGINE, (minutes, 0.1)) | held_for_long(minutes)
     up = series("up", {"job": "checkpointd", "instance": "a"}, (minutes, 1))
     ready = series("ready", STANDBY, (minutes, 1))
-    answers = series("daemon_answers", {"role": "primary", "id": "4", "instance": "a"}, (minutes, 1))
+    answers = series("daemon_up", {"role": "primary", "id": "4", "instance": "a"}, (minutes, 1))
     both = states(ENGINE, (minutes, "protected")) | states(STANDBY, (minutes, "standby"))
     return committed | waits | interval | up | ready | answers | both
 
@@ -98,7 +98,7 @@ STORIES: dict[str, tuple[Story, dict[float, set[str]]]] = {
         | series("output_waiting_seconds", ENGINE, (5, 0.15), (15, None))
         | series("interval_seconds", ENGINE, (5, 0.1), (15, None))
         | series("ready", STANDBY, (20, 1))
-        | series("failovers_total", {**STANDBY, "reason": "silence"}, (5, 0), (15, 1))
+        | series("failovers_total", {**STANDBY, "reason": "peer-timeout"}, (5, 0), (15, 1))
         | series("up", {"job": "checkpointd", "instance": "a"}, (5, 1), (15, 0))
         | series("up", {"job": "checkpointd", "instance": "b"}, (20, 1))
         | pauses(5, 15),
@@ -149,12 +149,12 @@ STORIES: dict[str, tuple[Story, dict[float, set[str]]]] = {
     ),
     "engine and standby died, and answers wait": (
         states(ENGINE, (5, "protected"), (10, ""))
-        | series("output_left_shut", {**ENGINE, "role": "exporter"}, (5, None), (10, 1)),
+        | series("output_blocked", {**ENGINE, "role": "exporter"}, (5, None), (10, 1)),
         {5.5: set(), 7: {"OutputLeftShut"}},
     ),
     "an engine is restarted, and cannot reach its standby": (
         states(ENGINE, (5, "protected"), (0.5, ""), (9.5, "connecting"))
-        | series("output_left_shut", {**ENGINE, "role": "exporter"}, (5, None), (10, 1)),
+        | series("output_blocked", {**ENGINE, "role": "exporter"}, (5, None), (10, 1)),
         {7: {"Unprotected"}},
     ),
     "the fence fails until somebody mends it": (
@@ -200,7 +200,7 @@ STORIES: dict[str, tuple[Story, dict[float, set[str]]]] = {
         {4: set(), 10: {"PauseLong"}, 14: {"PauseLong"}, 15: set(), 17: set()},
     ),
     "a daemon hangs": (
-        healthy(10) | series("daemon_answers", {"role": "primary", "id": "4", "instance": "a"}, (5, 1), (5, 0)),
+        healthy(10) | series("daemon_up", {"role": "primary", "id": "4", "instance": "a"}, (5, 1), (5, 0)),
         {5: set(), 7: {"DaemonStuck"}},
     ),
 }

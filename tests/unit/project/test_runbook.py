@@ -41,7 +41,7 @@ def test_an_alert_leads_to_the_section_that_names_it() -> None:
 
 
 def test_a_state_that_wants_a_person_names_the_command_that_helps(capsys: pytest.CaptureFixture[str]) -> None:
-    for state in runbook.TROUBLE:
+    for state in runbook.NEEDS_ACTION:
         command = re.search(r"`checkpointd (.*)`", runbook.advice(state))
         assert command
         assert main.main(command[1].split()) == 0

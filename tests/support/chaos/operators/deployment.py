@@ -236,9 +236,9 @@ class Estate(Closing):
 
     def standby_arguments(self, machine: Machine) -> list[str]:
         return [
-            *("secondary", "--listen", machine.link, "--silence", f"{SILENCES[machine.name] * 1000:.0f}ms"),
+            *("secondary", "--listen", machine.link, "--peer-timeout", f"{SILENCES[machine.name] * 1000:.0f}ms"),
             *("--fence-command", str(self.switch.command), "--fence-timeout", f"{FENCE_TIMEOUT * 1000:.0f}ms"),
-            *("--engine-restart", "5s", "--namespace", NAMESPACE),
+            *("--engine-restart-timeout", "5s", "--namespace", NAMESPACE),
         ]
 
     def start_engine(self, guest: Guest, life: Life) -> Program:
@@ -250,7 +250,7 @@ class Estate(Closing):
             *("primary", "--uuid", guest.uuid, "--namespace", life.namespace),
             *("--secondary", self.other(life.host).link, "--interval", INTERVAL),
             # Whoever waits here is patient, and a replica that is dropped for the users' sake is in nobody's books.
-            *("--hold-limit", "0s"),
+            *("--max-output-delay", "0s"),
         ]
 
     # ------------------------------------------------------------ what the manual says to do

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import control
-from checkpointd.daemon.registry import Entry
+from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.demo.rig import Daemon
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
@@ -318,8 +318,8 @@ class Machine(Closing):
             with suppress(OSError, ValueError, CheckpointdError):
                 fields = json.loads(path.read_text())
                 del fields["schema"]
-                seen_from_here = str(path.with_name(Path(fields["orders"]).name))
-                status = control.ask(Entry(**{**fields, "orders": seen_from_here}), "status")
+                seen_from_here = str(path.with_name(Path(fields["control_socket"]).name))
+                status = control.send_command(DaemonEntry(**{**fields, "control_socket": seen_from_here}), "status")
                 return {domain["uuid"]: domain["state"] for domain in status["domains"]}
         return {}
 

@@ -105,7 +105,7 @@ MOST_AT_ONCE = 4  # orders of one burst
 # s between two orders of a burst, and for what lasts: from "in the same epoch" to "after a failover has begun".
 PAUSES = (0.0, 0.01, 0.05, 0.2, 0.5, 1.0, 1.5, 2.5)
 LENGTHS = (0.1, 0.4, 0.8, 1.2, 2.0, 4.0)
-DAWDLES = (2.0, 6.0, 10.0)  # s before anything is repaired: limits such as --engine-restart pass meanwhile
+DAWDLES = (2.0, 6.0, 10.0)  # s before anything is repaired: limits such as --engine-restart-timeout pass meanwhile
 
 
 @dataclass(frozen=True, slots=True)

@@ -195,7 +195,7 @@ class Site(Estate):
     def standby_arguments(self, machine: Machine) -> list[str]:
         return [
             *("secondary", "--listen", machine.link, "--namespace", NAMESPACE, "--no-metrics"),
-            *("--silence", "500ms", "--engine-restart", "1s", "--fence-command", str(self.switch.command)),
+            *("--peer-timeout", "500ms", "--engine-restart-timeout", "1s", "--fence-command", str(self.switch.command)),
         ]
 
     def power_on(self, host: Machine) -> None:
@@ -252,7 +252,7 @@ class Site(Estate):
         return host.start(
             name or self.guest.engine_name,
             *("primary", "--uuid", self.guest.uuid, "--namespace", namespace, "--secondary", self.other(host).link),
-            *("--interval", "30ms", "--standby-timeout", "500ms", "--hold-limit", "0s", "--no-metrics"),
+            *("--interval", "30ms", "--peer-timeout", "500ms", "--max-output-delay", "0s", "--no-metrics"),
             faults=faults,
         )
 

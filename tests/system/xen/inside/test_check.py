@@ -125,7 +125,7 @@ def test_a_secondary_on_the_same_host_finds_the_guest_there(tmp_path: Path, idle
     secondary = subprocess.Popen(
         [
             *("checkpointd", "secondary", "--no-metrics", "--unsafe-no-fencing"),
-            *("--epoch-memory", "64MiB"),  # the lab's dom0 has 1 GiB in all
+            *("--receive-buffer", "64MiB"),  # the lab's dom0 has 1 GiB in all
             *("--run-dir", str(tmp_path / "run"), "--state-dir", str(tmp_path / "state")),
         ],
         stderr=subprocess.DEVNULL,

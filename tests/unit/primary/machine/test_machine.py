@@ -335,7 +335,7 @@ def ack_next(machine: p.PrimaryMachine, now: int) -> None:
 def test_a_standby_without_an_epoch_protects_nobody_until_it_has_one() -> None:
     machine = protected()
     (alarm,) = machine.handle(e.ReplicaDropped(), MS)
-    assert "--epoch-memory" in str(alarm)
+    assert "--receive-buffer" in str(alarm)
     assert (str(machine.state), machine.acked_epoch) == ("syncing", None)
     machine.handle(e.Tick(1), 2000 * MS)
     assert str(machine.state) == "holding"
@@ -395,7 +395,7 @@ def test_an_acked_epoch_is_released_although_its_connection_broke_before_that_wa
 
 def test_holes_are_no_memory_that_outruns_its_copy() -> None:
     """The smallest guest has a million, and its standby may have to be told of each."""
-    machine = welcomed(max_live_rounds=1)
+    machine = welcomed(max_precopy_iterations=1)
     for part in range(10):
         machine.handle(e.Staged(part % 2, ARENA_PAGES, PAGES, gone=ARENA_PAGES), 0)
         machine.handle(e.Sent(machine.epoch, part), 0)
@@ -505,7 +505,7 @@ def test_silence_holds_and_the_standby_returns_with_its_memory() -> None:
 
 
 def test_giving_up_waits_for_the_replica_to_be_retired() -> None:
-    machine = welcomed(max_live_rounds=1)
+    machine = welcomed(max_precopy_iterations=1)
     for _ in range(4):
         steps = machine.handle(e.Staged(0, ARENA_PAGES, 0), 0)
         machine.handle(e.Sent(machine.epoch, machine._next.part - 1), 0)
@@ -632,7 +632,7 @@ def test_a_first_copy_waits_for_those_of_other_guests() -> None:
     machine.handle(e.Staged(0, ARENA_PAGES, PAGES), 0)
     epoch = machine.epoch
     assert kinds(machine.handle(e.Deferred(epoch, 0), 0)) == [e.AbortSend, e.Alarm]
-    assert "--epoch-memory" in machine.reason
+    assert "--receive-buffer" in machine.reason
     machine.handle(e.Sent(epoch, 0), MS)
     for now in range(MS, 2 * BASE.stall_timeout_ns, 600 * MS):
         if e.QueryMissing(epoch, 0) in machine.handle(e.Tick(now), now):

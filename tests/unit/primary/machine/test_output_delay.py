@@ -1,4 +1,4 @@
-"""--hold-limit: how long the guest's output may wait, and what the engine does then."""
+"""--max-output-delay: how long the guest's output may wait, and what the engine does then."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ def test_answers_that_have_waited_for_too_long_leave_once_the_replica_is_retired
     assert e.SendInvalidate not in kinds(waits(machine, now, LIMIT))
     assert e.SendInvalidate in kinds(waits(machine, now))
     assert machine.state is p.PrimaryState.HOLDING
-    assert "--hold-limit" in machine.reason
+    assert "--max-output-delay" in machine.reason
     assert machine.output.shut, "until the standby has answered"
     assert e.Precopy in kinds(mark_all(machine, now)), "the copy begins at once"
     assert not machine.output.shut
-    assert "--hold-limit" in machine.reason
+    assert "--max-output-delay" in machine.reason
 
 
 def test_a_new_engine_lets_the_users_wait_no_longer_than_any_other() -> None:
@@ -123,14 +123,14 @@ def test_a_standby_that_is_back_has_a_moment_to_send_its_acks() -> None:
 
 
 def test_copies_that_come_to_nothing_become_rare() -> None:
-    """Before each copy the guest's users have waited for --hold-limit."""
+    """Before each copy the guest's users have waited for --max-output-delay."""
     machine = protected()
     now = MS
     for rests in (0, 1, 2, 4):
         assert e.SendInvalidate in kinds(waits(machine, now))
         assert (e.Precopy in kinds(mark_all(machine, now))) == (not rests)
         if rests:
-            assert "--arena" in machine.reason
+            assert "--checkpoint-buffer" in machine.reason
             now += rests * BACKOFF_NS
             assert machine.deadline() == now
             assert kinds(machine.handle(e.Tick(now), now)) == [e.Precopy]

@@ -56,7 +56,7 @@ def test_an_operator_learns_what_to_do_before_users_ask() -> None:
 
 def test_an_operator_learns_that_nobody_need_act_where_a_command_does() -> None:
     text = told(PrimaryState.HOLDING, "the secondary is silent", heard=False, fences=True)
-    assert "--standby-fence-command has switched its host off" in text
+    assert "--peer-fence-command has switched its host off" in text
     assert text.endswith("checkpointd standalone shop --force")
 
 

@@ -164,7 +164,7 @@ def test_an_ack_waits_for_the_journal_and_for_memory(host: Host) -> None:
     host.disks.sync()
     host.epoch(3, written(0, 0, b"y" * (AREA // 2), 3))
     host.budget.limit = host.budget.used
-    with pytest.raises(JournalFullError, match="epoch-memory"):
+    with pytest.raises(JournalFullError, match="receive-buffer"):
         host.disks.admit(4, [written(0, 0, b"z" * 512, 4)], final=True, alone=False)
     host.disks.sync()
     host.epoch(4, written(0, 0, b"z" * 512, 4))

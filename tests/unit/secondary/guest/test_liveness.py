@@ -25,7 +25,7 @@ class Standby:
 
     def __post_init__(self) -> None:
         self.old = SimpleNamespace(engine=EngineStatus.PRESENT)
-        limits = DriverConfig(1 * S, 15 * S, 20 * S, 50 * MS, 5 * S, activate_paused=False)
+        limits = DriverConfig(1 * S, 15 * S, 20 * S, 50 * MS, 5 * S, promote_paused=False)
         others = self.others
         around = SimpleNamespace(
             limits=limits,

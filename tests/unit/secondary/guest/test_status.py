@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from checkpointd.daemon.history import Change, utc
+from checkpointd.daemon.history import StateChange, utc
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.secondary.guest.status import GuestReporter
 from checkpointd.secondary.machine import SecondaryState
@@ -64,14 +64,14 @@ def test_a_fence_that_fails_with_other_words_each_second_is_told_each_minute(mon
 
 
 def test_the_next_life_knows_since_when_a_guest_runs_here() -> None:
-    last = Change("secondary", "shop", UUID, "promoting", "active", "from epoch 7 of A", 1_700_000_000.0)
+    last = StateChange("secondary", "shop", UUID, "promoting", "active", "from epoch 7 of A", 1_700_000_000.0)
     story = GuestReporter(UUID, machine(Ownership(UUID, 2, next_epoch=20, promoted=True)), last=last)
     assert (story.name, story.since, story.reason) == ("shop", last.time, last.reason)
 
 
 def test_the_next_life_does_not_tell_of_an_end_again() -> None:
     standby = machine(Ownership(UUID, 2, next_epoch=20, promoted=True))
-    last = Change("secondary", "shop", UUID, "active", "ended", "powered off", 1_700_000_000.0)
+    last = StateChange("secondary", "shop", UUID, "active", "ended", "powered off", 1_700_000_000.0)
     story = GuestReporter(UUID, standby, last=last)
     tell(standby, ev.GuestPolled(False, 100 * SECOND))
     assert state(standby) is SecondaryState.ENDED

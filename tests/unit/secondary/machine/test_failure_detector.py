@@ -97,7 +97,7 @@ def test_ticks_a_little_late_are_no_stall(listener: Listener) -> None:
 
 
 def test_a_busy_host_with_a_long_limit_gives_its_verdict() -> None:
-    """A host that is late for each tick is what a long --silence is set for."""
+    """A host that is late for each tick is what a long --peer-timeout is set for."""
     detector = FailureDetector(15 * LIMIT, STUCK, TICK, 0)
     verdicts = [detector.tick(n * 300 * MS) for n in range(1, 52)]
     assert verdicts == [0] * 50 + [15_300 * MS]

@@ -62,7 +62,7 @@ class Secondary:
         )
         machine: Any = self
         self.worker = ReplicaWorker(
-            self.budget, restorer, anything, INFO.uuid, no_disks(), no_record(), image_dir=None, keeper=None
+            self.budget, restorer, anything, INFO.uuid, no_disks(), no_record(), replica_dir=None, keeper=None
         )
         admit, commit = self.worker.admit, self.worker.commit
         self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap

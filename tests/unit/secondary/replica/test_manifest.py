@@ -88,7 +88,7 @@ def worker(folder: Path, restorer: Restorer) -> ReplicaWorker:
         UUID,
         no_disks(),
         no_record(),
-        image_dir=folder,
+        replica_dir=folder,
         keeper=None,
     )
 

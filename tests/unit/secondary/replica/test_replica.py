@@ -222,7 +222,7 @@ def test_a_part_that_does_not_fit_beside_the_replica_is_refused_and_changes_noth
     replica.admit(load(2, 0, final=False, data={2: page(2)}))
     used = budget.used
     big = load(2, 1, final=False, data={pfn: page(pfn) for pfn in range(20)})
-    with pytest.raises(NoSpaceError, match="--epoch-memory"):
+    with pytest.raises(NoSpaceError, match="--receive-buffer"):
         replica.admit(big)
     assert budget.used == used
     assert contents(replica) == {1: page(1)}

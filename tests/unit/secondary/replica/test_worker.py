@@ -66,7 +66,7 @@ class Bench:
         )
         nothing: Any = None
         self.worker = ReplicaWorker(
-            self.budget, restorer, nothing, UUID, no_disks(), no_record(), image_dir=None, keeper=None
+            self.budget, restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, keeper=None
         )
         self.hello = Hello(7, 1, INFO, 1, SEED, b"", 1, resume=False)
         self.worker.begin(self.hello, "192.0.2.1")
@@ -205,7 +205,7 @@ def test_a_disk_without_room_for_what_a_failover_adds_says_so(tmp_path: Path, mo
     nothing: Any = None
     restorer: Any = SimpleNamespace(look=lambda *_: "")
     disk = ReplicaWorker(
-        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), image_dir=tmp_path / "images", keeper=None
+        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=tmp_path / "images", keeper=None
     )
     assert "out of order" in disk.look(INFO)
     (tmp_path / "images").mkdir()
@@ -219,7 +219,7 @@ def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkey
     able: Any = SimpleNamespace(check_can_restore=lambda _: None)
     restorer = EmbeddedRestorer(able)
     nothing: Any = None
-    memory = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), image_dir=None, keeper=None)
+    memory = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, keeper=None)
     memory.nbytes = 3 * MIB  # of the guest's 8
     monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 5 * MIB)
     assert memory.look(INFO) == ""

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.client import entry_of, serving
-from checkpointd.daemon.control import ask
+from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -42,16 +42,16 @@ def freeze(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) -
     if found is None:
         raise StateError(f"no secondary on this host has a replica of {guest}. See `checkpointd status`")
     entry, uuid = found[0], found[1]["uuid"]
-    frozen = ask(entry, "freeze", guest=uuid, timeout_ns=timeout_ns)
+    frozen = send_command(entry, "freeze", guest=uuid, timeout_ns=timeout_ns)
     token = frozen["token"]
     try:
-        code = _run(command, lambda: ask(entry, "renew-freeze", guest=uuid, token=token))
+        code = _run(command, lambda: send_command(entry, "renew-freeze", guest=uuid, token=token))
     except BaseException:
         with suppress(CheckpointdError):  # the lease expires
-            ask(entry, "thaw", guest=uuid, token=token)
+            send_command(entry, "thaw", guest=uuid, token=token)
         raise
     try:
-        ask(entry, "thaw", guest=uuid, token=token)
+        send_command(entry, "thaw", guest=uuid, token=token)
     except DaemonError as error:
         raise DaemonError(f"{error}. The snapshot may be inconsistent. Delete it, and retry") from error
     # Not on stdout, which may carry the backup itself.
@@ -99,7 +99,7 @@ def resize(run_dir: Path, guest: str) -> int:
         disks.grow(run_dir, uuid)
     else:
         _require_capacity(primary[0], wanted)
-        ask(primary[0], "resize")
+        send_command(primary[0], "resize")
         if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
             raise DaemonError(f"the primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. See its log")
     for disk, size in wanted.items():
@@ -109,12 +109,12 @@ def resize(run_dir: Path, guest: str) -> int:
     return 0
 
 
-def _require_capacity(primary: registry.Entry, wanted: Mapping[str, int]) -> None:
+def _require_capacity(primary: registry.DaemonEntry, wanted: Mapping[str, int]) -> None:
     """Raise VolumeSizeError if a volume of the secondary is smaller than `wanted` (bytes by disk)."""
     short: dict[str, int] = {}
 
     def fits() -> bool:
-        there = ask(primary, "status")["secondary_volumes"]
+        there = send_command(primary, "status")["secondary_volumes"]
         short.clear()
         short.update({disk: size for disk, size in there.items() if size < wanted.get(disk, 0)})
         return not short
@@ -136,7 +136,7 @@ def _wait(condition: Callable[[], bool], timeout: float) -> bool:
     return True
 
 
-def _daemon_of(run_dir: Path, role: str, guest: str) -> tuple[registry.Entry, Guest] | None:
+def _daemon_of(run_dir: Path, role: str, guest: str) -> tuple[registry.DaemonEntry, Guest] | None:
     """Return what serving() does, with the daemon as its entry in the run directory."""
     found = serving(run_dir, role, guest)
     return None if found is None else (entry_of(found[0]), found[1])
