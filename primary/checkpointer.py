@@ -12,7 +12,7 @@ from checkpointd.native import TOO_MANY
 from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.machine import events as e
 from checkpointd.util import failpoints
-from checkpointd.util.errors import BlindError, CheckpointdError, HypervisorError, NativeError, StateError
+from checkpointd.util.errors import CheckpointdError, DirtyLogLostError, HypervisorError, NativeError, StateError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -223,7 +223,7 @@ class Checkpointer:
         """
         try:
             came = self._memory.maintain()
-        except BlindError:
+        except DirtyLogLostError:
             raise
         except HypervisorError as error:
             # Nothing is lost: a mapping that could not be checked counts as changed, and one that could not be unmapped
@@ -271,7 +271,7 @@ class Checkpointer:
         if ended is not None:
             return e.GuestEnded(ended)
         if outcome.status == -errno.ENOTRECOVERABLE:
-            raise BlindError(
+            raise DirtyLogLostError(
                 "ending: the dirty log or the memory map can no longer be trusted; a new engine will send a full copy "
                 f"({outcome.fault})"
             )

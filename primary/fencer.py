@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import ROUND_TRIPS_LOST
-from checkpointd.ha.fencing.command import CommandFence, unusable, whom
-from checkpointd.ha.fencing.windows import Turns, uptime_ns
-from checkpointd.ha.ownership import LATER
+from checkpointd.ha.fencing.command import CommandFence, fence_environment, unusable
+from checkpointd.ha.fencing.windows import FenceWindows, uptime_ns
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.peer_fencing import FenceSchedule
 
@@ -71,11 +71,13 @@ class SecondaryFencer:
             return None
         if lost_ns is None or time.monotonic_ns() - lost_ns < RECONNECT_NS or self._call.running:
             return None
-        return FenceSchedule(contact, Turns(max(welcome.silence_ns, self._far_ns), welcome.fence_ns), uptime_ns())
+        return FenceSchedule(
+            contact, FenceWindows(max(welcome.silence_ns, self._far_ns), welcome.fence_ns), uptime_ns()
+        )
 
     def begin(self) -> None:
         """Run the command. StandbyOff follows if it succeeds, otherwise StandbyStays."""
-        last_contact_ns, standoff = self._control.last_heard_ns, self.standoff()
+        last_contact_ns, standoff = self._control.last_received_ns, self.standoff()
         if standoff is None:
             self._tell(e.FenceFailed(""))
         elif not self._call.start(lambda: self._tell(self._fence(standoff, last_contact_ns))):
@@ -93,15 +95,17 @@ class SecondaryFencer:
         assert welcome is not None, "its times are known"
 
         def heard() -> bool:
-            return control.last_heard_ns != last_contact_ns
+            return control.last_received_ns != last_contact_ns
 
-        if heard() or not standoff.turns.primary_may(standoff.contact, uptime_ns()):
+        if heard() or not standoff.turns.primary_may_fence(standoff.contact, uptime_ns()):
             return e.FenceFailed("")
         log.warning("the secondary at %s is silent: having its host switched off", control.peer_address)
-        whose = whom(self._info.uuid, self._info.name, None, control.peer_address, welcome.secondary.boot_id)
+        whose = fence_environment(
+            self._info.uuid, self._info.name, None, control.peer_address, welcome.secondary.boot_id
+        )
         result = CommandFence(self._command, whose, option=OPTION, unwanted=heard).fence(welcome.fence_ns / 1e9)
         if result.fenced:
-            return e.PeerFenced(self._term + LATER, control.last_heard_ns or 0, result.detail)
+            return e.PeerFenced(self._term + OVERRIDE_TERM_STEP, control.last_received_ns or 0, result.detail)
         if heard():
             log.warning("the secondary at %s is heard again: its host is left on", control.peer_address)
             return e.FenceFailed("")

@@ -14,8 +14,9 @@ from checkpointd.daemon.config import PRIMARY_METRICS_BASE
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.ha import start_gate
+from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.ha.ownership import Ownership, PeerAddress, Side
-from checkpointd.ha.store import DaemonLock, Epochs, HeldError
+from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError
 from checkpointd.hypervisor.base import EndReason, PeerEndpoint, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util.domain import identity_of
@@ -27,7 +28,6 @@ from checkpointd.util.errors import (
     StateError,
     UsageError,
 )
-from checkpointd.util.proc import ProcessWatch
 from checkpointd.wire.keys import LOOPBACK, KeyStore, loopback_pair
 from checkpointd.wire.sockets import Endpoint, is_loopback, new_context
 
@@ -119,7 +119,7 @@ def lock_guest(state_dir: Path, info: DomainInfo) -> DaemonLock:
     """Keep other primaries from this guest. Raises DomainBusyError, StateError."""
     try:
         return DaemonLock(state_dir, info.uuid)
-    except HeldError as error:
+    except LockedError as error:
         raise DomainBusyError(
             f"an engine (pid {error.holder}) protects {info.name} already, or a copy of it with the same UUID. "
             "`checkpointd status` shows what it does; stop it first if another is to protect the guest"
@@ -255,7 +255,7 @@ def _protect(
         )
         if alone:
             domain.output.open()
-        epochs = Epochs(records, info.uuid)
+        epochs = EpochAllocator(records, info.uuid)
         metrics = PrimaryMetrics(info.name, info.uuid, list(PrimaryState))
         metrics.follow_logs(lambda: writer.lost)
         service = PrimaryService(
@@ -278,7 +278,7 @@ def _protect(
                 on_rtt=metrics.heartbeat_rtt,
             ),
             bulk=lambda control: BulkLink(context, endpoint, keys, lambda: control.peer_address),
-            watch=ProcessWatch,
+            watch=ProcessFence,
             metrics=metrics,
             introduce=lambda session: domain.supervisor.set_peer(PeerEndpoint(session, record.term, endpoint, keys)),
         )

@@ -6,7 +6,7 @@ import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.arbiter import Reason
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.send import SendSession
@@ -50,7 +50,7 @@ class SecondaryPeer:
         introduce: Callable[[int], object],
         figures: PrimaryStats,
         synced: Callable[[int], None],
-        told: Callable[[messages.Regions], object],
+        told: Callable[[messages.RegionsReply], object],
         fences: bool,
         generations: tuple[str, ...] = (),
     ) -> None:
@@ -70,7 +70,7 @@ class SecondaryPeer:
         self._told = told
         self._fences = fences
         self._generations = generations
-        self.welcome: messages.Welcome | None = None  # the last one, of whatever session; None: there was none
+        self.welcome: messages.HelloAck | None = None  # the last one, of whatever session; None: there was none
         self.split_brain = ""  # the text of the secondary's refusal, if that is the reason
         self._process: HostIdentity | None = None  # the one that took the last session
         self._watched: Fence | None = None  # sees whether that process has exited
@@ -78,7 +78,7 @@ class SecondaryPeer:
         # epoch up. Only the control link's thread uses this, in hear().
         self._has_epoch_of: int | None = None
         self._synced_epoch = 0  # what the last Echo has said; used by hear() alone, too
-        self.echo: messages.Echo | None = None  # the last one received; any thread may read it
+        self.echo: messages.HeartbeatAck | None = None  # the last one received; any thread may read it
         self.begin_session()
 
     def begin_session(self) -> None:
@@ -109,7 +109,7 @@ class SecondaryPeer:
         on the disks, and if there is no epoch where there was one before: the secondary has given it up.
         """
         match message:
-            case messages.Echo():
+            case messages.HeartbeatAck():
                 self.echo = message
                 gone = message.committed_epoch is None and self._has_epoch_of == session
                 self._has_epoch_of = None if message.committed_epoch is None else session
@@ -129,31 +129,31 @@ class SecondaryPeer:
         if word.session != self.session.number:
             return None
         match word.message:
-            case messages.Welcome() as welcome:
+            case messages.HelloAck() as welcome:
                 return self._welcomed(welcome)
             case messages.Refused() as refusal:
-                self.split_brain = refusal.text if refusal.code == Reason.SPLIT_BRAIN else ""
+                self.split_brain = refusal.text if refusal.code == RefusalCode.SPLIT_BRAIN else ""
                 return e.Refused(refusal.code, refusal.text, refusal.term)
             case messages.Ack(epoch, part):
                 return e.Acked(epoch, part)
             case messages.Missing(epoch, part, ranges):
                 return e.FramesMissing(epoch, part, ranges) if ranges else e.Deferred(epoch, part)
-            case messages.FullCopyWanted(reason):
+            case messages.ResyncRequest(reason):
                 return e.ReplicaRejected(reason)
-            case messages.Retired():
+            case messages.Invalidated():
                 return e.Invalidated()
-            case messages.RetireWanted():
+            case messages.ShutdownRequest():
                 return e.PeerShutdownRequested()
-            case messages.Echo():
+            case messages.HeartbeatAck():
                 self._synced(word.message.synced_epoch)
                 return e.ReplicaDropped() if word.replica_gone else None
-            case messages.Regions():
+            case messages.RegionsReply():
                 self._told(word.message)
             case messages.Committed(epoch, commit_ns):
                 self._stats.has_committed(epoch, commit_ns)
         return None
 
-    def _welcomed(self, message: messages.Welcome) -> e.PrimaryEvent:
+    def _welcomed(self, message: messages.HelloAck) -> e.PrimaryEvent:
         self.welcome = message
         same = self._process == message.secondary
         if not same:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from checkpointd.daemon import runbook
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
-from checkpointd.ha.ownership import LATER
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
 from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.primary.checkpointer import Checkpointer
@@ -83,9 +83,9 @@ class ExitStatus:
     split_brain: str = ""  # the secondary's description, if it has refused the session for that
 
 
-def _last_word(step: e.SendInvalidate | e.SendEnd) -> messages.Retire | messages.End:
+def _last_word(step: e.SendInvalidate | e.SendEnd) -> messages.Invalidate | messages.End:
     if isinstance(step, e.SendInvalidate):
-        return messages.Retire(step.reason, step.keep_pages)
+        return messages.Invalidate(step.reason, step.keep_pages)
     return messages.End(step.reason, step.disks)
 
 
@@ -225,13 +225,13 @@ class PrimaryService:
         """
         if guest != self._domain.info.uuid:
             raise FenceError(f"this primary protects {self._domain.info.name} and no other guest")
-        last_contact_ns = self._control.last_heard_ns or 0
+        last_contact_ns = self._control.last_received_ns or 0
         silent_ns = time.monotonic_ns() - last_contact_ns
         if self._control.connected or silent_ns <= self._options.peer_timeout:
             raise FenceError(
                 f"the secondary at {self._options.secondary} is heard, so its host is not off: nothing is changed"
             )
-        self._events.put(e.PeerFenced(self._term + LATER, last_contact_ns))
+        self._events.put(e.PeerFenced(self._term + OVERRIDE_TERM_STEP, last_contact_ns))
         return silent_ns if last_contact_ns else 0
 
     def status(self) -> dict[str, Any]:
@@ -282,7 +282,7 @@ class PrimaryService:
             waiting_ns=self._stats.output_waiting(),
             interval_ns=machine.scheduler.interval.ns,
             limited=self._options.max_output_delay > 0,
-            heard=machine.peer_up and time.monotonic_ns() - (self._control.last_heard_ns or 0) < timeout,
+            heard=machine.peer_up and time.monotonic_ns() - (self._control.last_received_ns or 0) < timeout,
             fences=self._options.peer_fence_command is not None,
             secondary=self._options.secondary.host,
             guest=self._domain.info.name,
@@ -350,7 +350,7 @@ class PrimaryService:
             event = self._events.get(timeout=wait / 1e9) if wait else self._events.get_nowait()
         except queue.Empty:
             self._allow_for(self._control.round_trip_ns)
-            last_contact_ns, sent = self._control.last_heard_ns or 0, self._sender.confirmed_bytes
+            last_contact_ns, sent = self._control.last_received_ns or 0, self._sender.confirmed_bytes
             event = e.Tick(last_contact_ns, sent, self._stats.output_waiting(), self._fencer.standoff())
         if isinstance(event, BaseException):
             raise event
@@ -474,13 +474,15 @@ class PrimaryService:
                 if unanswered is not None:
                     self._domain.supervisor.hand_over(_last_word(unanswered))
                 guest, left = self._domain.ended(), self._machine.output.replicated
-                resize = self._resize and guest is None and later_term is None and code <= 1  # 1: RETIRE had no reply
+                resize = (
+                    self._resize and guest is None and later_term is None and code <= 1
+                )  # 1: INVALIDATE had no reply
                 self._ending = ExitStatus(
                     code, text, guest, later_term, left, self._taken_over, resize, self._peer.split_brain
                 )
         return None
 
-    def _compare(self, answer: messages.Regions) -> None:
+    def _compare(self, answer: messages.RegionsReply) -> None:
         assert self._comparison is not None, "it has asked for this"
         self._comparison.heard(answer, self._peer.session.key)
 

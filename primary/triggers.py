@@ -11,7 +11,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from checkpointd.primary.machine.events import CheckpointRequested
-from checkpointd.wire.wake import Wake
+from checkpointd.util.wake import Wake
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -8,7 +8,7 @@ import threading
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.util.errors import StuckError
+from checkpointd.util.errors import EngineStalledError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -65,4 +65,4 @@ class Watchdog:
                 log.critical("no progress for %.0f s: ending, so that the guest is not held", looks * self._look)
                 BackgroundCall("last-words").start(self._last_words)
                 self._stopped.wait(LAST_WORDS)
-                self._end(StuckError.exit_code)
+                self._end(EngineStalledError.exit_code)

@@ -25,7 +25,7 @@ STANDBY_ENDS = "this standby ends once no guest depends on it"
 def run_secondary(options: SecondaryOptions) -> int:
     """Stand by for any number of guests until SIGTERM or SIGINT. Return the exit code."""
     from checkpointd.daemon.metrics import SecondaryMetrics
-    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.secondary.machine import SecondaryState
     from checkpointd.secondary.service import SecondaryService
 
@@ -39,7 +39,7 @@ def run_secondary(options: SecondaryOptions) -> int:
         )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         # With an unfinished failover a guest may run nowhere until this secondary starts it.
-        if not Activations(hypervisor.records(options.state_dir)).left():
+        if not FailoverLog(hypervisor.records(options.state_dir)).left():
             hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
         context = new_context()

@@ -11,8 +11,8 @@ import checkpointd
 from checkpointd.block.superblock import journal_of
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.ha import arbiter
-from checkpointd.ha.fencing.command import FenceCheck, unusable, whom
-from checkpointd.ha.ownership import Source
+from checkpointd.ha.fencing.command import FenceCheck, fence_environment, unusable
+from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
 from checkpointd.net import shared_link
 from checkpointd.secondary.guest.fencer import FenceMethod, fence_method
@@ -20,7 +20,7 @@ from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.replica import DISK_RESERVE
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError, HypervisorError, SplitBrainError
-from checkpointd.wire.preflight import UNSAFE, UNTESTED, UNUSABLE, Checked, hex_words
+from checkpointd.wire.messages import UNSAFE, UNTESTED, UNUSABLE, CheckReply, hex_words
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import Hypervisor
     from checkpointd.secondary.guest.context import Link
     from checkpointd.wire.frames import Header
-    from checkpointd.wire.peers import Peer
-    from checkpointd.wire.preflight import Check
+    from checkpointd.wire.messages import CheckRequest
+    from checkpointd.wire.server import Peer
 
 log = logging.getLogger(__name__)
 
@@ -51,11 +51,11 @@ class PreflightResponder:
         self,
         peer: Peer,
         header: Header,
-        check: Check,
+        check: CheckRequest,
         *,
         guest_here: bool,
         protected_from: str,
-        replica: Source | None,
+        replica: Lineage | None,
         held: Collection[Path],
         replica_problem: str,
     ) -> None:
@@ -77,7 +77,7 @@ class PreflightResponder:
             )
             self._link.post(lambda: send(checked))
 
-        def send(checked: Checked) -> None:
+        def send(checked: CheckReply) -> None:
             self._call.wait()  # its thread has only to end, and whoever is answered may ask again at once
             self._link.send(peer, checked, session=header.session, term=header.term)
 
@@ -85,17 +85,17 @@ class PreflightResponder:
 
 
 def answer(
-    check: Check,
+    check: CheckRequest,
     options: SecondaryOptions,
     hypervisor: Hypervisor,
     address: str,
     *,
     guest_here: bool,
     protected_from: str = "",
-    replica: Source | None = None,
+    replica: Lineage | None = None,
     held: Collection[Path] = (),
     replica_problem: str = "",
-) -> Checked:
+) -> CheckReply:
     """Try what a failover would need, with --fence-check, and return what was found. This takes seconds, and longer if
     something hangs.
 
@@ -110,7 +110,7 @@ def answer(
         log.warning("a preflight asks, and the hypervisor does not say what it has: %s", error)
         capacity = Capacity(available_memory(), 0)
     split_brain, volume_error = _overwrite(check, options, hypervisor, replica, held)
-    return Checked(
+    return CheckReply(
         release=checkpointd.__version__,
         hypervisor=hypervisor.name,
         xen=capacity.xen,
@@ -139,10 +139,14 @@ def answer(
 
 
 def _overwrite(
-    check: Check, options: SecondaryOptions, hypervisor: Hypervisor, replica: Source | None, held: Collection[Path]
+    check: CheckRequest,
+    options: SecondaryOptions,
+    hypervisor: Hypervisor,
+    replica: Lineage | None,
+    held: Collection[Path],
 ) -> tuple[str, str]:
     """Return why a session could not overwrite this host's copy of the guest: a split brain, and any other cause."""
-    source = Source(check.generations, check.domain)
+    source = Lineage(check.generations, check.domain)
     if replica and (relation := arbiter.ancestry(replica, source)) is not arbiter.Ancestry.ANCESTOR:
         return arbiter.split_brain(check.name, relation, "its memory").text, ""
     host = HostIdentity(check.boot_id, 0, 0)
@@ -156,7 +160,7 @@ def _overwrite(
     return "", ""
 
 
-def _without_disks(check: Check, options: SecondaryOptions, hypervisor: Hypervisor) -> str:
+def _without_disks(check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor) -> str:
     """Say why this host cannot keep the guest's disks; "": it can, or they are not part of its epochs."""
     if not check.volumes:
         return ""
@@ -183,7 +187,7 @@ def _free(directory: Path) -> int:
         return 0
 
 
-def _fence(check: Check, options: SecondaryOptions, hypervisor: Hypervisor, address: str) -> str:
+def _fence(check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor, address: str) -> str:
     """Say what would stop the old guest, and whether that works; "": nothing would."""
     match fence_method(options, hypervisor, check.boot_id):
         case FenceMethod.NONE_WANTED:
@@ -197,7 +201,7 @@ def _fence(check: Check, options: SecondaryOptions, hypervisor: Hypervisor, addr
                 return f"{UNUSABLE}: {trouble}"
             if options.fence_check is None:
                 return f"the command {name}, {UNTESTED}"
-            environment = whom(check.uuid, check.name, None, address, check.boot_id)
+            environment = fence_environment(check.uuid, check.name, None, address, check.boot_id)
             if trouble := FenceCheck(options.fence_check, environment).run():
                 return f"{UNUSABLE}: {trouble}"
             return f"the command {name}; {options.fence_check[0]} says that it would work"

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any
 from checkpointd.daemon import history
 from checkpointd.daemon.crash_report import CrashReport
 from checkpointd.ha import arbiter
-from checkpointd.ha.failover_log import Activations
+from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.windows import uptime_ns
-from checkpointd.ha.ownership import Source
+from checkpointd.ha.ownership import Lineage
 from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.context import DriverConfig, DriverContext
@@ -38,10 +38,10 @@ from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.util import failpoints
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import CheckpointdError, FenceError, OwnershipError, StateError
-from checkpointd.util.fs import make_private, refuse_copy_on_write
+from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.proc import identify
 from checkpointd.wire import messages
-from checkpointd.wire.server import Acceptor
+from checkpointd.wire.server import ReplicationServer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,14 +52,14 @@ if TYPE_CHECKING:
     from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import SecondaryMetrics
     from checkpointd.ha.fencing.base import Fence
-    from checkpointd.ha.fencing.windows import Contact, Turns
-    from checkpointd.ha.ownership import Activation, Ownership
+    from checkpointd.ha.fencing.windows import FenceWindows, LastContact
+    from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
-    from checkpointd.secondary.disk.freeze import Freezer
+    from checkpointd.secondary.disk.freeze import VolumeFreezer
     from checkpointd.wire.frames import FrameError, Header
     from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.messages import Message
-    from checkpointd.wire.peers import Peer
+    from checkpointd.wire.server import Peer
     from checkpointd.wire.sockets import Context
 
 
@@ -101,7 +101,7 @@ class SecondaryService:
         self._metrics = metrics
         self._clock = clock
         self._budget = Budget(options.receive_buffer)
-        self._activations = Activations(records)
+        self._activations = FailoverLog(records)
         self._presence = LocalDomains(hypervisor, clock)
         self._admission = Admission(hypervisor, in_memory=options.replica_storage == "memory")
         self._keeper = ImageExporter(options.keep_images) if options.keep_images else None
@@ -137,11 +137,11 @@ class SecondaryService:
         self.on_ready: Callable[[], object] | None = None  # called once run() serves
         self.on_state: Callable[[StateChange], None] | None = None  # called when a guest's state changes
         for directory in filter(None, (options.replica_dir, options.keep_images)):
-            make_private(directory)
+            make_private_directory(directory)
         left = self._activations.left()
         if options.replica_dir and not left:  # else the only copy of a guest may be there
             refuse_copy_on_write(options.replica_dir)
-        self._acceptor = Acceptor(
+        self._acceptor = ReplicationServer(
             context,
             options.listen,
             options.control_port,
@@ -249,7 +249,7 @@ class SecondaryService:
     def disk_orders(self) -> dict[str, Callable[..., Any]]:
         """Return the handlers behind `checkpointd disk freeze`. Each takes the guest's UUID, then see Freezer."""
 
-        def freezer(guest: str) -> Freezer:
+        def freezer(guest: str) -> VolumeFreezer:
             if (driver := self._drivers.get(guest)) is None:
                 raise StateError(f"this secondary has no replica of {guest}. See `checkpointd status`")
             return driver.freezer
@@ -275,7 +275,7 @@ class SecondaryService:
         if isinstance(message, messages.Hello):
             self._hello(peer, message)
             return
-        if isinstance(message, messages.Check):
+        if isinstance(message, messages.CheckRequest):
             self._check(peer, header, message)
             return
         if isinstance(message, messages.StartRequest):
@@ -289,7 +289,7 @@ class SecondaryService:
         else:
             self._dropped[header.kind.name] += 1
 
-    def _check(self, peer: Peer, header: Header, check: messages.Check) -> None:
+    def _check(self, peer: Peer, header: Header, check: messages.CheckRequest) -> None:
         driver = self._drivers.get(check.uuid)
         self._preflights.take(
             peer,
@@ -313,7 +313,7 @@ class SecondaryService:
             return
         refusal = arbiter.objection(
             record,
-            Source(request.generations, request.domain),
+            Lineage(request.generations, request.domain),
             running=running is not False,
             replica=driver is not None
             and (driver.machine.has_replica or driver.machine.state is SecondaryState.PROMOTING),
@@ -405,7 +405,7 @@ class SecondaryService:
         spoke = [driver.signs.spoke_from(ends, within) for uuid, driver in self._drivers.items() if uuid != but]
         return max((ns for ns in spoke if ns is not None), default=None)
 
-    def _others_turns(self, host: HostIdentity, but: str) -> tuple[Contact, Turns] | None:
+    def _others_turns(self, host: HostIdentity, but: str) -> tuple[LastContact, FenceWindows] | None:
         """Return the last contact and the turns with an engine that may have this host switched off, and that a fence
         of the guest `but`, on `host`, would end, too. None: there is no such engine. From any thread.
         """
@@ -424,7 +424,7 @@ class SecondaryService:
         return sum(other.ram_pages for other in self._drivers.values() if other is not driver)
 
     def _add(
-        self, record: Ownership, name: str = "", left: Activation | None = None, last: StateChange | None = None
+        self, record: Ownership, name: str = "", left: FailoverRecord | None = None, last: StateChange | None = None
     ) -> GuestDriver:
         """Make the driver of a guest. `name`: the guest's, if it is known before its primary says it. `left`: the
         guest's activation that an earlier process did not finish. `last`: the guest's last change of state in that

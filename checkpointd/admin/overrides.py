@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.daemon.history import utc
 from checkpointd.ha import arbiter, start_gate
-from checkpointd.ha.arbiter import Reason
-from checkpointd.ha.ownership import LATER, TRACKED, Content, Side, Volume
+from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, TRACKED, Side, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.main import lock_guest
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class Report:
+class OverrideReport:
     """What a forced command prints. Each entry is a sentence without its full stop."""
 
     result: str = ""
@@ -57,7 +57,7 @@ def age(when: float | None) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Guest:
+class StoredGuest:
     """One host's record of a guest."""
 
     records: OwnershipStore
@@ -81,12 +81,12 @@ class Guest:
         return None if found is None else (hypervisor, found)
 
 
-def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[Guest], bool]) -> Guest:
+def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[StoredGuest], bool]) -> StoredGuest:
     """Return the record of a guest, by UUID or name. Embedded guests may have one in several namespaces; without
     `namespace` the one that `prefer` accepts is taken. Raises UsageError if there is none, or more than one.
     """
     found = [
-        Guest(records, record)
+        StoredGuest(records, record)
         for records in OwnershipStore.all_in(state_dir)
         if namespace in (None, records.namespace)
         for record in records.records()
@@ -114,7 +114,7 @@ def peer_is_off(peer: str | None) -> str:
 # -------------------------------------------------------------------- failover --force, without a replica of memory
 
 
-def promote_disks(guest: Guest) -> Report:
+def promote_disks(guest: StoredGuest) -> OverrideReport:
     """Make this host the owner of a guest of which it has only the replica of the disks. The secondary must have
     released them. Raises OwnershipError, VolumeError and StateError, and then the record is unchanged.
     """
@@ -130,8 +130,8 @@ def promote_disks(guest: Guest) -> Report:
                 f"{probe.path} is not the volume that holds the replica of {guest.quoted}, so nothing is changed. Put "
                 f"the right volume back. {otherwise}"
             )
-    final = all(volume.content is Content.FINAL for volume in record.volumes if volume.content in TRACKED)
-    report = Report(
+    final = all(volume.content is VolumeContent.FINAL for volume in record.volumes if volume.content in TRACKED)
+    report = OverrideReport(
         f"This host now owns {guest.quoted}. Start it here, for example with `xl create`",
         "the guest has no disks, and its memory is lost",
         ["this host has no replica of the guest's memory, so the guest has to boot"],
@@ -161,7 +161,7 @@ def promote_disks(guest: Guest) -> Report:
         def promoted(current: Ownership) -> Ownership:
             _require_same(current, record)
             # Unless the replica is final, the old owner has acknowledged writes that it does not contain.
-            return current.standalone(current.term + LATER, inherit=final)
+            return current.standalone(current.term + OVERRIDE_TERM_STEP, inherit=final)
 
         records.update(record.uuid, promoted)
     if paths and not final:
@@ -172,7 +172,7 @@ def promote_disks(guest: Guest) -> Report:
 # -------------------------------------------------------------------- standalone --force, without a running primary
 
 
-def standalone(guest: Guest, run_dir: Path) -> Report:
+def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
     """Let a guest continue or boot on this host without its peer. The later term is on stable storage before any output
     is released. Raises OwnershipError if the peer is known to run the guest or may fail over to it.
     """
@@ -193,8 +193,12 @@ def standalone(guest: Guest, run_dir: Path) -> Report:
 
         def overridden(current: Ownership) -> Ownership:
             _require_same(current, record)
-            present = (Volume(each.path, each.identity, Content.GUEST, each.disk) for each in volumes if each.identity)
-            return current.with_volumes(present).standalone(current.term + LATER, inherit=inherit)
+            present = (
+                VolumeRecord(each.path, each.identity, VolumeContent.GUEST, each.disk)
+                for each in volumes
+                if each.identity
+            )
+            return current.with_volumes(present).standalone(current.term + OVERRIDE_TERM_STEP, inherit=inherit)
 
         records.update(record.uuid, overridden)
         for disk in changed:  # only now: until the record has changed, the fingerprint must keep the gate closed
@@ -215,22 +219,28 @@ def standalone(guest: Guest, run_dir: Path) -> Report:
     return report
 
 
-def _ask_peer(guest: Guest, domain: str) -> Report:
+def _ask_peer(guest: StoredGuest, domain: str) -> OverrideReport:
     """Query the guest's secondary, and return what that has verified. Raises OwnershipError if it objects."""
     peer = guest.record.peer
     if peer is None or not peer.port:
-        return Report(
+        return OverrideReport(
             unverified=[peer_is_off(peer.host if peer else None), "anything there: no secondary is known to query"]
         )
     objection = start_gate.query_peer(guest.records, guest.record, domain=domain)
     if objection is None:
-        return Report(verified=[f"{peer.host} does not run the guest, and has neither a replica nor newer disks of it"])
-    if objection.reason is Reason.PEER_UNREACHABLE:
-        return Report(unverified=[f"whether the standby has failed over: {objection.text}", peer_is_off(peer.host)])
-    if objection.reason in (Reason.RUNNING, Reason.REPLICA):
+        return OverrideReport(
+            verified=[f"{peer.host} does not run the guest, and has neither a replica nor newer disks of it"]
+        )
+    if objection.reason is RefusalCode.PEER_UNREACHABLE:
+        return OverrideReport(
+            unverified=[f"whether the standby has failed over: {objection.text}", peer_is_off(peer.host)]
+        )
+    if objection.reason in (RefusalCode.RUNNING, RefusalCode.REPLICA):
         raise OwnershipError(f"Nothing is changed, because of the copy on {peer.host}. {objection.text}")
-    has = "has" if objection.reason is Reason.STALE else "may have"  # unrelated histories do not show which is newer
-    return Report(
+    has = (
+        "has" if objection.reason is RefusalCode.STALE else "may have"
+    )  # unrelated histories do not show which is newer
+    return OverrideReport(
         verified=[
             f"{peer.host} does not run the guest",
             f"{peer.host} {has} WRITES THAT ARE MISSING HERE. This is a split brain: `checkpointd discard` resolves it",
@@ -249,20 +259,20 @@ def _require_same(current: Ownership, before: Ownership) -> None:
 # -------------------------------------------------------------------- discard
 
 
-def losses(guest: Guest) -> list[str]:
+def losses(guest: StoredGuest) -> list[str]:
     """Describe the data on the guest's volumes that is lost by discard()."""
     record = guest.record
     since = f"including all writes since {utc(record.since)}" if record.since else "including all of its writes"
     what = {
-        Content.GUEST: f"the disk as the guest left it on this host, {since}",
-        Content.REPLICA: "the replica",
-        Content.FINAL: "the replica, as of a clean shutdown of the guest",
-        Content.UNKNOWN: "data of unknown origin",
+        VolumeContent.GUEST: f"the disk as the guest left it on this host, {since}",
+        VolumeContent.REPLICA: "the replica",
+        VolumeContent.FINAL: "the replica, as of a clean shutdown of the guest",
+        VolumeContent.UNKNOWN: "data of unknown origin",
     }
     return [f"{volume.path}: {what[volume.content]}" for volume in record.volumes if volume.content in what]
 
 
-def discard(guest: Guest) -> None:
+def discard(guest: StoredGuest) -> None:
     """Allow the secondary to overwrite this host's copy of a guest, and keep that copy from booting. No volume is
     written to before a primary connects. Raises VolumeError if one is in use, OwnershipError and StateError.
     """
@@ -304,7 +314,7 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
         # Unless this adds a disk to those that the guest has here, it must not boot from what is here.
         adds = record.generations and record.volume(str(path)) is None
         record = record if adds else replace(record, owner=Side.PEER)
-        return record.with_volumes([Volume(str(path), probe.identity, Content.UNKNOWN)])
+        return record.with_volumes([VolumeRecord(str(path), probe.identity, VolumeContent.UNKNOWN)])
 
     record = records.update(uuid, assigned)
     if probe.blank:
@@ -315,7 +325,7 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
     )
 
 
-def unassign(guest: Guest, path: Path) -> None:
+def unassign(guest: StoredGuest, path: Path) -> None:
     """Remove a volume from a guest's record, and leave its content as it is. Raises VolumeError and StateError."""
     if guest.record.volume(str(path)) is None:
         raise VolumeError(f"{path} is not assigned to {guest.quoted}: see `checkpointd disk list`")

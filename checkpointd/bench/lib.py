@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from checkpointd.native import check_up_to_date
-from checkpointd.util.errors import INSTALL_AGAIN, NativeError
+from checkpointd.util.errors import REINSTALL_HINT, NativeError
 
 try:
     from checkpointd._bench import ffi, lib
 except ImportError as error:
-    raise NativeError(f"the compiled half of the bench cannot be loaded ({error}): {INSTALL_AGAIN}") from error
+    raise NativeError(f"the compiled half of the bench cannot be loaded ({error}): {REINSTALL_HINT}") from error
 
 __all__ = ["ffi", "lib"]
 

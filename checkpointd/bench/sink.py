@@ -27,17 +27,17 @@ from typing import IO, TYPE_CHECKING, Any
 import zmq
 
 from checkpointd.daemon import malloc
-from checkpointd.util.spawn import run_module
+from checkpointd.util.spawn import module_command
 from checkpointd.wire.frames import HEADER_BYTES
 from checkpointd.wire.keys import KeyStore
-from checkpointd.wire.server import Acceptor
+from checkpointd.wire.server import ReplicationServer
 from checkpointd.wire.sockets import BULK, new_context
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from checkpointd.wire.frames import Header
-    from checkpointd.wire.peers import Peer
+    from checkpointd.wire.server import Peer
 
 FRAME = 1 << 20  # bytes; as large as a frame of checkpointd
 PART = 32  # frames; as many as fit an arena, by default
@@ -81,7 +81,7 @@ def _ours(nbytes: int, keys: KeyStore) -> None:
         pass
 
     context = new_context()
-    acceptor = Acceptor(
+    acceptor = ReplicationServer(
         context,
         "127.0.0.1",
         0,
@@ -145,7 +145,7 @@ def process(kind: str, nbytes: int, *keys: str) -> Iterator[tuple[int, str, IO[s
     what it prints next.
     """
     with subprocess.Popen(
-        run_module("checkpointd.bench.sink", kind, str(nbytes), *keys),
+        module_command("checkpointd.bench.sink", kind, str(nbytes), *keys),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

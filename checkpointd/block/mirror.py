@@ -27,7 +27,7 @@ from checkpointd.block.tracking import dm_era
 from checkpointd.hypervisor.xen.disks.nbd_client import Leg
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.util.errors import CheckpointdError, HypervisorError
-from checkpointd.wire.wake import Wake
+from checkpointd.util.wake import Wake
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

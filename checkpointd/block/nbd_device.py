@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.netlink import Connection, attribute, read_attributes
+from checkpointd.util.netlink import NetlinkSocket, attribute, read_attributes
 
 if TYPE_CHECKING:
     import socket
@@ -41,7 +41,7 @@ DEAD_TIMEOUT: Final = 30
 MARGIN: Final = 16 << 20
 
 
-class Nbd(Connection):
+class Nbd(NetlinkSocket):
     """The NBD devices of this host. Each is known by its index, as /dev/nbd0 is by 0. All calls raise OSError with the
     kernel's reason.
     """

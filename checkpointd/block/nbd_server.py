@@ -36,8 +36,8 @@ from checkpointd.daemon import logs
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import format_memory
 from checkpointd.util.errors import CheckpointdError, HypervisorError, NativeError
-from checkpointd.util.fs import near
-from checkpointd.util.spawn import stay_in_memory
+from checkpointd.util.fs import short_socket_path
+from checkpointd.util.spawn import lock_memory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -104,7 +104,7 @@ class Keeper:
         self._start()
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         (directory / SOCKET).unlink(missing_ok=True)
-        with near(directory / SOCKET) as path:
+        with short_socket_path(directory / SOCKET) as path:
             self._listener.bind(path)
         self._listener.listen()
 
@@ -262,7 +262,7 @@ def _lock(directory: Path) -> bool:
 
 def _is_served(directory: Path) -> bool:
     """Return whether a keeper listens in this directory."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as caller, near(directory / SOCKET) as path:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as caller, short_socket_path(directory / SOCKET) as path:
         caller.setblocking(False)
         return caller.connect_ex(str(path)) == 0
 
@@ -274,7 +274,7 @@ def _keep(directory: Path, name: str, disks: Mapping[str, int], devices: Devices
         try:
             ours = _lock(directory)
             keeper = Keeper(directory, name, disks, devices or Nbd()) if ours else None
-            stay_in_memory()
+            lock_memory()
             with suppress(BrokenPipeError):  # the engine has died meanwhile, and the next one may want the leg
                 os.write(sys.stdout.fileno(), READY)
             if keeper is not None:
@@ -329,7 +329,7 @@ def main(argv: Sequence[str] | None = None, devices: Devices | None = None) -> i
     for number in (signal.SIGHUP, signal.SIGINT):  # sent by the terminal that the engine was started from
         signal.signal(number, signal.SIG_IGN)
     disks = {disk: int(size) for disk, size in (each.rsplit("=", 1) for each in args.disk)}
-    stay_in_memory()
+    lock_memory()
     return _keep_for_good(args.directory, partial(_keep, args.directory, args.name, disks, devices))
 
 

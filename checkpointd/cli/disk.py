@@ -82,7 +82,7 @@ def _list(state_dir: Path) -> None:
             print(f"{record.called}: term {record.term}, owner {record.owner or 'unknown'}, generation {generation}")
             for volume in record.volumes:
                 print(f"  {volume.disk or '-'} {volume.path}: {volume.content}")
-            if refusal := arbiter.may_start(record, arbiter.Start(""), None):
+            if refusal := arbiter.may_start(record, arbiter.StartAttempt(""), None):
                 print(f"  {refusal.text}")
 
 
@@ -91,7 +91,7 @@ def _assign(args: argparse.Namespace) -> None:
 
     records = OwnershipStore(args.state_dir)
     try:
-        guest = overrides.Guest(records, records.load(str(UUID(args.guest))))
+        guest = overrides.StoredGuest(records, records.load(str(UUID(args.guest))))
     except ValueError:
         guest = overrides.find(args.state_dir, args.guest, None, lambda guest: guest.records.namespace is None)
     for path in (volume.absolute() for volume in args.volume):

@@ -55,12 +55,12 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _resume(daemon: Daemon, guest: Guest) -> overrides.Report:
+def _resume(daemon: Daemon, guest: Guest) -> overrides.OverrideReport:
     """Have the secondary resume the guest from the replica of its memory."""
     now = time.time()
     client.order(daemon, "failover", guest=guest["uuid"])
     acked = None if guest["epoch_age_ns"] is None else now - guest["epoch_age_ns"] / SECOND
-    report = overrides.Report(
+    report = overrides.OverrideReport(
         f"{guest['domain']} is being started here. `checkpointd status` shows when it runs",
         f"memory and disks of epoch {guest['committed_epoch']}, {overrides.age(acked)}",
         [f"no heartbeat has arrived from {guest['peer']} for {(guest['silent_ns'] or 0) // SECOND} s"],

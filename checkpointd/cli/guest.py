@@ -182,7 +182,7 @@ def _described(namespace: str, info: DomainInfo) -> str:
     """Describe a guest for people: its state, and what can be done with it."""
     from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
-    began = f"by an activation, in term {info.activated_in}" if info.activated_in else "by hand"
+    began = f"by an activation, in term {info.promoted_term}" if info.promoted_term else "by hand"
     head = f"domain {info.domid} ({info.name}) in {namespace}, started {began}, UUID {info.uuid}"
     try:
         view = toolstack.look(info)

@@ -46,7 +46,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _continue(daemon: Daemon, guest: Guest) -> overrides.Report:
+def _continue(daemon: Daemon, guest: Guest) -> overrides.OverrideReport:
     """Have the running primary continue without its secondary."""
     if not guest["confirmable"]:
         raise OwnershipError(
@@ -55,7 +55,7 @@ def _continue(daemon: Daemon, guest: Guest) -> overrides.Report:
         )
     idle_ns = client.order(daemon, "standalone", guest=guest["uuid"])
     period = f"for {idle_ns // SECOND} s" if idle_ns else "since this primary was started"
-    return overrides.Report(
+    return overrides.OverrideReport(
         f"{guest['domain']} continues here, unprotected until a secondary is reachable again",
         "that of the running guest",
         [f"no message has arrived from the secondary at {guest['peer']} {period}"],

@@ -17,7 +17,7 @@ from checkpointd.cli import arguments
 from checkpointd.daemon import client as fleet
 from checkpointd.daemon import runbook
 from checkpointd.daemon.units import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND, format_size, parse_duration
-from checkpointd.ha.arbiter import Reason
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.util.errors import NoSuchDomainError, ProtectionLostError
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
     _show(args, daemons, held)
     if not args.exit_code:
         return 0
-    split_brain = any(guest["code"] == Reason.SPLIT_BRAIN for guest in _blocked(args, daemons))
+    split_brain = any(guest["code"] == RefusalCode.SPLIT_BRAIN for guest in _blocked(args, daemons))
     return 0 if fleet.all_well(daemons) and not held and not split_brain else 1
 
 

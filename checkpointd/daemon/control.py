@@ -29,7 +29,7 @@ from checkpointd.daemon import paths
 from checkpointd.util import errors
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, DaemonError, StateError, UsageError
-from checkpointd.util.fs import near
+from checkpointd.util.fs import short_socket_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -83,7 +83,7 @@ class ControlServer(Closing):
         """
         fresh = self.path.with_name(f".{self.path.name}.{os.getpid()}")
         fresh.unlink(missing_ok=True)
-        with near(fresh) as short:
+        with short_socket_path(fresh) as short:
             self._listener.bind(short)
         fresh.chmod(0o600)
         self._listener.listen()
@@ -161,7 +161,7 @@ def send_command(entry: DaemonEntry, order: str, /, **arguments: Any) -> Any:
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
             connection.settimeout(ANSWER_TIME)
-            with near(Path(entry.control_socket)) as short:
+            with short_socket_path(Path(entry.control_socket)) as short:
                 connection.connect(short)
             connection.sendall(json.dumps({"order": order, "arguments": arguments}).encode())
             connection.shutdown(socket.SHUT_WR)

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from checkpointd.util.closing import Closing
-from checkpointd.util.fs import make_private
+from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -80,7 +80,7 @@ class HistoryWriter(Closing):
     def _write_all(self) -> None:
         failing = False
         with suppress(OSError):  # then the first event logs why
-            make_private(self._path.parent)
+            make_private_directory(self._path.parent)
         while (change := self._queue.get()) is not None:
             try:
                 _append(self._path, change)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.util.errors import StateError, UsageError
-from checkpointd.util.fs import make_private
+from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -123,7 +123,7 @@ def default_run_dir() -> Path:
 def private(directory: Path) -> Path:
     """Make `directory` if it is missing, and return it. Raises StateError if other users could write to it."""
     try:
-        make_private(directory)
+        make_private_directory(directory)
         link, found = directory.lstat(), directory.stat()  # check a link, too: its owner could point it elsewhere
     except OSError as error:
         raise StateError(f"cannot make {directory}: {error.strerror}") from error

@@ -17,7 +17,7 @@ from pathlib import Path
 from checkpointd.daemon import paths
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import DaemonError
-from checkpointd.util.fs import is_served
+from checkpointd.util.fs import is_listening
 from checkpointd.util.proc import is_trusted, start_time
 
 SCHEMA = 1
@@ -85,7 +85,7 @@ def _lives(entry: DaemonEntry) -> bool:
     """Return whether a daemon lives. That is seen by its socket, also from another container, or by its process if the
     socket was removed.
     """
-    return is_served(Path(entry.control_socket)) or start_time(entry.pid) == entry.start_time
+    return is_listening(Path(entry.control_socket)) or start_time(entry.pid) == entry.start_time
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from checkpointd.demo.ports import free_port
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.proc import HostIdentity, kill
-from checkpointd.util.spawn import run_module
+from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -160,7 +160,7 @@ class Rig(Closing):
         environment = {**self.environment, "NOTIFY_SOCKET": str(address), "CHECKPOINTD_FAULTS": faults}
         with log.open("wb") as output:
             process = subprocess.Popen(
-                run_module("checkpointd.cli.main", *arguments),
+                module_command("checkpointd.cli.main", *arguments),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,

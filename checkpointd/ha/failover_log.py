@@ -12,12 +12,12 @@ import shlex
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.ha.ownership import Phase
+from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.util.errors import StateError
 from checkpointd.util.proc import is_this_boot
 
 if TYPE_CHECKING:
-    from checkpointd.ha.ownership import Activation, Ownership
+    from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.ha.store import OwnershipStore
 
 log = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 PROOF_KEPT = 500  # characters of a proof that are stored: a fence command may print much
 
 
-class Activations:
+class FailoverLog:
     """Reads and writes the activations in one host's ownership records.
 
     FENCING is on the disk before the old guest is fenced. If it cannot be written, nothing is fenced. Each later phase
@@ -36,19 +36,19 @@ class Activations:
     def __init__(self, records: OwnershipStore) -> None:
         self.records = records
 
-    def left(self) -> list[Activation]:
+    def left(self) -> list[FailoverRecord]:
         """Return the activations that earlier processes did not finish. Raises StateError."""
         return [record.activation for record in self.records.records() if record.activation]
 
-    def load(self, uuid: str) -> Activation | None:
+    def load(self, uuid: str) -> FailoverRecord | None:
         """Return the activation of one guest; None: there is none. Raises StateError."""
         return self.records.load(uuid).activation
 
-    def begin(self, activation: Activation) -> None:
+    def begin(self, activation: FailoverRecord) -> None:
         """Store the first phase. Raises StateError if that fails: then do not fence the old guest."""
         self.records.update(activation.uuid, lambda record: replace(record, activation=activation))
 
-    def advance(self, uuid: str, phase: Phase, **more: Any) -> None:
+    def advance(self, uuid: str, phase: FailoverPhase, **more: Any) -> None:
         """Store that the activation has come to `phase`, and new values of other fields (`more`). A failure is logged,
         not raised.
         """
@@ -72,19 +72,19 @@ class Activations:
             log.error("%s: the next start of the secondary will find an unfinished failover: %s", uuid, error)
 
 
-def old_guest(activation: Activation) -> str:
+def old_guest(activation: FailoverRecord) -> str:
     """Return why the old guest counts as stopped, as part of a sentence."""
     return f"the old guest at {activation.address} counts as stopped ({activation.proof})"
 
 
-def interrupted(activation: Activation) -> str:
+def interrupted(activation: FailoverRecord) -> str:
     """Return the message for an activation that is_ahead_of() the stored term: why this secondary cannot start the
     guest, and what to do.
     """
     fenced = (
         f"an earlier process died while the old guest at {activation.address} was being stopped; whether it is stopped "
         "is not known"
-        if activation.phase is Phase.FENCING
+        if activation.phase is FailoverPhase.FENCING
         else f"an earlier process died before it could take the guest over; {old_guest(activation)}"
     )
     return (
@@ -94,7 +94,7 @@ def interrupted(activation: Activation) -> str:
     )
 
 
-def lost(activation: Activation) -> str:
+def lost(activation: FailoverRecord) -> str:
     """Return the message for an activation whose term is stored but whose epoch is lost: why the guest runs nowhere,
     and what to do.
     """

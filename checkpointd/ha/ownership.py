@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 # Added to the term when an operator overrides the peer. The peer may take term n + 1 by a failover, so this is 2.
-LATER: Final = 2
+OVERRIDE_TERM_STEP: Final = 2
 
 
 class Side(StrEnum):
@@ -44,7 +44,7 @@ class PeerAddress:
     key: str = ""  # public key of its secondary, as `checkpointd keys show` prints it
 
 
-class Content(StrEnum):
+class VolumeContent(StrEnum):
     """What a volume contains."""
 
     GUEST = "guest"  # the record's generations, written by the guest on this host
@@ -54,21 +54,21 @@ class Content(StrEnum):
     DISCARDED = "discarded"  # an operator has allowed the secondary to overwrite it
 
 
-REPLICAS: Final = (Content.REPLICA, Content.FINAL)
-TRACKED: Final = (Content.GUEST, *REPLICAS)  # the contents that the record's generations describe
+REPLICAS: Final = (VolumeContent.REPLICA, VolumeContent.FINAL)
+TRACKED: Final = (VolumeContent.GUEST, *REPLICAS)  # the contents that the record's generations describe
 
 
 @dataclass(frozen=True, slots=True)
-class Volume:
+class VolumeRecord:
     """A volume that belongs to the guest. The secondary writes to no other."""
 
     path: str
     identity: str  # as block.volume.identity() returned it; a replacement under the same path has another
-    content: Content
+    content: VolumeContent
     disk: str = ""  # the guest's name for it, such as xvda; "": it was assigned and has not been used yet
 
 
-class Phase(StrEnum):
+class FailoverPhase(StrEnum):
     """The steps of a failover, in their order. A stored phase means that the step has begun, not that it is over."""
 
     FENCING = "fencing"  # the fence was ordered; whether the old guest is stopped is not known
@@ -78,7 +78,7 @@ class Phase(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Activation:
+class FailoverRecord:
     """The progress of a failover to this host, from before the fence until the guest runs."""
 
     uuid: str
@@ -86,7 +86,7 @@ class Activation:
     address: str  # of the host that the old guest ran on
     term: int  # in which the guest will run here
     epoch: int  # the last acked epoch, from which the guest continues
-    phase: Phase
+    phase: FailoverPhase
     boot_id: str  # the secondary's boot_id() at that time: after a reboot the new domain is gone
     proof: str = ""  # from FEEDING on: why the old guest counts as stopped, or that nothing has stopped it
     domid: int | None = None  # from SEALED on: the new domain's
@@ -113,16 +113,16 @@ class Ownership:
     standby: Side | None = None  # the host that may have a replica of the guest's memory, and fail over to it
     next_epoch: int = 1  # the first epoch number that is not reserved
     promoted: bool = False  # this host became the owner in this term, by a failover
-    activation: Activation | None = None  # a failover to this host that is not finished
+    activation: FailoverRecord | None = None  # a failover to this host that is not finished
     generations: tuple[str, ...] = ()
     since: float = 0.0  # when this host began the last generation, in s since 1970; 0: another host began it
     domain: str = ""  # identity_of() the domain that writes the last generation; "": not known
-    volumes: tuple[Volume, ...] = ()
+    volumes: tuple[VolumeRecord, ...] = ()
     peer: PeerAddress | None = None  # the last one; None: there was none, or an operator has overridden it
     conflict: str = ""  # describes an unresolved split brain; "": none is known
     name: str = ""
 
-    def volume(self, path: str) -> Volume | None:
+    def volume(self, path: str) -> VolumeRecord | None:
         """Return the guest's volume at this path; None: it has none there."""
         return next((volume for volume in self.volumes if volume.path == path), None)
 
@@ -138,7 +138,7 @@ class Ownership:
 
     # ------------------------------------------------------------ as the owner
 
-    def started(self, domain: str, volumes: Iterable[Volume], *, inherit: bool) -> Ownership:
+    def started(self, domain: str, volumes: Iterable[VolumeRecord], *, inherit: bool) -> Ownership:
         """Return the record for a domain that runs here with these volumes. `inherit`: its data descends from the
         record's generations; otherwise it begins an unrelated history.
         """
@@ -151,7 +151,9 @@ class Ownership:
         failover would leave a detached disk behind, so later generations do not describe it.
         """
         attached = set(disks)
-        volumes = (each if each.disk in attached else replace(each, content=Content.UNKNOWN) for each in self.volumes)
+        volumes = (
+            each if each.disk in attached else replace(each, content=VolumeContent.UNKNOWN) for each in self.volumes
+        )
         return replace(self, term=max(self.term, 1), standby=Side.PEER, peer=peer, volumes=tuple(volumes))
 
     def in_term(self, term: int) -> Ownership:
@@ -162,7 +164,9 @@ class Ownership:
         """Return the record of a guest that continues or boots here without its peer. For `inherit` see started()."""
         record = self._next_generation(inherit=inherit).in_term(term)
         domain = self.domain if self.owner is Side.LOCAL else ""  # a standby's record names the peer's domain
-        return replace(record, standby=None, peer=None, domain=domain, volumes=self._relabel(TRACKED, Content.GUEST))
+        return replace(
+            record, standby=None, peer=None, domain=domain, volumes=self._relabel(TRACKED, VolumeContent.GUEST)
+        )
 
     def superseded(self) -> Ownership:
         """Return the record of a guest that the peer has taken over."""
@@ -170,9 +174,9 @@ class Ownership:
 
     # ------------------------------------------------------------ as the standby
 
-    def standing_by(self, peer: str, source: Source, volumes: Iterable[Volume]) -> Ownership:
+    def standing_by(self, peer: str, source: Lineage, volumes: Iterable[VolumeRecord]) -> Ownership:
         """Return the record from the moment at which the secondary may write the source's data to these volumes."""
-        record = replace(self, volumes=self._relabel(TRACKED, Content.UNKNOWN)).with_volumes(volumes)
+        record = replace(self, volumes=self._relabel(TRACKED, VolumeContent.UNKNOWN)).with_volumes(volumes)
         return replace(
             record,
             owner=Side.PEER,
@@ -188,30 +192,30 @@ class Ownership:
         """Return the record once this host has no replica of the guest's memory. `final`: the guest has shut down, and
         the volumes have all its writes.
         """
-        volumes = self._relabel(REPLICAS, Content.FINAL) if final else self.volumes
+        volumes = self._relabel(REPLICAS, VolumeContent.FINAL) if final else self.volumes
         return replace(self, standby=None if self.standby is Side.LOCAL else self.standby, volumes=volumes)
 
     def failed_over(self, term: int) -> Ownership:
         """Return the record of a guest that continues here from its replica, whose disks are synced."""
         record = self._next_generation(inherit=True)
-        volumes = self._relabel(REPLICAS, Content.GUEST)
+        volumes = self._relabel(REPLICAS, VolumeContent.GUEST)
         return replace(record, term=max(term, self.term), promoted=True, standby=None, domain="", volumes=volumes)
 
     # ------------------------------------------------------------ by an operator, or by accident
 
     def discarded(self) -> Ownership:
         """Return the record of a copy that the peer may overwrite, and that must not boot."""
-        volumes = self._relabel(tuple(Content), Content.DISCARDED)
+        volumes = self._relabel(tuple(VolumeContent), VolumeContent.DISCARDED)
         return replace(self.restored(), owner=Side.PEER, standby=None, volumes=volumes, conflict="")
 
     def restored(self) -> Ownership:
         """Return what is still true of a record that may be out of date: anything may have happened since."""
-        volumes = self._relabel(tuple(Content), Content.UNKNOWN)
+        volumes = self._relabel(tuple(VolumeContent), VolumeContent.UNKNOWN)
         return replace(
             self, owner=None, promoted=False, activation=None, generations=(), since=0.0, domain="", volumes=volumes
         )
 
-    def with_volumes(self, volumes: Iterable[Volume]) -> Ownership:
+    def with_volumes(self, volumes: Iterable[VolumeRecord]) -> Ownership:
         """Return the record with these volumes. Each replaces an entry with its path or its identity."""
         new = tuple(volumes)
         taken = {name for volume in new for name in (volume.path, volume.identity)}
@@ -222,12 +226,12 @@ class Ownership:
         generations = (*(self.generations if inherit else ()), secrets.token_hex(8))
         return replace(self, owner=Side.LOCAL, generations=generations[-GENERATIONS_MAX:], since=time.time())
 
-    def _relabel(self, old: tuple[Content, ...], new: Content) -> tuple[Volume, ...]:
+    def _relabel(self, old: tuple[VolumeContent, ...], new: VolumeContent) -> tuple[VolumeRecord, ...]:
         return tuple(replace(volume, content=new) if volume.content in old else volume for volume in self.volumes)
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class Lineage:
     """A copy of the guest on another host, described by its ancestry."""
 
     generations: tuple[str, ...]

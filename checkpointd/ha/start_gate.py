@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.block import volume as volumes
 from checkpointd.block.tracking.change_log import modified_offline
 from checkpointd.ha import arbiter
-from checkpointd.ha.arbiter import Probe, Reason, Refusal, Start
-from checkpointd.ha.ownership import Content, Phase, Volume
+from checkpointd.ha.arbiter import Refusal, RefusalCode, StartAttempt, VolumeProbe
+from checkpointd.ha.ownership import FailoverPhase, VolumeContent, VolumeRecord
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
 
@@ -36,7 +36,7 @@ RETRY: Final = 0.1  # s between two queries; a primary needs a round trip to hav
 RETRY_LATER: Final = 1.0  # s between two queries once a reboot is reported as blocked
 
 # Refusals that end without an operator: the secondary drops the replica of a domain that has ended, or comes back.
-_TRANSIENT: Final = (Reason.REPLICA, Reason.PEER_UNREACHABLE)
+_TRANSIENT: Final = (RefusalCode.REPLICA, RefusalCode.PEER_UNREACHABLE)
 
 
 def admit(
@@ -63,7 +63,7 @@ def admit(
     record = records.load(uuid)
     if not (record.term or record.volumes or disks):
         return  # never protected, and without disks: there is nothing to decide or to store
-    start = Start(domain, _probe_all(records, record, disks), incoming)
+    start = StartAttempt(domain, _probe_all(records, record, disks), incoming)
     deadline = time.monotonic() + patience
     while True:
         record = replace(records.load(uuid), name=name)
@@ -90,12 +90,14 @@ def admit(
         if incoming or current.domain == domain:
             return new
         # The peer has no replica. After a boot, an interrupted failover must not be resumed on these volumes.
-        return replace(new, standby=None, activation=new.activation and replace(new.activation, phase=Phase.FINISHED))
+        return replace(
+            new, standby=None, activation=new.activation and replace(new.activation, phase=FailoverPhase.FINISHED)
+        )
 
     records.update(uuid, started)
 
 
-def check(records: OwnershipStore, record: Ownership, start: Start) -> Refusal | None:
+def check(records: OwnershipStore, record: Ownership, start: StartAttempt) -> Refusal | None:
     """Return why the guest may not start; None: it may. Queries the peer if necessary, and changes nothing."""
     refusal = arbiter.may_start(record, start, None)
     if refusal is None and arbiter.must_query_peer(record, start):
@@ -110,7 +112,7 @@ def wait(
     the wait has taken REBOOT_PATIENCE. Raises OwnershipError if only an operator can resolve it, and StateError.
     """
     patient_until, reported = time.monotonic() + REBOOT_PATIENCE, ""
-    while not stopped() and (refusal := check(records, records.load(uuid), Start(""))):
+    while not stopped() and (refusal := check(records, records.load(uuid), StartAttempt(""))):
         if refusal.reason not in _TRANSIENT:
             raise OwnershipError(refusal.text)
         if time.monotonic() >= patient_until and refusal.text != reported:
@@ -124,23 +126,23 @@ def admit_boot_loader(records: OwnershipStore, path: Path) -> None:
     as pygrub only reads the volume, before there is a domain.
     """
     for record in owners_of(records, volumes.identity(path)):
-        if refusal := arbiter.may_start(record, Start(""), None):
+        if refusal := arbiter.may_start(record, StartAttempt(""), None):
             raise OwnershipError(refusal.text)
 
 
-def adopted(record: Ownership, info: DomainInfo, disks: Sequence[Probe]) -> Ownership:
+def adopted(record: Ownership, info: DomainInfo, disks: Sequence[VolumeProbe]) -> Ownership:
     """Return the record for a domain that already runs here. `disks`: from probe_running().
 
     The record may not know the domain: it was started by a failover or had no record yet, or the record was lost. If
     the gate would have refused it, it begins an unrelated history, which can overwrite no other copy.
     """
-    start = Start(identity_of(info), disks)
+    start = StartAttempt(identity_of(info), disks)
     return _started(record, info.name, start, trusted=arbiter.may_start(record, start, None) is None)
 
 
-def _started(record: Ownership, name: str, start: Start, *, trusted: bool) -> Ownership:
+def _started(record: Ownership, name: str, start: StartAttempt, *, trusted: bool) -> Ownership:
     inherit = trusted and not any(arbiter.is_changed(record, probe) for probe in start.volumes)
-    attached = (Volume(probe.path, probe.identity, Content.GUEST, probe.disk) for probe in start.volumes)
+    attached = (VolumeRecord(probe.path, probe.identity, VolumeContent.GUEST, probe.disk) for probe in start.volumes)
     return replace(record.without_replica().started(start.domain, attached, inherit=inherit), name=name)
 
 
@@ -158,9 +160,11 @@ def query_peer(
     try:
         socket.create_connection((peer.host, peer.port), CONNECT_TIMEOUT).close()  # ZeroMQ does not report the cause
     except ConnectionRefusedError:
-        return Refusal(Reason.PEER_UNREACHABLE, f"{peer.host} is up, and no secondary listens on its port {peer.port}")
+        return Refusal(
+            RefusalCode.PEER_UNREACHABLE, f"{peer.host} is up, and no secondary listens on its port {peer.port}"
+        )
     except OSError as error:
-        return Refusal(Reason.PEER_UNREACHABLE, f"{peer.host} is unreachable ({error.strerror or error})")
+        return Refusal(RefusalCode.PEER_UNREACHABLE, f"{peer.host} is unreachable ({error.strerror or error})")
     # Imported late: a failover waits for the hotplug scripts, and needs no query.
     from checkpointd.wire import request
     from checkpointd.wire.keys import KeyStore, loopback_pair
@@ -175,9 +179,9 @@ def query_peer(
         with request.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
             message = StartRequest(record.uuid, record.generations, domain, discarded)
             reply = connection.request(message, StartReply, REPLY_TIMEOUT)
-        return Refusal(Reason(reply.code), reply.text) if reply.code else None
+        return Refusal(RefusalCode(reply.code), reply.text) if reply.code else None
     except (CheckpointdError, ValueError) as error:
-        return Refusal(Reason.PEER_UNREACHABLE, f"the query to {peer.host} has failed ({error})")
+        return Refusal(RefusalCode.PEER_UNREACHABLE, f"the query to {peer.host} has failed ({error})")
     finally:
         context.term()
 
@@ -185,27 +189,27 @@ def query_peer(
 # -------------------------------------------------------------------- volumes
 
 
-def probe(disk: str, path: Path) -> Probe:
+def probe(disk: str, path: Path) -> VolumeProbe:
     """Inspect a volume that no guest is writing to. A missing one counts as blank. Raises VolumeError."""
     try:
-        return Probe(disk, str(path), volumes.identity(path), volumes.is_blank(path))
+        return VolumeProbe(disk, str(path), volumes.identity(path), volumes.is_blank(path))
     except FileNotFoundError:
-        return Probe(disk, str(path), "", blank=True)
+        return VolumeProbe(disk, str(path), "", blank=True)
     except OSError as error:
         raise VolumeError(f"{path} cannot be read: {error.strerror}") from error
 
 
-def probe_running(disks: Mapping[str, Path]) -> list[Probe]:
+def probe_running(disks: Mapping[str, Path]) -> list[VolumeProbe]:
     """Identify volumes that are in use, without reading them."""
-    return [Probe(disk, str(path), _identity(path)) for disk, path in disks.items()]
+    return [VolumeProbe(disk, str(path), _identity(path)) for disk, path in disks.items()]
 
 
-def probe_stopped(records: OwnershipStore, record: Ownership) -> list[Probe]:
+def probe_stopped(records: OwnershipStore, record: Ownership) -> list[VolumeProbe]:
     """Inspect all volumes in the record of a guest that does not run. Raises VolumeError."""
     return [each for volume in record.volumes for each in _probe_all(records, record, {volume.disk: Path(volume.path)})]
 
 
-def _probe_all(records: OwnershipStore, record: Ownership, disks: Mapping[str, Path]) -> list[Probe]:
+def _probe_all(records: OwnershipStore, record: Ownership, disks: Mapping[str, Path]) -> list[VolumeProbe]:
     found = []
     for each in probe_running(disks):
         checked = with_fingerprint(records, record, each)
@@ -215,10 +219,10 @@ def _probe_all(records: OwnershipStore, record: Ownership, disks: Mapping[str, P
     return found
 
 
-def with_fingerprint(records: OwnershipStore, record: Ownership, found: Probe) -> Probe:
+def with_fingerprint(records: OwnershipStore, record: Ownership, found: VolumeProbe) -> VolumeProbe:
     """Return `found`, marked as modified if the volume differs from what the guest last left on it."""
     known = record.volume(found.path)
-    if known is None or known.content is not Content.GUEST:
+    if known is None or known.content is not VolumeContent.GUEST:
         return found
     return replace(found, modified=modified_offline(records.host_dir, record.uuid, known.disk, Path(found.path)))
 
@@ -247,14 +251,14 @@ def owners_of(records: OwnershipStore, identity: str) -> list[Ownership]:
     return [record for record in records.records() if any(each.identity == identity for each in record.volumes)]
 
 
-def _take_from_others(records: OwnershipStore, uuid: str, probe: Probe) -> None:
+def _take_from_others(records: OwnershipStore, uuid: str, probe: VolumeProbe) -> None:
     """Remove a volume from the records of other guests. Raises VolumeError if one of them may not start from it.
 
     A guest whose configuration has no `uuid` gets a new one at each start, and finds its volumes under the last one.
     """
 
     def without(other: Ownership) -> Ownership:
-        if refusal := check(records, other, Start("")):
+        if refusal := check(records, other, StartAttempt("")):
             raise VolumeError(
                 f"{probe.path} belongs to the guest with the UUID {other.uuid}. (If that is the same guest, its "
                 f"configuration needs `uuid`.) {refusal.text}"

@@ -20,7 +20,15 @@ from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.block.statx import file_id
-from checkpointd.ha.ownership import Activation, Content, Ownership, PeerAddress, Phase, Side, Volume
+from checkpointd.ha.ownership import (
+    FailoverPhase,
+    FailoverRecord,
+    Ownership,
+    PeerAddress,
+    Side,
+    VolumeContent,
+    VolumeRecord,
+)
 from checkpointd.util.atomic import REAL, fsync_directory, make_directory, put
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
@@ -152,7 +160,7 @@ class OwnershipStore:
             os.close(lock)
 
 
-class Epochs:
+class EpochAllocator:
     """Reserves epoch numbers for the engine of one domain. Each number is noted as used on stable storage before the
     engine uses it (invariant 4).
     """
@@ -179,7 +187,7 @@ class Epochs:
                 self._ask_from = epoch + ASK_AGAIN
 
 
-class HeldError(StateError):
+class LockedError(StateError):
     """Another process holds a DaemonLock; `holder` is its pid, as text."""
 
     def __init__(self, path: Path, holder: str) -> None:
@@ -194,7 +202,7 @@ class DaemonLock(Closing):
     """Keeps a second daemon of the same kind from using a state directory, until close() or the end of the process."""
 
     def __init__(self, state_dir: Path, uuid: str | None = None) -> None:
-        """`uuid`: the guest of a primary; None: the secondary. Raises HeldError, StateError."""
+        """`uuid`: the guest of a primary; None: the secondary. Raises LockedError, StateError."""
         path = _lock_path(state_dir, uuid)
         try:
             make_directory(path.parent)
@@ -208,7 +216,7 @@ class DaemonLock(Closing):
         except OSError as error:
             holder = os.pread(self._fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
             os.close(self._fd)
-            raise HeldError(path, holder) from error
+            raise LockedError(path, holder) from error
         with suppress(OSError):  # a full disk: the lock holds, but its holder cannot be named
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
@@ -264,9 +272,11 @@ def _decode(data: bytes, uuid: str) -> tuple[Ownership, str]:
     fields |= {
         "owner": fields["owner"] and Side(fields["owner"]),
         "standby": fields["standby"] and Side(fields["standby"]),
-        "activation": activation and Activation(**{**activation, "phase": Phase(activation["phase"])}),
+        "activation": activation and FailoverRecord(**{**activation, "phase": FailoverPhase(activation["phase"])}),
         "generations": tuple(fields["generations"]),
-        "volumes": tuple(Volume(**{**each, "content": Content(each["content"])}) for each in fields["volumes"]),
+        "volumes": tuple(
+            VolumeRecord(**{**each, "content": VolumeContent(each["content"])}) for each in fields["volumes"]
+        ),
         "peer": peer and PeerAddress(**peer),
     }
     return Ownership(**fields), file

@@ -26,15 +26,15 @@ if TYPE_CHECKING:
 
     from checkpointd.block.stall import Stall
     from checkpointd.block.tracking.tracker import Tracker
-    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.fencing.base import Fence
-    from checkpointd.ha.ownership import Activation
+    from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.native import Bitmap
     from checkpointd.native.write_log import WriteLog
     from checkpointd.net.base import OutputBuffer
     from checkpointd.wire.keys import KeyPair
-    from checkpointd.wire.messages import End, Retire
+    from checkpointd.wire.messages import End, Invalidate
     from checkpointd.wire.sockets import Endpoint
 
 PAGE_SIZE = 4096  # bytes; the only page size of the stream (libxc stream, domain header)
@@ -78,7 +78,7 @@ class EngineSupervisor(Protocol):
         """Remember the secondary of the engine's new session. If the engine dies, the guard tells this secondary."""
         ...
 
-    def hand_over(self, word: Retire | End) -> None:
+    def hand_over(self, word: Invalidate | End) -> None:
         """Take over the engine's last message, which the secondary has not answered. Once the domain is closed, the
         guard repeats the message for a while.
         """
@@ -98,7 +98,7 @@ class NullSupervisor:
 
     def set_peer(self, contact: PeerEndpoint) -> None: ...
 
-    def hand_over(self, word: Retire | End) -> None: ...
+    def hand_over(self, word: Invalidate | End) -> None: ...
 
     def report_failure(self) -> None: ...
 
@@ -349,7 +349,7 @@ class Hypervisor(Protocol):
         """
         ...
 
-    def restorer(self, activations: Activations) -> Restorer:
+    def restorer(self, activations: FailoverLog) -> Restorer:
         """Make the Restorer of one guest. It notes in `activations` how far the start of the guest has come. Raises
         HypervisorError.
         """
@@ -426,7 +426,7 @@ class Restorer(Protocol):
         """
         ...
 
-    def resume(self, left: Activation) -> int:
+    def resume(self, left: FailoverRecord) -> int:
         """Finish an activation that an earlier process of this secondary began, and return the guest's domid. This side
         must have stored the activation's term before. Raises NoCompleteCheckpointError unless a domain is here that
         certainly has the whole last acked epoch, and HypervisorError, which says what to do, if no replica could help

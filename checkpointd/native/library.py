@@ -8,12 +8,12 @@ import runpy
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.util.errors import INSTALL_AGAIN, CheckpointdError, NativeError
+from checkpointd.util.errors import REINSTALL_HINT, CheckpointdError, NativeError
 
 try:
     from checkpointd._native import ffi, lib
 except ImportError as error:
-    raise NativeError(f"the compiled hot path cannot be loaded ({error}): {INSTALL_AGAIN}") from error
+    raise NativeError(f"the compiled hot path cannot be loaded ({error}): {REINSTALL_HINT}") from error
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -46,7 +46,7 @@ def check_up_to_date(module: str, compiled: str, *paths: Path) -> None:
     if not helper.exists() or not any(paths[0].glob("*.c")):
         return
     if runpy.run_path(str(helper))["source_hash"](*paths) != compiled:
-        raise NativeError(f"{module} was compiled from other C sources than those in {paths[0]}: {INSTALL_AGAIN}")
+        raise NativeError(f"{module} was compiled from other C sources than those in {paths[0]}: {REINSTALL_HINT}")
 
 
 def simd_implementations() -> dict[str, int]:

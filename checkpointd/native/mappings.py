@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd.native.library import MAX_PFNS, PAGE_SIZE, ffi, lib
-from checkpointd.util.errors import INSTALL_AGAIN, BlindError, HostLostError, HypervisorError
+from checkpointd.util.errors import REINSTALL_HINT, DirtyLogLostError, HostLostError, HypervisorError
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -53,7 +53,7 @@ class Mappings:
         status = lib.ck_mappings_new(ffi.cast("void *", table), nr_pfns, budget, out)
         if status == -errno.EPROTONOSUPPORT:
             raise HypervisorError(
-                f"the hypervisor adapter was compiled against another version of csrc/hypervisor.h: {INSTALL_AGAIN}"
+                f"the hypervisor adapter was compiled against another version of csrc/hypervisor.h: {REINSTALL_HINT}"
             )
         if status:
             raise MemoryError(f"mapping cache for {nr_pfns} pfns: {os.strerror(-status)}")
@@ -120,6 +120,6 @@ def _raise_failure(what: str, status: int) -> None:
     if status == -errno.EHOSTDOWN:
         raise HostLostError(f"{what} failed: the guest's host is gone")
     if status == -errno.ENOTRECOVERABLE:
-        raise BlindError(f"{what} failed for good: ending, for the next engine begins anew")
+        raise DirtyLogLostError(f"{what} failed for good: ending, for the next engine begins anew")
     if status < 0:
         raise HypervisorError(f"{what} failed: {os.strerror(-status)}")

@@ -10,7 +10,7 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from checkpointd.util.netlink import NLM_F_DUMP, Attributes, Connection, attribute, each_attribute, read_attributes
+from checkpointd.util.netlink import NLM_F_DUMP, Attributes, NetlinkSocket, attribute, each_attribute, read_attributes
 
 _NLM_F_REPLACE, _NLM_F_EXCL, _NLM_F_CREATE = 0x100, 0x200, 0x400
 
@@ -55,7 +55,7 @@ class BridgePort:
     pvid: int | None  # the VLAN of the untagged frames that it receives; None: it drops them
 
 
-class Netlink(Connection):
+class Netlink(NetlinkSocket):
     """A connection to the kernel about the interfaces of this thread's network namespace. Close it, or use it as a
     context manager.
 

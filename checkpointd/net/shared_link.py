@@ -14,7 +14,7 @@ import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.util.netlink import NLM_F_DUMP, Connection, attribute, read_attributes
+from checkpointd.util.netlink import NLM_F_DUMP, NetlinkSocket, attribute, read_attributes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -61,7 +61,7 @@ def _query(peer: str) -> tuple[dict[int, Interface], int]:
     """Return this host's interfaces by index, and the index of the one that leads to `peer`. Raises OSError."""
     family = socket.AF_INET6 if ":" in peer else socket.AF_INET
     address = socket.inet_pton(family, str(socket.getaddrinfo(peer, None, family)[0][4][0]).partition("%")[0])
-    with Connection(socket.NETLINK_ROUTE) as kernel:
+    with NetlinkSocket(socket.NETLINK_ROUTE) as kernel:
         request = _ROUTE.pack(family, 8 * len(address)) + attribute(_RTA_DST, address)
         ((_, route),) = kernel.ask(_RTM_GETROUTE, 0, request, _ROUTE.size)
         links = kernel.ask(_RTM_GETLINK, NLM_F_DUMP, _LINK.pack(0, 0, 0, 0, 0), _LINK.size)

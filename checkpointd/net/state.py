@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.util.domain import HostIdentity
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.fs import make_private
+from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -52,7 +52,7 @@ def store(path: Path, note: OutputState) -> None:
     """
     temporary = path.with_name(f"{path.name}.new")
     try:
-        make_private(path.parent)
+        make_private_directory(path.parent)
         temporary.write_text(json.dumps(asdict(note)) + "\n", encoding="utf-8")
         os.replace(temporary, path)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Asks a secondary whether it could take a guest over: CHECK and CHECKED of docs/wire-protocol.md, section 4."""
+"""Asks a secondary whether it could take a guest over: CHECK and CHECK_REPLY of docs/wire-protocol.md, section 4."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.preflight.facts import Peer
 from checkpointd.wire.bulk_client import BulkLink
-from checkpointd.wire.messages import Check, Checked
+from checkpointd.wire.messages import CheckReply, CheckRequest
 from checkpointd.wire.request import connect
 
 if TYPE_CHECKING:
@@ -22,7 +22,13 @@ TRIALS: Final = 26
 
 
 def ask(
-    context: Context, endpoint: Endpoint, keys: KeyPair, check: Check, timeout: float = TIMEOUT, *, bulk: bool = True
+    context: Context,
+    endpoint: Endpoint,
+    keys: KeyPair,
+    check: CheckRequest,
+    timeout: float = TIMEOUT,
+    *,
+    bulk: bool = True,
 ) -> Peer:
     """Ask the secondary whether it could take the guest over, and try its bulk port, if `bulk`. Raises WireError if it
     does not answer.
@@ -33,7 +39,7 @@ def ask(
     with ExitStack() as stack:
         connection = stack.enter_context(connect(context, endpoint, keys, timeout))
         sent_ns = time.time_ns()
-        checked = connection.request(check, Checked, TRIALS * timeout)
+        checked = connection.request(check, CheckReply, TRIALS * timeout)
         ahead_ns = clock_ahead(checked.clock_ns, sent_ns, time.time_ns())
         bulk_trouble = ""
         if bulk:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.xen.eligibility import BuildInfo
     from checkpointd.net.checks import Obstacles
     from checkpointd.util.errors import CheckpointdError
-    from checkpointd.wire.preflight import Checked
+    from checkpointd.wire.messages import CheckReply
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class DomainFacts:
 class Peer:
     """Describes the secondary: its answer, and what was seen while it answered."""
 
-    checked: Checked
+    checked: CheckReply
     clock_ahead_ns: int  # how far its wall clock is ahead of ours
     bulk_trouble: str = ""  # why the bulk port does not answer; "": it does
     shared_link: str = ""  # how guests of this host share its link to the secondary; "": they do not

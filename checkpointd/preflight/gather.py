@@ -32,7 +32,7 @@ from checkpointd.primary import main
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.proc import boot_id
-from checkpointd.wire.preflight import Check
+from checkpointd.wire.messages import CheckRequest
 from checkpointd.wire.sockets import new_context
 
 if TYPE_CHECKING:
@@ -204,7 +204,7 @@ def _other_side(facts: Facts, options: PrimaryOptions, timeout: float, generatio
     except CheckpointdError as error:
         return replace(facts, keys_trouble=error)
     info = facts.domain.info if isinstance(facts.domain, DomainFacts) else None
-    check = Check(NOBODY, "", boot_id())
+    check = CheckRequest(NOBODY, "", boot_id())
     if info:
         config = str(info.config.get("xl", ""))
         volumes = str(info.config.get("volumes", ""))

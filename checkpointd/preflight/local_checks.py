@@ -16,7 +16,7 @@ from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M, outdated_driver,
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.preflight.peer_checks import judge_secondary
 from checkpointd.preflight.result import MIB, PER_PFN, Item, Verdict, failed, mib, refused, version_item
-from checkpointd.util.errors import CheckpointdError, DomainBusyError, UnfitError
+from checkpointd.util.errors import CheckpointdError, DomainBusyError, UnsupportedGuestError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -89,9 +89,9 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
     unfit = reasons(domain.build) if domain.build else []
     if not any(reason.item == "type" for reason in unfit):
         yield Item("type", Verdict.OK, domain.build.kind.upper() if domain.build else "embedded")
-    yield from (refused(reason.item, reason.why, reason.remedy, UnfitError) for reason in unfit)
+    yield from (refused(reason.item, reason.why, reason.remedy, UnsupportedGuestError) for reason in unfit)
     if info.p2m_problem:
-        yield refused("address space", info.p2m_problem, SMALLER_P2M, UnfitError)
+        yield refused("address space", info.p2m_problem, SMALLER_P2M, UnsupportedGuestError)
     yield _state(domain)
     yield _engine(domain)
     # Xen itself stops an HVM guest that has no drivers for it.
@@ -197,7 +197,7 @@ def _devices(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
         judgement = check_devices((device,), allow, domain.obstacles)
         for text in judgement.refused:
             risk, _, remedy = text.partition("; ")
-            yield refused(name, risk, remedy, UnfitError)
+            yield refused(name, risk, remedy, UnsupportedGuestError)
         for text in judgement.unprotected:
             yield Item(name, Verdict.WARNING, text, "status shows it for as long as it holds")
         if not judgement.refused and not judgement.unprotected:
@@ -207,7 +207,7 @@ def _devices(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
             "disk",
             f"dom0's kernel lacks modules to replicate it: {', '.join(domain.missing_modules)}",
             "install a kernel that has them (Debian: linux-image-amd64), and boot it",
-            UnfitError,
+            UnsupportedGuestError,
         )
     if domain.build is None:
         yield Item("output", Verdict.OK, "held until its epoch is acknowledged")

@@ -8,7 +8,7 @@ from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.preflight.result import MIB, PER_PFN, Item, Verdict, mib, refused, version_item
 from checkpointd.util.errors import CheckpointdError, FenceError, RefusedError, SplitBrainError, WireError
-from checkpointd.wire.preflight import UNSAFE, UNTESTED, UNUSABLE, Checked, parse_words
+from checkpointd.wire.messages import UNSAFE, UNTESTED, UNUSABLE, CheckReply, parse_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -89,7 +89,7 @@ def judge_secondary(peer: Peer, facts: Facts) -> Iterator[Item]:
     yield _clock(peer.clock_ahead_ns)
 
 
-def _release(checked: Checked, facts: Facts) -> Item:
+def _release(checked: CheckReply, facts: Facts) -> Item:
     name = "releases"
     if checked.release != facts.release:
         return refused(
@@ -116,7 +116,7 @@ def _number(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in version.split(".") if part.isdecimal())
 
 
-def _memory_there(domain: DomainFacts, checked: Checked) -> Item:
+def _memory_there(domain: DomainFacts, checked: CheckReply) -> Item:
     info = domain.info
     ram = info.ram_pages * PAGE_SIZE
     disk = info.nr_pfns * PAGE_SIZE  # all of the p2m, holes too (secondary/replica/image.py)
@@ -157,7 +157,7 @@ def _memory_there(domain: DomainFacts, checked: Checked) -> Item:
     return refused("memory there", f"{' and '.join(short)}: {text}", hint, RefusedError)
 
 
-def _cpu(guest: CpuPolicy, checked: Checked) -> Item:
+def _cpu(guest: CpuPolicy, checked: CheckReply) -> Item:
     """Judge whether the other host can give the guest the CPU that it sees. Compares as Xen does when it restores a
     guest's CPU policy (xen/lib/x86/policy.c).
     """
@@ -192,7 +192,7 @@ def _cpu(guest: CpuPolicy, checked: Checked) -> Item:
     return Item("CPU", Verdict.OK, "all that the guest sees of its CPU is there on the other host, too")
 
 
-def _emulator(facts: Facts, checked: Checked) -> Item:
+def _emulator(facts: Facts, checked: CheckReply) -> Item:
     """Judge whether the other host's device model can go on with the state of this host's."""
     name = "device model there"
     here = "" if isinstance(facts.here, CheckpointdError | None) else facts.here.emulator
@@ -212,7 +212,7 @@ def _emulator(facts: Facts, checked: Checked) -> Item:
     return Item(name, Verdict.OK, f"QEMU {checked.emulator}, and {here} here")
 
 
-def _there(checked: Checked) -> Item:
+def _there(checked: CheckReply) -> Item:
     if checked.split_brain:
         return refused("guest there", checked.split_brain, "see `checkpointd runbook split brain`", SplitBrainError)
     if checked.protected_from:
@@ -232,7 +232,7 @@ def _there(checked: Checked) -> Item:
     return Item("guest there", Verdict.OK, "none of this UUID")
 
 
-def _fence(checked: Checked) -> Item:
+def _fence(checked: CheckReply) -> Item:
     if checked.fence.startswith(UNSAFE):
         return Item("fence", Verdict.WARNING, checked.fence, "give the secondary a --fence-command")
     if checked.fence.startswith(UNUSABLE):

@@ -18,7 +18,13 @@ from checkpointd.primary.machine.next_epoch import PrecopyBudget
 from checkpointd.primary.memory.capture import MemoryCapture
 from checkpointd.stream.bodies import words_of
 from checkpointd.stream.remus import RemusStream
-from checkpointd.util.errors import BlindError, HypervisorError, NativeError, ProtectionLostError, UnfitError
+from checkpointd.util.errors import (
+    DirtyLogLostError,
+    HypervisorError,
+    NativeError,
+    ProtectionLostError,
+    UnsupportedGuestError,
+)
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.messages import SEED_BYTES
 
@@ -31,11 +37,11 @@ if TYPE_CHECKING:
 
 
 def refuse_disks(info: DomainInfo, way_out: str) -> None:
-    """Raise UnfitError if the guest has disks, because it goes on and the file gets only its memory. `way_out`: for
-    people.
+    """Raise UnsupportedGuestError if the guest has disks, because it goes on and the file gets only its memory.
+    `way_out`: for people.
     """
     if info.disks:
-        raise UnfitError(
+        raise UnsupportedGuestError(
             f"{info.name} writes to its disks ({', '.join(info.disks)}), and the file would have only its memory: once "
             f"that is restored beside newer disks, its file systems are damaged. {way_out}"
         )
@@ -210,7 +216,7 @@ class SnapshotWriter:
             raise GuestEndedError(f"the guest has ended ({ended or 'its host is gone'})")
         text = f"the guest's memory could not be taken: {outcome.fault}"
         if outcome.status == -errno.ENOTRECOVERABLE:
-            raise BlindError(text)
+            raise DirtyLogLostError(text)
         raise CaptureFailedError(text, outcome.trying_ns)
 
     def _write(self) -> None:
@@ -222,7 +228,7 @@ class SnapshotWriter:
                 case Kind.ZERO:
                     self._stream.zero(frame.payload)
                     native.mark(self._sent, frame.payload)
-                case Kind.GONE:
+                case Kind.UNPOPULATED:
                     self._stream.gone(frame.payload)
 
 

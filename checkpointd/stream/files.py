@@ -9,8 +9,8 @@ import sys
 import tempfile
 from typing import TYPE_CHECKING, BinaryIO, cast
 
+from checkpointd.util.atomic import fsync_directory
 from checkpointd.util.errors import StreamError, UsageError
-from checkpointd.util.fs import sync_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -105,7 +105,7 @@ def replacing(path: str) -> Iterator[Sink]:
             os.fchmod(descriptor, mode)
             os.fsync(descriptor)
         os.replace(temporary, path)
-        sync_names(directory)
+        fsync_directory(directory)
     except OSError as error:
         raise StreamError(f"{path}: cannot be written: {error.strerror}") from error
     finally:

@@ -65,7 +65,7 @@ def make_directory(directory: Path) -> None:
         fsync_directory(path.parent)
 
 
-def fsync_directory(path: Path, files: FileSystem = REAL) -> None:
+def fsync_directory(path: Path | str, files: FileSystem = REAL) -> None:
     """Put the names in a directory on stable storage. Raises OSError."""
     fd = files.open(str(path), os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECTORY)
     try:

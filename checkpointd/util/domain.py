@@ -113,14 +113,14 @@ class DomainInfo:
         )
 
     @property
-    def activated_in(self) -> int:
+    def promoted_term(self) -> int:
         """The term in which a standby started this embedded guest on its present host; 0: no standby did. Always 0 for
         a Xen guest, whose term is in the standby's record.
         """
         return int(self.config.get("term", 0))
 
     def in_term(self, term: int) -> DomainInfo:
-        """Return this description, with `activated_in` set to `term`."""
+        """Return this description, with `promoted_term` set to `term`."""
         return replace(self, config={**self.config, "term": term})
 
 

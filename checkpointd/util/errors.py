@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import ClassVar, Final
 
 # What helps against a compiled half that is missing, or of another release than the rest.
-INSTALL_AGAIN: Final = (
+REINSTALL_HINT: Final = (
     "install checkpointd again, as docs/install.md says (for development in a checkout: deploy/setup)"
 )
 
@@ -99,13 +99,13 @@ class ProtectionLostError(CheckpointdError):
     exit_code = 14
 
 
-class UnfitError(HypervisorError):
+class UnsupportedGuestError(HypervisorError):
     """The guest cannot be protected as it is: its type, its devices or its configuration would have to change."""
 
     exit_code = 15
 
 
-class BlindError(HypervisorError):
+class DirtyLogLostError(HypervisorError):
     """The engine does not see any more which of the guest's pages change; another one, begun anew, does."""
 
     exit_code = 16
@@ -149,7 +149,7 @@ class SplitBrainError(CheckpointdError):
     exit_code = 20
 
 
-class StuckError(CheckpointdError):
+class EngineStalledError(CheckpointdError):
     """The engine was stuck and ended itself, so that its guest runs on; the guest's output stays held."""
 
     exit_code = 70  # EX_SOFTWARE of sysexits(3): the engine itself is at fault

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _COPY_ON_WRITE: Final = ("btrfs", "zfs", "bcachefs")
 
 
-def make_private(directory: Path) -> None:
+def make_private_directory(directory: Path) -> None:
     """Make a directory, and those of its parents that are missing, with mode 0700. Raises OSError.
 
     mkdir's own parents=True leaves the parents to the umask, and one of them may be the next that has to be private.
@@ -29,17 +29,8 @@ def make_private(directory: Path) -> None:
         each.mkdir(mode=0o700, exist_ok=True)
 
 
-def sync_names(directory: Path | str) -> None:
-    """Put the names in a directory on stable storage. Raises OSError."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 @contextmanager
-def near(path: Path) -> Iterator[str]:
+def short_socket_path(path: Path) -> Iterator[str]:
     """Give a short name of `path` for a `with` block, because the name of a Unix socket may have 107 bytes at most.
     Raises OSError.
     """
@@ -50,7 +41,7 @@ def near(path: Path) -> Iterator[str]:
         os.close(directory)
 
 
-def is_served(path: Path) -> bool:
+def is_listening(path: Path) -> bool:
     """Return whether a living process has the Unix socket at `path` open.
 
     The kernel tells, by how it answers an attempt to connect. It finds the socket by its file, so it says the same in
@@ -59,7 +50,7 @@ def is_served(path: Path) -> bool:
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asking:
         try:
-            with near(path) as short:
+            with short_socket_path(path) as short:
                 asking.connect(short)
         except (FileNotFoundError, ConnectionRefusedError):
             return False

@@ -23,7 +23,7 @@ _ANSWER = 1 << 16  # bytes; the kernel sends 32 KiB at a time at most
 Attributes = dict[int, bytes]
 
 
-class Connection(Closing):
+class NetlinkSocket(Closing):
     """A connection to one part of the kernel. Close it, or use it as a context manager."""
 
     def __init__(self, protocol: int) -> None:

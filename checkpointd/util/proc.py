@@ -9,7 +9,6 @@ import signal
 from functools import cache
 from pathlib import Path
 
-from checkpointd.ha.fencing.base import Fence, FenceResult, HostView
 from checkpointd.util.domain import HostIdentity as HostIdentity
 
 # Inodes of the PID and time namespaces outside all containers: Linux, PROC_PID_INIT_INO and PROC_TIME_INIT_INO.
@@ -51,7 +50,7 @@ def is_this_boot(boot: str) -> bool:
 
 
 @cache
-def sees_others() -> bool:
+def proc_shows_own_namespace() -> bool:
     """Return whether /proc shows the processes of this PID namespace. If not, /proc was mounted outside, as after
     `unshare --pid` alone, and shows other processes under the pids of ours.
     """
@@ -61,7 +60,7 @@ def sees_others() -> bool:
 
 def start_time(pid: int) -> int | None:
     """Return the clock ticks from boot to the start of process `pid`; None: it has ended, or cannot be seen."""
-    if pid != os.getpid() and not sees_others():
+    if pid != os.getpid() and not proc_shows_own_namespace():
         return None
     try:
         fields = _stat("self" if pid == os.getpid() else pid)
@@ -82,7 +81,7 @@ def is_trusted(process: Path) -> bool:
     return False
 
 
-def processor_time(pid: int) -> float:
+def cpu_time(pid: int) -> float:
     """Return the seconds of processor time that process `pid` has used, also after its end until somebody waits for it.
     Raises ProcessLookupError if there is no such process.
     """
@@ -90,7 +89,7 @@ def processor_time(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def is_ending(pid: int) -> bool:
+def is_exiting(pid: int) -> bool:
     """Return whether process `pid` has ended or is ending. Its end may take the kernel seconds, if much was mapped."""
     try:
         return bool(int(_stat(pid)[6]) & (PF_EXITING | PF_SIGNALED))
@@ -98,7 +97,7 @@ def is_ending(pid: int) -> bool:
         return True
 
 
-def is_over(pid: int) -> bool:
+def all_threads_exited(pid: int) -> bool:
     """Return whether every thread of process `pid` has ended. Its memory and its files may still be there, for seconds
     if much was mapped. False also for a process that cannot be seen.
     """
@@ -142,7 +141,7 @@ def identify(pid: int | None = None, control: str = "") -> HostIdentity:
 
 def kill(identity: HostIdentity) -> None:
     """Send SIGKILL to the process that `identity` names, if it still lives. Spare any later one with its pid."""
-    pidfd = open_pidfd(identity) if identity.boot_id == boot_id() and sees_others() else None
+    pidfd = open_pidfd(identity) if identity.boot_id == boot_id() and proc_shows_own_namespace() else None
     if pidfd is None:
         return
     try:
@@ -173,17 +172,12 @@ def open_pidfd(identity: HostIdentity) -> int | None:
     return None
 
 
-class ProcessWatch(Fence):
-    """Tells whether one process is gone, also if another one has got its pid. Does nothing to the process.
-
-    An engine uses it as the Fence of its standby, which succeeds only if the standby's process is gone. That is proof
-    enough, because a secondary activates only what the same process has acked.
-    """
+class ProcessWatch:
+    """Detects the exit of one process, even if its pid is reused. Does not affect the process."""
 
     def __init__(self, identity: HostIdentity) -> None:
         self._elsewhere = identity.boot_id != boot_id()
         self._pidfd = None if self._elsewhere else open_pidfd(identity)
-        self._text = f"process {identity.pid}"
 
     def gone(self, timeout: float) -> bool | None:
         """Wait `timeout` seconds at most for the end of the process. Return whether it has ended; None: it cannot be
@@ -196,19 +190,6 @@ class ProcessWatch(Fence):
         poll = select.poll()
         poll.register(self._pidfd, select.POLLIN)
         return bool(poll.poll(max(0, round(timeout * 1000))))
-
-    def probe(self, timeout: float) -> HostView:
-        gone = self.gone(0)
-        return HostView(None if gone is None else not gone, None, self._text)
-
-    def fence(self, timeout: float) -> FenceResult:
-        match self.gone(timeout):
-            case True:
-                return FenceResult(True, f"{self._text} is gone")
-            case False:
-                return FenceResult(False, f"{self._text} is still there, and silent")
-            case None:
-                return FenceResult(False, f"{self._text} is on another machine, out of sight")
 
     def close(self) -> None:
         if self._pidfd is not None:

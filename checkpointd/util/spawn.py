@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def run_module(name: str, *arguments: str) -> tuple[str, ...]:
+def module_command(name: str, *arguments: str) -> tuple[str, ...]:
     """Return the command line that runs module `name`. The module imports nothing from the current directory (-P).
 
     A daemon is started wherever its operator stands, often as root. A `json.py` in that directory is a stranger's code,
@@ -25,7 +25,7 @@ def run_module(name: str, *arguments: str) -> tuple[str, ...]:
     return (sys.executable, "-P", "-m", name, *arguments)
 
 
-def await_word(process: subprocess.Popen[bytes], word: bytes, timeout: float) -> int | None:
+def wait_until_ready(process: subprocess.Popen[bytes], word: bytes, timeout: float) -> int | None:
     """Wait until a process that was just started says `word` on its standard output, a pipe without a buffer, and close
     that. None: it has said so. Otherwise, and after `timeout` seconds, kill the process and return its exit code.
     """
@@ -39,7 +39,7 @@ def await_word(process: subprocess.Popen[bytes], word: bytes, timeout: float) ->
     return process.wait()
 
 
-def show_as(*words: str) -> None:
+def set_process_title(*words: str) -> None:
     """Let `ps`, `pgrep` and `pkill -f` show these words for this process, in place of how it was started.
 
     The kernel shows the memory that the arguments were passed in (proc(5), /proc/PID/cmdline), so they are written
@@ -60,7 +60,7 @@ def show_as(*words: str) -> None:
 _MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
 
 
-def stay_in_memory() -> None:
+def lock_memory() -> None:
     """Keep this process's memory from being swapped out, and let the kernel kill others first when memory runs out."""
     libc = ctypes.CDLL(None, use_errno=True)
     for flags in (_MCL_CURRENT, _MCL_FUTURE | _MCL_ONFAULT):

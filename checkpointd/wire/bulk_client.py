@@ -23,7 +23,7 @@ from checkpointd.wire.frames import (
     pack_message,
     unpack_message,
 )
-from checkpointd.wire.sockets import BULK, next_event, watched_dealer
+from checkpointd.wire.sockets import BULK, monitored_dealer, next_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,7 +39,7 @@ CREDIT: Final = 16 << 20
 # that a slow one shows progress with each large frame.
 CONFIRM_EVERY: Final = 256 << 10
 # After frames of these kinds the shipper waits for an answer, so the secondary is asked to confirm them at once.
-_LAST: Final = (Kind.PART_END, Kind.DIGESTS_WANTED)
+_LAST: Final = (Kind.PART_END, Kind.DIGESTS_REQUEST)
 
 assert CONFIRM_EVERY + 2 * (HEADER_BYTES + BULK_PAYLOAD_MAX) <= CREDIT, "a frame to be confirmed is always on its way"
 
@@ -76,7 +76,7 @@ class BulkLink:
         self._sockets = ExitStack()  # closes the two that follow
         self._socket: Socket | None = None
         self._monitor: Socket | None = None
-        self._dialling = connect_errors.Dialling(endpoint.address(BULK))
+        self._dialling = connect_errors.ConnectDiagnoser(endpoint.address(BULK))
         self._asked: deque[_Asked] = deque()  # frames whose confirmation has not come, in the order they were sent
         self._since_asked = 0  # bytes sent since the last frame that the secondary was asked to confirm
         self._unconfirmed = 0  # bytes that were sent and are not confirmed
@@ -107,7 +107,7 @@ class BulkLink:
 
     def flush(self, timeout_s: float) -> bool:
         """Wait until the secondary has confirmed all that was sent. Returns False if that takes longer. The last frame
-        that was sent must be a PART_END or a DIGESTS_WANTED.
+        that was sent must be a PART_END or a DIGESTS_REQUEST.
         """
         deadline = time.monotonic() + timeout_s
         while self._unconfirmed:
@@ -126,7 +126,7 @@ class BulkLink:
         return True
 
     def receive(self, timeout_s: float) -> tuple[Header, BytesLike] | None:
-        """Wait for the next frame that answers a DIGESTS_WANTED, and return it. Returns None if that takes longer."""
+        """Wait for the next frame that answers a DIGESTS_REQUEST, and return it. Returns None if that takes longer."""
         deadline = time.monotonic() + timeout_s
         while (frame := self._hear()) is None:
             if not self._wait(deadline, awaited=True):
@@ -160,18 +160,18 @@ class BulkLink:
             except zmq.Again:
                 break
             header, payload = unpack_message(parts, Channel.BULK_TO_PRIMARY)
-            if header.kind is not Kind.TAKEN:
+            if header.kind is not Kind.BULK_ACK:
                 return header, payload
             self._confirm(header)
         return None
 
     def _confirm(self, taken: Header) -> None:
-        """Count the frame that TAKEN names as confirmed, and all frames before it: the secondary may leave out a TAKEN
-        if a later one follows.
+        """Count the frame that BULK_ACK names as confirmed, and all frames before it: the secondary may leave out a
+        BULK_ACK if a later one follows.
         """
         place = (taken.epoch, taken.part, taken.sequence)
         if all(asked.place != place for asked in self._asked):
-            raise FrameError("TAKEN", f"is of epoch, part and sequence {place}, which does not wait for one")
+            raise FrameError("BULK_ACK", f"is of epoch, part and sequence {place}, which does not wait for one")
         while True:
             asked = self._asked.popleft()
             self._unconfirmed -= asked.size
@@ -220,7 +220,7 @@ class BulkLink:
         endpoint = replace(self._endpoint, host=self._address() or self._endpoint.host)
         try:
             self._socket, self._monitor = self._sockets.enter_context(
-                watched_dealer(self._context, endpoint, self._keys, connect_errors.EVENTS, BULK)
+                monitored_dealer(self._context, endpoint, self._keys, connect_errors.EVENTS, BULK)
             )
         except zmq.ZMQError as error:
             raise WireError(f"no socket for pages: {error.strerror}") from error

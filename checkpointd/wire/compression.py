@@ -1,4 +1,4 @@
-"""Encodes and decodes the payload of a REDUCED frame, which carries the pages of a PAGES frame in fewer bytes.
+"""Encodes and decodes the payload of a COMPRESSED frame, which carries the pages of a PAGES frame in fewer bytes.
 
 docs/wire-protocol.md specifies it in section 6. Pure. FrameError is the only exception, whatever the peer sent.
 """
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from checkpointd.wire.frames import BytesLike
 
 _HEAD: Final = struct.Struct("<16sIIII")
-CHANGES: Final = 1  # flag: for some pages the body has only what changed since the secondary got them
+DELTA: Final = 1  # flag: for some pages the body has only what changed since the secondary got them
 ZSTD: Final = 2  # flag: the body is a Zstandard frame
-_NAME: Final = "REDUCED"
+_NAME: Final = "COMPRESSED"
 
 # Measured on pages of shared libraries and of a key-value store, 1 MiB at a time: level 1 gives nearly all that 3
 # gives, in half the time; the levels below 0 are not much faster, and give a quarter less.
@@ -27,8 +27,8 @@ LEVEL: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Reduced:
-    """The payload of a REDUCED frame: a body from which the secondary makes the payload of a PAGES frame."""
+class CompressedPayload:
+    """The payload of a COMPRESSED frame: a body from which the secondary makes the payload of a PAGES frame."""
 
     digest: bytes  # of the PAGES payload, 16 bytes
     length: int  # bytes of the PAGES payload
@@ -38,20 +38,20 @@ class Reduced:
 
     @property
     def nbytes(self) -> int:
-        """The length of the REDUCED frame's own payload, in bytes."""
+        """The length of the COMPRESSED frame's own payload, in bytes."""
         return _HEAD.size + len(self.body)
 
     @property
     def changes(self) -> bool:
-        return bool(self.flags & CHANGES)
+        return bool(self.flags & DELTA)
 
     def pack(self) -> bytes:
         head = _HEAD.pack(self.digest, self.length, self.body_length, self.flags, 0)
         return b"".join((head, self.body))
 
 
-def unpack(payload: BytesLike) -> Reduced:
-    """Decode the payload of a REDUCED frame, except its body, which Codec.body() decompresses.
+def unpack(payload: BytesLike) -> CompressedPayload:
+    """Decode the payload of a COMPRESSED frame, except its body, which Codec.body() decompresses.
 
     Raises FrameError unless the flags are valid and every length is within its bounds.
     """
@@ -62,21 +62,21 @@ def unpack(payload: BytesLike) -> Reduced:
     body = view[_HEAD.size :]
     if digest == NO_DIGEST:
         raise FrameError(_NAME, "has no digest of what it stands for")
-    if reserved or flags & ~(CHANGES | ZSTD) or not flags:
+    if reserved or flags & ~(DELTA | ZSTD) or not flags:
         raise FrameError(_NAME, f"has the flags {flags:#x} and {reserved:#x}")
     if length % 8 or not 0 < length <= BULK_PAYLOAD_MAX:
         raise FrameError(_NAME, f"stands for {length} octets")
-    if not flags & CHANGES and body_length != length:
+    if not flags & DELTA and body_length != length:
         raise FrameError(_NAME, f"has a body of {body_length} octets in place of {length}")
     if not 0 < body_length <= BULK_PAYLOAD_MAX:
         raise FrameError(_NAME, f"has a body of {body_length} octets")
     if not flags & ZSTD and body.nbytes != body_length:
         raise FrameError(_NAME, f"says that its body has {body_length} octets, and has {body.nbytes}")
-    return Reduced(digest, length, body_length, flags, body)
+    return CompressedPayload(digest, length, body_length, flags, body)
 
 
-class Codec:
-    """Compresses and decompresses by Zstandard, for one thread: the bodies of REDUCED frames, and DEVICES."""
+class ZstdCodec:
+    """Compresses and decompresses by Zstandard, for one thread: the bodies of COMPRESSED frames, and DEVICES."""
 
     def __init__(self) -> None:
         self._pack = zstandard.ZstdCompressor(level=LEVEL, write_checksum=False)
@@ -85,7 +85,7 @@ class Codec:
     def compress(self, body: BytesLike) -> bytes:
         return self._pack.compress(body)
 
-    def body(self, reduced: Reduced) -> BytesLike:
+    def body(self, reduced: CompressedPayload) -> BytesLike:
         """Return the body, decompressed if it was compressed. Raises FrameError if it cannot be decompressed.
 
         This takes no more memory than `body_length`, which unpack() has checked.

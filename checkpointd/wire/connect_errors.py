@@ -49,7 +49,7 @@ _ALWAYS: Final[dict[int, str]] = {
 _WAITED_NS: Final = HANDSHAKE_MS * 900_000
 
 
-class Dialling:
+class ConnectDiagnoser:
     """Says why connecting to one secondary fails, from the events of the socket's monitor and their times.
 
     The times tell a wrong key from a slow link, for which libzmq has the same event. A secondary that cannot decrypt

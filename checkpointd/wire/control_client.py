@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from checkpointd.ha.fencing.windows import Contact, uptime_ns
+from checkpointd.ha.fencing.windows import LastContact, uptime_ns
 from checkpointd.util.errors import WireError
+from checkpointd.util.wake import Wake
 from checkpointd.wire import connect_errors
 from checkpointd.wire.frames import FrameError
 from checkpointd.wire.messages import Hello, encode
-from checkpointd.wire.session import ControlSession, Progress
-from checkpointd.wire.sockets import CONNECT_MS, CONTROL, DIALLED_HANDSHAKE_MS, next_event, watched_dealer
-from checkpointd.wire.wake import Wake
+from checkpointd.wire.session import ControlSession, LoopProgress
+from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, CONTROL, monitored_dealer, next_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,7 +36,7 @@ _TURN_MAX: Final = 64  # messages received before it is time to look at the hear
 # resort it makes one after REDIAL_MS without a connection, which is longer than one attempt may take.
 _FINAL_EVENTS: Final = (zmq.EVENT_HANDSHAKE_FAILED_AUTH, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
 DENIED_REDIAL_MS: Final = 1000
-REDIAL_MS: Final = CONNECT_MS + DIALLED_HANDSHAKE_MS + 1000
+REDIAL_MS: Final = CONNECT_MS + CLIENT_HANDSHAKE_MS + 1000
 
 
 class ControlLink:
@@ -70,9 +70,9 @@ class ControlLink:
         self._on_fatal = on_fatal
         self._on_rtt = on_rtt
         self._clock = clock
-        self._dialling = connect_errors.Dialling(endpoint)
+        self._dialling = connect_errors.ConnectDiagnoser(endpoint)
         self._session = ControlSession(int(heartbeat_s * 1e9))
-        self._progress = Progress()
+        self._progress = LoopProgress()
         self._queue: deque[Hello | list[bytes]] = deque()  # for the thread to send
         self._hello: Hello | None = None  # the last one that was given to hello(); the thread may not have sent it yet
         self._wake = Wake()
@@ -84,7 +84,7 @@ class ControlLink:
         # When to replace the socket by a new one, unless it connects before; None: it has connected.
         self._redial_at: int | None = None
         # The last contact, of whatever session, by uptime_ns(); None: there was none. Any thread may read it.
-        self.contact: Contact | None = None
+        self.contact: LastContact | None = None
         # When the connection ended on which the secondary was heard last; None: it is there. By the link's clock.
         self.lost_ns: int | None = None
         self.peer_address = ""  # the secondary's IP address; "": nothing has come from there yet
@@ -120,10 +120,10 @@ class ControlLink:
 
     def progress(self, epoch: int, phase: int, count: int) -> None:
         """Set what the next heartbeats say about the epoch loop; from any thread, at the cost of one assignment."""
-        self._progress = Progress(epoch, phase, count)
+        self._progress = LoopProgress(epoch, phase, count)
 
     @property
-    def last_heard_ns(self) -> int | None:
+    def last_received_ns(self) -> int | None:
         """When the last message of this session came, by the link's clock; None: none has come yet."""
         return self._last_heard_ns
 
@@ -170,7 +170,10 @@ class ControlLink:
     def _serve(self) -> None:
         while not self._closing:
             # Closed however this ends, because its context waits for every socket.
-            with watched_dealer(self._context, self._endpoint, self._keys, connect_errors.EVENTS) as (socket, monitor):
+            with monitored_dealer(self._context, self._endpoint, self._keys, connect_errors.EVENTS) as (
+                socket,
+                monitor,
+            ):
                 self._serve_socket(socket, monitor)
 
     def _serve_socket(self, socket: Socket, monitor: Socket) -> None:
@@ -263,7 +266,7 @@ class ControlLink:
             if self._session.contact is not None:
                 slept_ns = uptime_ns() - now
                 asked, answered = self._session.contact
-                self.contact, self._session.contact = Contact(asked + slept_ns, answered + slept_ns), None
+                self.contact, self._session.contact = LastContact(asked + slept_ns, answered + slept_ns), None
             if self._session.rtt_ns is not None and self._on_rtt is not None:
                 self._on_rtt(self._session.rtt_ns)
                 self._session.rtt_ns = None

@@ -35,7 +35,7 @@ U64_MAX: Final = (1 << 64) - 1
 _HEADER: Final = struct.Struct("<IHHIIQQQII16s")
 _PART_END: Final = struct.Struct("<IIQ")
 AUDIT_ENTRY: Final = struct.Struct("<Q16s")  # pfn, digest of its page under the session's key
-ALIKE_ENTRY: Final = struct.Struct("<II16s")  # disk, region, digest of the region under the session's key
+UNCHANGED_ENTRY: Final = struct.Struct("<II16s")  # disk, region, digest of the region under the session's key
 REGIONS_MAX: Final = 64  # of a disk, in one question for their digests: the answer takes a second on a slow disk
 
 
@@ -64,42 +64,42 @@ class Kind(IntEnum):
     HELLO = 0x01
     HEARTBEAT = 0x02
     QUERY = 0x03
-    RETIRE = 0x04
+    INVALIDATE = 0x04
     END = 0x05
     ENGINE_LOST = 0x06
-    REGIONS_WANTED = 0x07
-    CHECK = 0x20
+    REGIONS_REQUEST = 0x07
+    CHECK_REQUEST = 0x20
     START_REQUEST = 0x21
 
-    WELCOME = 0x41
+    HELLO_ACK = 0x41
     REFUSED = 0x42
-    ECHO = 0x43
+    HEARTBEAT_ACK = 0x43
     ACK = 0x44
     MISSING = 0x45
     COMMITTED = 0x46
-    FULL_COPY_WANTED = 0x47
-    RETIRED = 0x48
-    ENGINE_LOST_HEARD = 0x49
-    RETIRE_WANTED = 0x4A
-    REGIONS = 0x4B
-    CHECKED = 0x60
+    RESYNC_REQUEST = 0x47
+    INVALIDATED = 0x48
+    ENGINE_LOST_ACK = 0x49
+    SHUTDOWN_REQUEST = 0x4A
+    REGIONS_REPLY = 0x4B
+    CHECK_REPLY = 0x60
     START_REPLY = 0x61
 
     PAGES = 0x81
     ZERO = 0x82
-    GONE = 0x83
+    UNPOPULATED = 0x83
     CONTEXT = 0x84
     AUDIT = 0x85
     PART_END = 0x86
-    DIGESTS_WANTED = 0x87
-    REDUCED = 0x88
+    DIGESTS_REQUEST = 0x87
+    COMPRESSED = 0x88
     WRITES = 0x89
     DEVICES = 0x8A
-    ALIKE = 0x8B
+    UNCHANGED = 0x8B
     PROGRESS = 0x8C
 
     DIGESTS = 0xC1
-    TAKEN = 0xC2
+    BULK_ACK = 0xC2
 
     @property
     def channel(self) -> Channel:
@@ -150,39 +150,39 @@ _SHAPES: Final = {
     Kind.HELLO: _json(),
     Kind.HEARTBEAT: _shape("epoch", low=40, high=40),
     Kind.QUERY: _shape("epoch part"),
-    Kind.RETIRE: _json("flags"),
+    Kind.INVALIDATE: _json("flags"),
     Kind.END: _json("flags"),
     Kind.ENGINE_LOST: _json(),
-    Kind.REGIONS_WANTED: _shape(low=24, high=24),
-    Kind.WELCOME: _json(),
+    Kind.REGIONS_REQUEST: _shape(low=24, high=24),
+    Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
-    Kind.ECHO: _shape("epoch flags", low=40, high=168),  # 8 bytes more for each of up to 16 disks
+    Kind.HEARTBEAT_ACK: _shape("epoch flags", low=40, high=168),  # 8 bytes more for each of up to 16 disks
     Kind.ACK: _shape("epoch part flags"),
     Kind.MISSING: _json("epoch part"),
     Kind.COMMITTED: _shape("epoch", low=16, high=16),
-    Kind.FULL_COPY_WANTED: _json(),
-    Kind.RETIRED: _shape(),
-    Kind.ENGINE_LOST_HEARD: _shape(),
-    Kind.RETIRE_WANTED: _shape(),
-    Kind.REGIONS: _shape("epoch", low=24, high=8 + 16 * REGIONS_MAX, unit=16, offset=8),
-    Kind.CHECK: _json(),
-    Kind.CHECKED: _json(),
+    Kind.RESYNC_REQUEST: _json(),
+    Kind.INVALIDATED: _shape(),
+    Kind.ENGINE_LOST_ACK: _shape(),
+    Kind.SHUTDOWN_REQUEST: _shape(),
+    Kind.REGIONS_REPLY: _shape("epoch", low=24, high=8 + 16 * REGIONS_MAX, unit=16, offset=8),
+    Kind.CHECK_REQUEST: _json(),
+    Kind.CHECK_REPLY: _json(),
     Kind.START_REQUEST: _json(),
     Kind.START_REPLY: _json(),
     Kind.PAGES: _shape(_IN_PART, low=16, high=BULK_PAYLOAD_MAX, unit=8),
     Kind.ZERO: _shape(_IN_PART, low=8, high=BULK_PAYLOAD_MAX, unit=8),
-    Kind.GONE: _shape(_IN_PART, low=8, high=BULK_PAYLOAD_MAX, unit=8),
+    Kind.UNPOPULATED: _shape(_IN_PART, low=8, high=BULK_PAYLOAD_MAX, unit=8),
     Kind.CONTEXT: _shape(_IN_PART, low=8, high=BULK_PAYLOAD_MAX, unit=8),
     Kind.AUDIT: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
     Kind.PART_END: _shape(_IN_PART, low=16, high=16),
-    Kind.DIGESTS_WANTED: _shape("flags"),
-    Kind.REDUCED: _shape(_IN_PART, low=33, high=BULK_PAYLOAD_MAX),
+    Kind.DIGESTS_REQUEST: _shape("flags"),
+    Kind.COMPRESSED: _shape(_IN_PART, low=33, high=BULK_PAYLOAD_MAX),
     Kind.WRITES: _shape(_IN_PART, low=32, high=BULK_PAYLOAD_MAX, unit=32),
     Kind.DEVICES: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
-    Kind.ALIKE: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
+    Kind.UNCHANGED: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
     Kind.PROGRESS: _shape(_IN_PART, low=24, high=72, unit=16, offset=8),
     Kind.DIGESTS: _shape("sequence flags digest", low=8, high=BULK_PAYLOAD_MAX, unit=16, offset=8),
-    Kind.TAKEN: _shape("epoch part sequence"),
+    Kind.BULK_ACK: _shape("epoch part sequence"),
 }
 
 
@@ -306,7 +306,7 @@ class PartEnd:
 
     frames: int  # how many frames the part has before PART_END
     final: bool  # this part ends the epoch
-    nbytes: int  # bytes of those frames' payloads; a REDUCED one counts as the PAGES payload that it stands for
+    nbytes: int  # bytes of those frames' payloads; a COMPRESSED one counts as the PAGES payload that it stands for
 
     def pack(self) -> bytes:
         return _PART_END.pack(self.frames, FLAG if self.final else 0, self.nbytes)

@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING, Final
 import zmq
 from zmq.utils import z85
 
+from checkpointd.util.atomic import fsync_directory
 from checkpointd.util.errors import KeyFileError
-from checkpointd.util.fs import make_private, sync_names
+from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -158,7 +159,7 @@ class KeyStore:
         path = self._path(name)
         try:
             path.unlink()
-            sync_names(path.parent)
+            fsync_directory(path.parent)
         except FileNotFoundError:
             known = ", ".join(self.trusted()) or "nobody"
             raise KeyFileError(f"no peer {name!r} is trusted; trusted: {known}") from None
@@ -220,14 +221,14 @@ def _write_new(path: Path, public: bytes, secret: bytes | None = None) -> bool:
             return False
         finally:
             os.unlink(temporary)
-        sync_names(path.parent)
+        fsync_directory(path.parent)
     except OSError as error:
         raise KeyFileError(f"cannot write {path}: {error.strerror}") from error
     return True
 
 
 def _make_directory(directory: Path) -> None:
-    make_private(directory)
+    make_private_directory(directory)
     mode = directory.stat().st_mode
     if mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise KeyFileError(f"others may write to {directory}: `chmod 700 {directory}`")

@@ -13,7 +13,7 @@ from checkpointd.util.errors import WireError
 from checkpointd.wire import connect_errors
 from checkpointd.wire.frames import Channel, FrameError, unpack_message
 from checkpointd.wire.messages import decode_payload, encode
-from checkpointd.wire.sockets import DIALLED_HANDSHAKE_MS, next_event, watched_dealer
+from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, monitored_dealer, next_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -31,7 +31,7 @@ _FINAL: Final = (
 )
 
 
-class Connection:
+class RequestConnection:
     """An authenticated connection to a secondary's control port. connect() makes it."""
 
     def __init__(self, socket: Socket, endpoint: Endpoint, handshake: float) -> None:
@@ -47,17 +47,17 @@ class Connection:
 
 
 @contextmanager
-def connect(context: Context, endpoint: Endpoint, keys: KeyPair, timeout: float) -> Iterator[Connection]:
+def connect(context: Context, endpoint: Endpoint, keys: KeyPair, timeout: float) -> Iterator[RequestConnection]:
     """Connect to a secondary within `timeout` s. The handshake gets the time that it needs. Raises WireError."""
-    with watched_dealer(context, endpoint, keys, connect_errors.EVENTS) as (socket, monitor):
-        yield Connection(socket, endpoint, _handshake(monitor, endpoint, timeout))
+    with monitored_dealer(context, endpoint, keys, connect_errors.EVENTS) as (socket, monitor):
+        yield RequestConnection(socket, endpoint, _handshake(monitor, endpoint, timeout))
 
 
 def _handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
     """Wait until the secondary has accepted our key, and return how many seconds that took. Raises WireError with the
     reason if it does not accept the key.
     """
-    attempt = connect_errors.Dialling(endpoint)
+    attempt = connect_errors.ConnectDiagnoser(endpoint)
     began_ns = time.monotonic_ns()
     attempt.begin(began_ns)
     trouble = connect_errors.NOBODY.format(endpoint)
@@ -67,7 +67,7 @@ def _handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             return (time.monotonic_ns() - began_ns) / 1e9
         if event == zmq.EVENT_CONNECTED:
-            left = _countdown(timeout + DIALLED_HANDSHAKE_MS / 1000)  # a handshake always ends with an event
+            left = _countdown(timeout + CLIENT_HANDSHAKE_MS / 1000)  # a handshake always ends with an event
         trouble = attempt.trouble(event, time.monotonic_ns()) or trouble
         if event in _FINAL:
             break  # libzmq may try again, but a key that is denied now stays denied

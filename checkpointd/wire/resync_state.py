@@ -3,7 +3,7 @@
 The primary sends a *resume point* with each part that has data of the disks (PROGRESS). It describes the secondary's
 volumes once all earlier parts are on them. It stays true whichever of the later writes reach them, because the recorder
 assigns a later epoch to every region that those writes touch. The secondary stores the point with the data and returns
-it in WELCOME.
+it in HELLO_ACK.
 """
 
 from __future__ import annotations

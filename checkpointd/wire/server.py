@@ -7,15 +7,16 @@ import math
 import time
 from collections import Counter, deque
 from contextlib import ExitStack
+from dataclasses import dataclass
+from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from checkpointd.util.wake import Wake
 from checkpointd.wire.frames import Channel, FrameError, Header, Kind, pack_message, unpack_message
 from checkpointd.wire.messages import Refused, decode_payload, encode
-from checkpointd.wire.peers import Peer, Sent
 from checkpointd.wire.sockets import BULK, CONTROL, bound_port, router
-from checkpointd.wire.wake import Wake
 from checkpointd.wire.zap import Authenticator
 
 if TYPE_CHECKING:
@@ -28,6 +29,31 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+
+# -------------------------------------------------------------------- peers
+# Two types for the secondary's connections: Peer names one of them, Sent says what became of a message on it.
+
+
+class SendResult(Enum):
+    """What became of a message that was given to Acceptor.send() or send_bulk()."""
+
+    QUEUED = "queued for the peer's connection"
+    FULL = "the peer does not read: try again on a later tick"
+    DISCONNECTED = "the connection is no more: the peer will say HELLO on another"
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """One connection of an allowed peer. The same peer has another route on each of its connections."""
+
+    key: bytes  # the public key that the peer has proved to have, 40 characters of Z85
+    route: bytes  # names the connection to its ROUTER socket
+    address: str = ""  # the peer's IP address, as TCP reports it
+
+    def __str__(self) -> str:
+        return f"peer {self.key.decode('ascii')} ({self.route.hex()})"
+
+
 # Messages that are received in one turn. Control: enough for the waiting heartbeats of many guests, but bounded, so
 # that bulk gets its turn. Bulk: 4 MiB are a few milliseconds of work, and a heartbeat that comes meanwhile waits no
 # longer.
@@ -35,7 +61,7 @@ _CONTROL_TURN: Final = 256
 _BULK_TURN: Final = 4
 
 
-class Acceptor:
+class ReplicationServer:
     """The secondary's control port and bulk port. Serves all primaries on the thread that calls run().
 
     All callbacks come on that thread, and only there may send() and send_bulk() be called. Each turn drains control
@@ -68,7 +94,8 @@ class Acceptor:
         self._posted: deque[Callable[[], object]] = deque()
         self._stopping = False
         self._failure: BaseException | None = None  # what ended the authenticator's thread
-        # The newest TAKEN of each connection that had no room for it, by route. It confirms all frames before it, too.
+        # The newest BULK_ACK of each connection that had no room for it, by route. It confirms all frames before it,
+        # too.
         self._unsent: dict[bytes, tuple[Peer, Header]] = {}
         self._blamed: dict[bytes, bytes] = {}  # by the peer's key: the route of its connection that was logged last
         self.bad_frames: Counter[bytes] = Counter()  # by the peer's key
@@ -113,13 +140,13 @@ class Acceptor:
         self.authenticator.close()
         self._wake.close()
 
-    def send(self, peer: Peer, message: FromSecondary, *, session: int, term: int) -> Sent:
+    def send(self, peer: Peer, message: FromSecondary, *, session: int, term: int) -> SendResult:
         """Send a control message to a peer that `on_control` was called with. Raises FrameError if a field is out of
         bounds.
         """
         return _send(self._control, [peer.route, *encode(message, session=session, term=term)])
 
-    def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> Sent:
+    def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> SendResult:
         """Send a bulk frame to a peer that `on_bulk` was called with. Raises FrameError if header and payload make no
         valid frame.
         """
@@ -184,10 +211,10 @@ class Acceptor:
         """
         if header.flags:
             place = (header.epoch, header.part, header.sequence)
-            self._send_taken(peer, Header(Kind.TAKEN, header.session, header.term, *place))
+            self._send_taken(peer, Header(Kind.BULK_ACK, header.session, header.term, *place))
 
     def _send_taken(self, peer: Peer, taken: Header) -> None:
-        if self.send_bulk(peer, taken) is Sent.FULL:
+        if self.send_bulk(peer, taken) is SendResult.FULL:
             self._unsent[peer.route] = peer, taken  # sent at a later tick
         else:
             self._unsent.pop(peer.route, None)
@@ -215,13 +242,13 @@ def _peer(route: zmq.Frame, parts: list[zmq.Frame]) -> Peer:
     return Peer(str(user).encode("ascii"), route.bytes, str(address))
 
 
-def _send(socket: Socket, parts: list[BytesLike]) -> Sent:
+def _send(socket: Socket, parts: list[BytesLike]) -> SendResult:
     try:
         socket.send_multipart(parts, zmq.NOBLOCK)
     except zmq.Again:
-        return Sent.FULL
+        return SendResult.FULL
     except zmq.ZMQError as error:
         if error.errno == zmq.EHOSTUNREACH:
-            return Sent.GONE
+            return SendResult.DISCONNECTED
         raise
-    return Sent.YES
+    return SendResult.QUEUED

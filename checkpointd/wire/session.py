@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.wire.frames import U32_MAX, Channel, Kind, unpack_message
-from checkpointd.wire.messages import Echo, Heartbeat, Hello, Message, Refused, Welcome, decode_payload
+from checkpointd.wire.messages import Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused, decode_payload
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -33,7 +33,7 @@ ROUND_TRIPS: Final = 20  # heartbeats that must come back before their shortest 
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class LoopProgress:
     """What the next heartbeats tell the secondary about the epoch loop."""
 
     epoch: int = 0
@@ -123,7 +123,7 @@ class ControlSession:
             return False
         return now - self._heard_at >= self._silence_ns
 
-    def due(self, now: int, progress: Progress) -> Hello | Heartbeat | None:
+    def due(self, now: int, progress: LoopProgress) -> Hello | Heartbeat | None:
         """Return a message that must be sent now; None: there is none. After each message call sent() if the socket
         took it, else blocked(), and then due() again.
         """
@@ -183,13 +183,13 @@ class ControlSession:
             return None
         message = decode_payload(header, payload)
         match message:
-            case Welcome():
+            case HelloAck():
                 self._welcomed, self._hello_at = True, None
                 if self._asked_at is not None:
                     self.contact, self._asked_at = (self._asked_at, now), None
             case Refused():
                 self._refused, self._hello_at = True, None
-            case Echo():
+            case HeartbeatAck():
                 self.rtt_ns = max(0, now - message.sent_ns)
                 self._shortest_ns = min(self.rtt_ns, self._shortest_ns) if self._came_back else self.rtt_ns
                 self._came_back += 1

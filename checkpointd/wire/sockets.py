@@ -42,7 +42,7 @@ CURVE_OVERHEAD: Final = 64
 # descriptor.
 HANDSHAKE_MS: Final = 5000
 # The primary needs 4 round trips. It waits so long that the secondary has certainly ended a handshake that fails.
-DIALLED_HANDSHAKE_MS: Final = 2 * HANDSHAKE_MS
+CLIENT_HANDSHAKE_MS: Final = 2 * HANDSHAKE_MS
 CONNECT_MS: Final = 2000  # by default the kernel tries for two minutes, and notices late that a peer is back
 RECONNECT_MS: Final = 100  # before the first retry; libzmq doubles it up to the next
 RECONNECT_MAX_MS: Final = 1000
@@ -132,7 +132,7 @@ def dealer(context: Context, endpoint: Endpoint, keys: KeyPair, traffic: Traffic
 
 
 @contextmanager
-def watched_dealer(
+def monitored_dealer(
     context: Context, endpoint: Endpoint, keys: KeyPair, events: int, traffic: Traffic = CONTROL
 ) -> Iterator[tuple[Socket, Socket]]:
     """Make a primary's socket and its monitor, from which next_event() reads `events`. Both are closed at the end.
@@ -153,7 +153,7 @@ def watched_dealer(
 def _dial(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic) -> None:
     """Set a primary's socket up, and let it begin to connect. If that fails, close the socket and raise WireError."""
     try:
-        _common(socket, endpoint.host, keys, traffic, DIALLED_HANDSHAKE_MS)
+        _common(socket, endpoint.host, keys, traffic, CLIENT_HANDSHAKE_MS)
         socket.setsockopt(zmq.CURVE_SERVERKEY, endpoint.key)  # pinned: nobody else can answer
         # Queue only for a connection whose handshake is done: what waits for a dead peer is lost anyway.
         socket.setsockopt(zmq.IMMEDIATE, 1)

@@ -9,7 +9,7 @@ import zmq
 
 from checkpointd.wire.frames import Channel, FrameError, Kind, unpack_message
 from checkpointd.wire.messages import decode_payload, encode
-from checkpointd.wire.sockets import CONNECT_MS, DIALLED_HANDSHAKE_MS, dealer
+from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, dealer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 # not try again. On a slow link the handshake alone may take longer, so each further attempt gets twice the time, up to
 # the longest that a handshake may take.
 REDIAL: Final = 3.0
-REDIAL_MAX: Final = (CONNECT_MS + DIALLED_HANDSHAKE_MS) / 1000
+REDIAL_MAX: Final = (CONNECT_MS + CLIENT_HANDSHAKE_MS) / 1000
 
 
-class Notices:
+class SupervisorLink:
     """A watcher's connection to the secondary: sends messages in the dead engine's session, and receives the answers.
 
     The connection is made at once, and kept while there is nothing to say, so that the first message need not wait for

@@ -10,8 +10,8 @@ import zmq
 from zmq.utils import z85
 
 from checkpointd.util.errors import KeyFileError
+from checkpointd.util.wake import Wake
 from checkpointd.wire.sockets import ZAP_DOMAIN
-from checkpointd.wire.wake import Wake
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

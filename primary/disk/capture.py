@@ -12,7 +12,7 @@ from checkpointd.primary.disk.rate_limit import ResyncRateLimit
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.primary.disk.tracking import ChangeTracking
 from checkpointd.primary.memory.capture import Frame
-from checkpointd.wire.frames import ALIKE_ENTRY, Kind
+from checkpointd.wire.frames import UNCHANGED_ENTRY, Kind
 from checkpointd.wire.resync_state import ResumePoint, Span
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ class DiskCapture:
         pieces, mark = self._recorder.take(closed)
         self._since = closed
         frames = [Frame(Kind.WRITES, piece, key.digest(piece)) for piece in pieces]
-        frames += [Frame(Kind.ALIKE, piece, key.digest(piece)) for piece in self._left_out()]
+        frames += [Frame(Kind.UNCHANGED, piece, key.digest(piece)) for piece in self._left_out()]
         if frames and self._point:
             point = memoryview(self._point.pack())
             frames.append(Frame(Kind.PROGRESS, point, key.digest(point)))
@@ -153,9 +153,9 @@ class DiskCapture:
 
     def _left_out(self) -> list[memoryview]:
         """Return the payloads that tell the standby which regions it gets nothing of, because they are alike."""
-        alike = memoryview(b"".join(ALIKE_ENTRY.pack(*region) for region in self._copy.alike))
+        alike = memoryview(b"".join(UNCHANGED_ENTRY.pack(*region) for region in self._copy.alike))
         self._copy.alike.clear()
-        most = FRAME_BYTES // ALIKE_ENTRY.size * ALIKE_ENTRY.size
+        most = FRAME_BYTES // UNCHANGED_ENTRY.size * UNCHANGED_ENTRY.size
         return [alike[at : at + most] for at in range(0, len(alike), most)]
 
     def frames(self, arena: int) -> list[Frame]:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from checkpointd.native import DIGEST_SIZE
-from checkpointd.wire.messages import Regions, RegionsWanted
+from checkpointd.wire.messages import RegionsReply, RegionsRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,7 +49,7 @@ class LocalChecksums:
 
 @dataclass(frozen=True, slots=True)
 class _Question:
-    asked: RegionsWanted
+    asked: RegionsRequest
     then: Callable[[list[RegionChecksums]], None]
     since: float  # when it was sent; time.monotonic()
 
@@ -64,19 +64,19 @@ class DiskExecutor(Protocol):
 class RegionComparer:
     """Asks the standby for digests, and has the same regions read here. Only the epoch loop's thread may use it."""
 
-    def __init__(self, disks: Disks, ask: Callable[[RegionsWanted], object], reader: DiskExecutor) -> None:
+    def __init__(self, disks: Disks, ask: Callable[[RegionsRequest], object], reader: DiskExecutor) -> None:
         """`ask` sends a question to the standby. Give what `reader` posts to read()."""
         self._disks = disks
         self._ask = ask
         self._reader = reader
         self._number = 0
         self._questions: dict[int, _Question] = {}
-        self._answers: dict[int, Regions] = {}  # to questions whose regions are being read here
+        self._answers: dict[int, RegionsReply] = {}  # to questions whose regions are being read here
 
     def begin(self, disk: int, first: int, count: int, then: Callable[[list[RegionChecksums]], None]) -> None:
         """Compare so many regions of a disk, REGIONS_MAX at most, and call `then` with what was found."""
         self._number += 1
-        asked = RegionsWanted(self._number, disk, first, count)
+        asked = RegionsRequest(self._number, disk, first, count)
         self._questions[asked.number] = _Question(asked, then, time.monotonic())
         self._ask(asked)
 
@@ -85,7 +85,7 @@ class RegionComparer:
         self._questions.clear()
         self._answers.clear()
 
-    def heard(self, answer: Regions, key: DigestKey) -> None:
+    def heard(self, answer: RegionsReply, key: DigestKey) -> None:
         """Take an answer of the standby. `key`: the session's."""
         question = self._questions.get(answer.number)
         if question is None or answer.number in self._answers:

@@ -30,7 +30,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.arbiter import Reason
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
@@ -40,7 +40,13 @@ from checkpointd.primary.machine.peer_fencing import PeerFenceTimer
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.states import REPLICATING, OutputCommit, PrimaryState, contradiction
 from checkpointd.util import failpoints
-from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError, SplitBrainError, UnfitError
+from checkpointd.util.errors import (
+    HostLostError,
+    ProtectionLostError,
+    RefusedError,
+    SplitBrainError,
+    UnsupportedGuestError,
+)
 
 if TYPE_CHECKING:
     from checkpointd.primary.machine.policy import PrimaryPolicy
@@ -135,8 +141,8 @@ class Retirement:
 class Ending:
     """Decides how the engine of one Protection ends.
 
-    While a standby may have a replica, the engine first has it dropped. It says its last word, RETIRE or END, until the
-    standby answers or time is up. Meanwhile the state is `retiring`.
+    While a standby may have a replica, the engine first has it dropped. It says its last word, INVALIDATE or END, until
+    the standby answers or time is up. Meanwhile the state is `retiring`.
     """
 
     def __init__(self, machine: PrimaryMachine, next_epoch: NextEpoch, term: int) -> None:
@@ -196,7 +202,7 @@ class Ending:
             if self.retirement is None or not self.retirement.guest_ended:
                 shut = ", its output shut until an engine protects it" if self._machine.output.shut else ""
                 text += f"; the guest runs on here, unprotected{shut}"
-        self.finish((SplitBrainError if event.code == Reason.SPLIT_BRAIN else RefusedError).exit_code, text)
+        self.finish((SplitBrainError if event.code == RefusalCode.SPLIT_BRAIN else RefusedError).exit_code, text)
 
     def standby_off(self, event: e.PeerFenced) -> None:
         """End, because the standby's host is off. Another engine goes on with the guest, in a later term, so that no
@@ -353,7 +359,7 @@ class Dismissal:
     def guest_stopped_late(self) -> None:
         """Give the guest up if that proves that its own disk is on the network."""
         if self._disk.is_proved(self._machine.policy.max_output_delay_ns, self._machine.now):
-            self._machine.ending.give_up(self._disk.TEXT, UnfitError.exit_code)
+            self._machine.ending.give_up(self._disk.TEXT, UnsupportedGuestError.exit_code)
 
     # ------------------------------------------------------------ steps
 

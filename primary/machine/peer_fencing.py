@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from checkpointd.ha.fencing.windows import Contact, Turns
+    from checkpointd.ha.fencing.windows import FenceWindows, LastContact
 
 # ns; an engine whose loop has not turned for so long was stalled: its process was stopped, or its host slept or is
 # starved. While the loop waits for a standby, a look at the standby's process takes 1 s, and nothing else takes longer.
@@ -24,8 +24,8 @@ RETRY_NS: Final = 1_000_000_000
 class FenceSchedule:
     """Two hosts that do not hear each other, each of which may have the other one switched off."""
 
-    contact: Contact  # the last one
-    turns: Turns
+    contact: LastContact  # the last one
+    turns: FenceWindows
     uptime_ns: int  # now, by the clock of `contact`, which also counts the time that this host has slept
 
 
@@ -65,7 +65,7 @@ class PeerFenceTimer:
         due = (
             silent_ns >= standoff.turns.standby_ns
             and now_ns - self._tried_ns >= RETRY_NS
-            and standoff.turns.primary_may(standoff.contact, standoff.uptime_ns)
+            and standoff.turns.primary_may_fence(standoff.contact, standoff.uptime_ns)
         )
         if due:
             self._tried_ns = now_ns

@@ -13,7 +13,7 @@ from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.primary.memory.audit import AuditQueue
 from checkpointd.primary.memory.dirty import DirtySet
-from checkpointd.wire.compression import Codec
+from checkpointd.wire.compression import ZstdCodec
 from checkpointd.wire.frames import Kind
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class MemoryCapture:
         # out pages that match; cleared by the first pause, from when on the secondary gets other versions.
         self.known: WriteableBuffer | None = None
         self._sealed: list[list[Frame]] = [[] for _ in range(arenas)]
-        self._codec = Codec()
+        self._codec = ZstdCodec()
         self._round_cursor = 0
         self._audit = AuditQueue(nr_pfns, unlogged)
         self._audit_cursor = 0
@@ -181,7 +181,7 @@ class MemoryCapture:
         arena = self.arenas[index]
         contents = [(Kind.PAGES, record) for record in arena.records]
         contents += [(Kind.ZERO, part) for part in _slices(arena.zero_pfns)]
-        contents += [(Kind.GONE, part) for part in _slices(arena.gone_pfns)]
+        contents += [(Kind.UNPOPULATED, part) for part in _slices(arena.gone_pfns)]
         contents += tail
         self._sealed[index] = [
             Frame(kind, view, self.key.digest(view) if self._with_digests else b"") for kind, view in contents

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import PageCache, body_size
 from checkpointd.primary.send.compression_policy import AdaptiveCompression, AlwaysCompress
-from checkpointd.wire.compression import CHANGES, ZSTD, Codec, Reduced
+from checkpointd.wire.compression import DELTA, ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, Kind
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class Compressor:
         self.policy = policy
         self._history = PageCache(history)
         self._out = bytearray(body_size(BULK_PAYLOAD_MAX))
-        self._codec = Codec()
+        self._codec = ZstdCodec()
         self._clock = clock
         # Of the part under way: ns that reducing took, bytes that were staged, and bytes that went out for them.
         self._spent = self._staged = self._left = 0
@@ -60,14 +60,14 @@ class Compressor:
         self._spent = self._staged = self._left = 0
 
     def reduce(self, frame: Frame) -> bytes | None:
-        """Return the payload of a REDUCED frame to send instead of this frame. None: send this frame unreduced."""
+        """Return the payload of a COMPRESSED frame to send instead of this frame. None: send this frame unreduced."""
         self._staged += frame.payload.nbytes
         reduced, started = None, self._clock()
         if self.policy.skip:
             pass  # the history is empty: invalidate_cache() came before, and nothing has been looked at since
         elif frame.kind is Kind.PAGES:
             reduced = self._pages(frame)
-        elif frame.kind in (Kind.ZERO, Kind.GONE):
+        elif frame.kind in (Kind.ZERO, Kind.UNPOPULATED):
             self._history.forget(frame.payload)
         self._spent += self._clock() - started
         self._left += frame.payload.nbytes if reduced is None else len(reduced)
@@ -98,7 +98,7 @@ class Compressor:
             flags |= ZSTD if content is not body else 0
         if not flags or policy.calibrating or len(content) > length - length // GAIN:
             return None
-        return Reduced(frame.digest, length, len(body), flags, content).pack()
+        return CompressedPayload(frame.digest, length, len(body), flags, content).pack()
 
     def _changes(self, record: memoryview) -> tuple[int, BytesLike]:
         every, started = self.policy.every, self._clock()
@@ -106,7 +106,7 @@ class Compressor:
         self.policy.changed(result.seen * PAGE_SIZE, result.nbytes, self._clock() - started)
         if not result.changes or not result.body:
             return 0, record
-        return CHANGES, memoryview(self._out)[: result.body]
+        return DELTA, memoryview(self._out)[: result.body]
 
     def _compress(self, body: BytesLike) -> BytesLike:
         started = self._clock()

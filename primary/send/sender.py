@@ -242,7 +242,7 @@ class Sender:
             header = replace(header, length=length, digest=frame.digest)
             self._send(header, frame.payload, staged=length)
         else:
-            header = self._header(job, Kind.REDUCED, sequence)
+            header = self._header(job, Kind.COMPRESSED, sequence)
             self._send(seal(header, reduced, job.session.key), reduced, staged=length)
 
     @staticmethod
@@ -269,7 +269,7 @@ class Sender:
         # This memory is touched only where digests come. A bytearray would be zeroed while no other thread can run, and
         # the watcher of a slow host took its engine for stuck.
         digests = reserve(job.nr_pfns * DIGEST_BYTES, "--checkpoint-buffer")
-        self._send(Header(Kind.DIGESTS_WANTED, session.number, session.term), b"")
+        self._send(Header(Kind.DIGESTS_REQUEST, session.number, session.term), b"")
         waited = 0.0
         while waited < DIGESTS_TIMEOUT:
             received = self._link.receive(SLICE)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from checkpointd.block.superblock import DiskState, journal_of, read_superblock
 from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, region_count, resized
 from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.secondary.disk.fingerprint import Samples
+from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.store import DiskFailedError
 from checkpointd.util import atomic
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class Session(NamedTuple):
+class SessionRange(NamedTuple):
     """Identifies the epochs of one term from `first` on, up to the next session's."""
 
     identifier: str
@@ -40,13 +40,13 @@ class Session(NamedTuple):
     first: int
 
 
-def sync_point(sessions: Iterable[Session], epoch: EpochId) -> SyncPoints | None:
+def sync_point(sessions: Iterable[SessionRange], epoch: EpochId) -> SyncPoints | None:
     """Return the sync point of an epoch; None: its session is unknown. `sessions`: newest first. Pure."""
     session = _session_of(sessions, epoch)
     return SyncPoints(session.identifier, epoch.number, epoch.number) if session else None
 
 
-def with_session(sessions: list[Session], new: Session, stored: Iterable[EpochId]) -> list[Session]:
+def with_session(sessions: list[SessionRange], new: SessionRange, stored: Iterable[EpochId]) -> list[SessionRange]:
     """Return `new`, and those of `sessions` that identify the `stored` epochs. Pure.
 
     A primary whose state directory was restored can repeat epoch numbers. Such numbers then identify no session.
@@ -58,7 +58,7 @@ def with_session(sessions: list[Session], new: Session, stored: Iterable[EpochId
     return [new, *(old for old in sessions if any(_session_of(sessions, epoch) == old for epoch in epochs))]
 
 
-def _session_of(sessions: Iterable[Session], epoch: EpochId) -> Session | None:
+def _session_of(sessions: Iterable[SessionRange], epoch: EpochId) -> SessionRange | None:
     return next((each for each in sessions if each.term == epoch.term and each.first <= epoch.number), None)
 
 
@@ -71,7 +71,7 @@ class Baselines:
         self._journal = journal_of(state_dir, uuid)
         self._path = self._journal.with_suffix(".sessions")
         self._state_dir = state_dir
-        self._sessions: list[Session] = []
+        self._sessions: list[SessionRange] = []
         self._sizes: Mapping[str, int] = {}
         self._reported: dict[int, Baseline] = {}  # from the change logs as of begin(), by disk number
         self._dirty: dict[str, bytearray] = {}  # the bitmap in each change log that a resync has to maintain
@@ -80,7 +80,9 @@ class Baselines:
         """Start a session, before anything of it is written. `first`: its first epoch. Raises DiskFailedError."""
         self.session, self._sizes, self._reported, self._dirty = os.urandom(16).hex(), sizes, {}, {}
         with self._errors():
-            sessions = with_session(self._load(store), Session(self.session, *first), (store.synced, store.committed))
+            sessions = with_session(
+                self._load(store), SessionRange(self.session, *first), (store.synced, store.committed)
+            )
             atomic.put(self._path.parent, self._path.name, json.dumps([store.name, sessions]).encode())
             self._sessions = sessions
             for number, (disk, size) in enumerate(sizes.items()):
@@ -91,7 +93,7 @@ class Baselines:
                     self._dirty[disk] = bytearray(self._reported[number].dirty)
 
     def current(self, store: DiskStore) -> dict[int, Baseline]:
-        """Return the baselines for WELCOME, by disk number."""
+        """Return the baselines for HELLO_ACK, by disk number."""
         if store.state is not DiskState.CONSISTENT:
             return self._reported
         sessions, synced = self._sessions, store.synced
@@ -104,7 +106,7 @@ class Baselines:
         return {n: Baseline((point,), bytes(region_count(size))) for n, size in enumerate(self._sizes.values())}
 
     def is_clean(self, disk: int, region: int, digest: bytes) -> bool:
-        """Return whether an entry of ALIKE refers to the reported baseline, and the region is clean there."""
+        """Return whether an entry of UNCHANGED refers to the reported baseline, and the region is clean there."""
         baseline = self._reported.get(disk)
         return baseline is not None and digest.hex() == self.session and baseline.dirty[region : region + 1] == b"\0"
 
@@ -148,7 +150,7 @@ class Baselines:
             point, mark = sync_point(self._load(store), store.synced), read_superblock(self._journal)
             if point is None or mark is None:
                 return
-            samples = Samples.unpack(mark.samples, mark.disks)
+            samples = VolumeFingerprint.unpack(mark.samples, mark.disks)
             for disk, path in paths.items():
                 self._log(disk).reset(path, mark.disks[disk], point, samples.offsets(disk))
         except OSError as error:
@@ -157,11 +159,11 @@ class Baselines:
     def _log(self, disk: str) -> ChangeLog:
         return ChangeLog(self._state_dir, self._uuid, disk)
 
-    def _load(self, store: DiskStore) -> list[Session]:
+    def _load(self, store: DiskStore) -> list[SessionRange]:
         """Return the sessions of a store's journal, newest first. Raises OSError."""
         try:
             name, sessions = json.loads(self._path.read_bytes())
-            return [Session(*each) for each in sessions] if name == store.name else []
+            return [SessionRange(*each) for each in sessions] if name == store.name else []
         except (FileNotFoundError, ValueError, TypeError):
             return []
 

@@ -49,7 +49,7 @@ class Sample(NamedTuple):
     check: int  # CRC-32 of the content, which is all zeros only in a copy; (0, 0) stands for no sample
 
 
-class Samples:
+class VolumeFingerprint:
     """The samples of all disks of a guest, those written last first. A disk without any is all zeros at its beginning.
     Immutable.
     """
@@ -58,7 +58,7 @@ class Samples:
         """`disks` has all disks of the guest."""
         self._disks = disks
 
-    def outside(self, writes: WriteSet, volumes: Mapping[str, File]) -> Samples:
+    def outside(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeFingerprint:
         """Return samples that stay true while these writes go to the volumes. If they go to all samples of a disk,
         others are read from its beginning.
         """
@@ -66,9 +66,9 @@ class Samples:
         for disk, samples in self._disks.items():
             left = _untouched(disk, samples, writes)
             found[disk] = left if left or not samples else _read(volumes[disk], disk, writes)
-        return Samples(found)
+        return VolumeFingerprint(found)
 
-    def during(self, writes: WriteSet, volumes: Mapping[str, File]) -> Samples:
+    def during(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeFingerprint:
         """Return samples for the mark of a copy. They stay true while these writes go to the volumes."""
         found = {}
         for disk, samples in self._disks.items():
@@ -76,20 +76,20 @@ class Samples:
             if writes.touches(disk, 0, volumes[disk].size):  # a sector of zeros may no longer be the best evidence
                 left = _not_blank(left)
             found[disk] = left or _unchanged(volumes[disk], disk, writes)
-        return Samples(found)
+        return VolumeFingerprint(found)
 
-    def after(self, writes: WriteSet) -> Samples:
+    def after(self, writes: WriteSet) -> VolumeFingerprint:
         """Return the samples once these writes are on the volumes."""
-        return Samples(
+        return VolumeFingerprint(
             {
                 disk: [*_written(writes.backwards(disk)), *_untouched(disk, samples, writes)][:KEPT]
                 for disk, samples in self._disks.items()
             }
         )
 
-    def completed(self, volumes: Mapping[str, File]) -> Samples:
+    def completed(self, volumes: Mapping[str, File]) -> VolumeFingerprint:
         """Return these samples, and others from the beginning of each disk that has none."""
-        return Samples(
+        return VolumeFingerprint(
             {disk: _not_blank(kept) or _read(volumes[disk], disk, WriteSet()) for disk, kept in self._disks.items()}
         )
 
@@ -107,9 +107,11 @@ class Samples:
                 return volume.name
         return ""
 
-    def within(self, sizes: Mapping[str, int]) -> Samples:
+    def within(self, sizes: Mapping[str, int]) -> VolumeFingerprint:
         """Return the samples that lie inside disks of these sizes (bytes)."""
-        return Samples({disk: [s for s in samples if s.offset < sizes[disk]] for disk, samples in self._disks.items()})
+        return VolumeFingerprint(
+            {disk: [s for s in samples if s.offset < sizes[disk]] for disk, samples in self._disks.items()}
+        )
 
     def newest(self) -> list[tuple[str, Sample]]:
         """Return the most recently written sample of each disk that has one."""
@@ -127,7 +129,7 @@ class Samples:
         )
 
     @classmethod
-    def unpack(cls, packed: bytes, disks: Iterable[str]) -> Samples:
+    def unpack(cls, packed: bytes, disks: Iterable[str]) -> VolumeFingerprint:
         """Return the samples that pack() made `packed` of. `disks` names all disks of the guest."""
         found = {}
         for place, disk in enumerate(sorted(disks)):
@@ -151,7 +153,7 @@ class Sentinels:
         """Remove the samples that these writes overwrite."""
         self._slots = {key: sample for key, sample in self._slots.items() if _untouched(key[0], [sample], writes)}
 
-    def check(self, volumes: Mapping[str, File], current: Samples) -> str:
+    def check(self, volumes: Mapping[str, File], current: VolumeFingerprint) -> str:
         """Return the name of a volume that differs from a sentinel; "": none does. Then refill from `current`."""
         for disk, sample in {(disk, sample) for (disk, _), sample in self._slots.items()}:
             if not _is_there(volumes[disk], sample):

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.wire.messages import Regions
+from checkpointd.wire.messages import RegionsReply
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from checkpointd.secondary.disk.replica import GuestDisks
     from checkpointd.secondary.guest.jobs import JobThread
     from checkpointd.wire.frames import Digester
-    from checkpointd.wire.messages import RegionsWanted
+    from checkpointd.wire.messages import RegionsRequest
 
 AGAIN_NS: Final = 1_000_000_000  # after an error; soon enough once the disk is mended, and a log that can be read
 POLL_NS: Final = 1_000_000_000  # between two reads of a closed journal; an operator does not notice that delay
 
 
-class Syncing:
+class DiskFlusher:
     """Calls GuestDisks.sync() whenever the last call has ended. Used by the acceptor's thread."""
 
     def __init__(
@@ -40,15 +40,15 @@ class Syncing:
         if self._disks.are_open and not self._under_way and now_ns >= self._not_before_ns:
             self._under_way = True
             self._jobs.do(self._disks.sync, lambda well: self._done(now_ns, well=well))
-        elif self._disks.copy_interrupted and not self._under_way and now_ns >= self._poll_ns:
+        elif self._disks.resync_interrupted and not self._under_way and now_ns >= self._poll_ns:
             self._under_way, self._poll_ns = True, now_ns + POLL_NS
             self._jobs.do(self._disks.poll_mark, lambda _: self._done(now_ns, well=True))
 
-    def compare(self, wanted: RegionsWanted, key: Digester, then: Callable[[Regions], None]) -> None:
+    def compare(self, wanted: RegionsRequest, key: Digester, then: Callable[[RegionsReply], None]) -> None:
         """Read some regions between two syncs, and call `then` with the answer for the primary."""
 
-        def read() -> Regions:
-            return Regions(wanted.number, *self._disks.digests(key, wanted.disk, wanted.first, wanted.count))
+        def read() -> RegionsReply:
+            return RegionsReply(wanted.number, *self._disks.digests(key, wanted.disk, wanted.first, wanted.count))
 
         self._jobs.do(read, then)
 

@@ -33,7 +33,7 @@ class _Freeze:
     ended: str = ""  # why it no longer postpones the sync
 
 
-class Freezer:
+class VolumeFreezer:
     """The freeze of one guest's volumes. The thread that serves the control socket calls all methods except holds()."""
 
     def __init__(

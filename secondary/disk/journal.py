@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.superblock import BLOCK, EpochId
-from checkpointd.secondary.disk.fingerprint import PACKED, Samples
+from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 from checkpointd.secondary.disk.writes import RUN, Extent, WriteSet
-from checkpointd.wire.domains import DISKS_MAX
+from checkpointd.wire.messages import DISKS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -44,7 +44,7 @@ class Batch:
     number: int
     epoch: EpochId
     writes: WriteSet
-    samples: Samples  # true before, while and after the writes go to the volumes
+    samples: VolumeFingerprint  # true before, while and after the writes go to the volumes
     time: float = 0.0  # see Mark.time. A batch without writes only advances this
 
     def render(self, disks: Iterable[str]) -> Iterator[bytes]:
@@ -56,7 +56,7 @@ class Batch:
             table += _EXTENT.pack(places[disk], content is not None, start, end)
             if content is not None:
                 data.append(content)
-        length = room(self.writes.count, self.writes.size)
+        length = batch_bytes(self.writes.count, self.writes.size)
         fields = (_MAGIC, self.number, *self.epoch, self.time, self.writes.count, length, self.samples.pack())
         pieces = [table, *data, bytes(length - _HEAD.size - len(table) - self.writes.size)]
         return _in_steps([_HEAD.pack(*fields, digest([_HEAD.pack(*fields, b""), *pieces])), *pieces])
@@ -78,10 +78,10 @@ class Batch:
                 data = content[at : at + end - start]
                 at += end - start
             writes.add(names[place], Extent(start, end, data))
-        return cls(number, EpochId(term, epoch), writes, Samples.unpack(samples, names), time)
+        return cls(number, EpochId(term, epoch), writes, VolumeFingerprint.unpack(samples, names), time)
 
 
-def room(count: int, size: int) -> int:
+def batch_bytes(count: int, size: int) -> int:
     """Return how many bytes of an area a batch takes that has `count` extents with `size` bytes of data."""
     return -(-(_HEAD.size + count * _EXTENT.size + size) // BLOCK) * BLOCK
 

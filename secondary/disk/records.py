@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from checkpointd.wire.frames import ALIKE_ENTRY
+from checkpointd.wire.frames import UNCHANGED_ENTRY
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -18,7 +18,7 @@ SECTOR: Final = 512  # bytes; a guest writes whole sectors
 _RECORD: Final = struct.Struct("<IIQQQ")  # disk, flags, offset, length, epoch
 
 
-class Record(NamedTuple):
+class WriteRecord(NamedTuple):
     disk: int  # its place in DomainInfo.disks
     flags: int
     offset: int  # bytes, as is `length`
@@ -27,7 +27,7 @@ class Record(NamedTuple):
     data: BytesLike | None  # None: zeros
 
 
-class Alike(NamedTuple):
+class UnchangedRegion(NamedTuple):
     """A region that the engine leaves out of a copy."""
 
     disk: int  # its place in DomainInfo.disks
@@ -35,12 +35,12 @@ class Alike(NamedTuple):
     digest: bytes  # of what the engine has there
 
 
-def split_alike(payload: BytesLike) -> list[Alike]:
-    """Return the entries of an ALIKE payload."""
-    return [Alike(*entry) for entry in ALIKE_ENTRY.iter_unpack(payload)]
+def split_unchanged(payload: BytesLike) -> list[UnchangedRegion]:
+    """Return the entries of an UNCHANGED payload."""
+    return [UnchangedRegion(*entry) for entry in UNCHANGED_ENTRY.iter_unpack(payload)]
 
 
-def split(payload: BytesLike) -> Iterator[Record]:
+def split(payload: BytesLike) -> Iterator[WriteRecord]:
     """Yield the records of a WRITES payload. The last one may be cut short: fault() finds that."""
     view = memoryview(payload)
     at = 0
@@ -51,7 +51,7 @@ def split(payload: BytesLike) -> Iterator[Record]:
         if not flags & ZEROS:
             data = view[at : at + length]
             at += length
-        yield Record(disk, flags, offset, length, epoch, data)
+        yield WriteRecord(disk, flags, offset, length, epoch, data)
 
 
 def fault(payload: BytesLike, disks: Mapping[str, int]) -> str | None:

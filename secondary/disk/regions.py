@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 PARTIAL: Final = 1024
 
 
-class Regions:
+class ResyncTracker:
     """The regions of one guest's disks in one session.
 
     A copy is whole once each sector has come, or its region is *alike*: the engine has found that its own disk has the

@@ -20,15 +20,16 @@ from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_su
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import UndoFile, make_journal, open_exclusively
 from checkpointd.secondary.disk.records import split
-from checkpointd.secondary.disk.regions import Regions
-from checkpointd.secondary.disk.scan import Left, look
+from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.store import (
-    COPIED,
+    RESYNC_BUFFER,
     DiskError,
     DiskFailedError,
     DiskStore,
     JournalFullError,
+    StoredDiskState,
     TooLargeError,
+    scan_journal,
 )
 from checkpointd.secondary.disk.writes import Write
 from checkpointd.secondary.receive.budget import Reservation
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 
     from checkpointd.block.stall import Stall
     from checkpointd.secondary.disk.files import DirectFile
-    from checkpointd.secondary.disk.records import Alike
+    from checkpointd.secondary.disk.records import UnchangedRegion
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.util.domain import DomainInfo
     from checkpointd.wire.frames import BytesLike, Digester
@@ -91,7 +92,7 @@ class GuestDisks:
         self._memory = Reservation(budget)
         self._sizing = threading.Lock()  # held while `_memory` is made to fit what waits
         self._store: DiskStore | None = None  # None: nothing is open
-        self._left: Left | None = None  # None: the volumes are open, or never were a replica
+        self._left: StoredDiskState | None = None  # None: the volumes are open, or never were a replica
         self._disks: Mapping[str, int] = {}  # the guest's, with the size of each, as of the last session
         self._paths: Mapping[str, Path] = {}  # of the volumes behind them
         self._exchanged = ""  # what the log was told of volumes that are not the right ones (DiskStore.exchanged)
@@ -100,7 +101,7 @@ class GuestDisks:
         # The highest numbers that the recorder gave to writes: of all whole epochs, and of the one in the making too.
         self._closed = self._seen = 0
         self._copied = 0  # bytes that this session's copy has written to the volumes
-        self._regions = Regions({})  # the session's
+        self._regions = ResyncTracker({})  # the session's
         # The session's last resume point, and the last one that holds without the uncommitted writes.
         self._point: ResumePoint | None = None
         self._committed_point: ResumePoint | None = None
@@ -133,7 +134,7 @@ class GuestDisks:
         return True
 
     @property
-    def copy_interrupted(self) -> bool:
+    def resync_interrupted(self) -> bool:
         """Whether the volumes were closed during a copy. Call poll_mark() periodically then."""
         left = self._left
         return self._store is None and left is not None and left.state is DiskState.INCONSISTENT
@@ -144,7 +145,7 @@ class GuestDisks:
         with suppress(OSError):  # the next session reports it
             mark = read_superblock(self._journal)
             if mark is not None and mark.state is not DiskState.INCONSISTENT and self._left is left:
-                self._left = Left(mark.state, mark.epoch, mark.time, mark.undo)
+                self._left = StoredDiskState(mark.state, mark.epoch, mark.time, mark.undo)
 
     def _log_overflow(self, store: DiskStore) -> None:
         reason, logged = store.undo_lost, self._undo_lost
@@ -239,8 +240,8 @@ class GuestDisks:
 
     @property
     def greeting(self) -> SyncedDisks | None:
-        """What WELCOME reports of the volumes, so that the primary copies only what can differ. None: the guest has no
-        disks.
+        """What HELLO_ACK reports of the volumes, so that the primary copies only what can differ. None: the guest has
+        no disks.
         """
         store, synced = self._store, self.synced
         if store is None or not self._baselines.session:
@@ -283,7 +284,7 @@ class GuestDisks:
 
     def recall(self, name: str, volumes: Mapping[str, str]) -> None:
         """Find out for status() what an earlier process has left of the guest `name` on these volumes, by disk."""
-        found = look(self._journal, volumes)
+        found = scan_journal(self._journal, volumes)
         if found is not None:
             self._left = found
             self._tell(name, found.exchanged)
@@ -336,7 +337,7 @@ class GuestDisks:
         self.unreadable.clear()
         self._name, self._point, self._committed_point = info.name, None, None
         resume = self._store.resume if self._store else None
-        self._regions = Regions(info.disks, resume.known if resume else 0)
+        self._regions = ResyncTracker(info.disks, resume.known if resume else 0)
         self._from_nothing = False
         if self._store is not None:
             self._left = None
@@ -354,7 +355,7 @@ class GuestDisks:
         self,
         epoch: int,
         frames: Sequence[BytesLike],
-        alike: Sequence[Alike] = (),
+        alike: Sequence[UnchangedRegion] = (),
         point: ResumePoint | None = None,
         *,
         final: bool,
@@ -381,7 +382,7 @@ class GuestDisks:
                 self._regions.alike(*region, clean=self._baselines.is_clean(*region))
             if store.state is not DiskState.CONSISTENT:
                 raise TooLargeError("the volumes are no whole epoch")
-            if alone and not final and store.waiting > COPIED and self._undo_limit >= self._area:
+            if alone and not final and store.waiting > RESYNC_BUFFER and self._undo_limit >= self._area:
                 raise TooLargeError("progress is kept only on the volumes, and the undo log protects the old epoch")
             self._reserve(store, sum(map(len, frames)), final=final)
             store.admit(self._writes(frames))
@@ -546,7 +547,7 @@ class GuestDisks:
         store, self._store = self._store, None
         self._volumes, self.changed = {}, ""
         if store is not None:
-            self._left = Left(store.state, store.synced, store.time, store.undo)
+            self._left = StoredDiskState(store.state, store.synced, store.time, store.undo)
             store.close()
         with self._sizing:
             self._memory.release()

@@ -25,13 +25,15 @@ import errno
 import os
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.block.superblock import AREAS, BLOCK, SLOTS, DiskState, EpochId, Superblock, UndoEnd, UndoState
-from checkpointd.secondary.disk.fingerprint import Samples, Sentinels
-from checkpointd.secondary.disk.journal import Batch, length_of, room
+from checkpointd.secondary.disk.files import DirectFile
+from checkpointd.secondary.disk.fingerprint import Sentinels, VolumeFingerprint
+from checkpointd.secondary.disk.journal import Batch, batch_bytes, length_of
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
 from checkpointd.secondary.disk.writes import Extent, Write, WriteSet
 from checkpointd.util import failpoints
@@ -46,7 +48,7 @@ if TYPE_CHECKING:
 
 # Bytes of a copy that wait for the volumes at most, except in one part that has more. The last part of a copy is acked
 # once all are written, and a slow disk takes some seconds for so many.
-COPIED: Final = 32 << 20
+RESYNC_BUFFER: Final = 32 << 20
 # s; while the guest writes nothing, the journal records this often that the volumes are still current. After a crash
 # the reported age of the data is too high by this much at most.
 REFRESH: Final = 10.0
@@ -124,7 +126,7 @@ class DiskStore:
         self._copy_failed = False  # an error may have lost a part of a copy, so this store accepts no other copy
         self._slot = 0  # where the last mark is
         self._closed = False  # the files are. Set by close()
-        self._samples = Samples(dict.fromkeys(volumes, ()))  # of what the volumes are without `_batch`
+        self._samples = VolumeFingerprint(dict.fromkeys(volumes, ()))  # of what the volumes are without `_batch`
         # Why the volumes are not those that the journal belongs to, so that nothing was written to them. Cleared by
         # copy(). The journal stays as it is until then, because the right ones may come back.
         self.exchanged = ""
@@ -177,7 +179,7 @@ class DiskStore:
         with self._memory:
             waiting = self._in_memory()
             count, size = sum(writes.count for writes in waiting), sum(writes.size for writes in waiting)
-        return room(count, size) / self._area if count else 0.0
+        return batch_bytes(count, size) / self._area if count else 0.0
 
     def admit(self, writes: Iterable[Write]) -> None:
         """Take in writes of an epoch before it is acked: afterwards its commit cannot fail. An epoch may come in parts.
@@ -190,11 +192,11 @@ class DiskStore:
         with self._memory:
             # An extent that falls into the middle of another one makes three of two.
             count, size = self._admitted.count + 2 * new.count, self._admitted.size + new.size
-            if room(count, size) > self._area:
+            if batch_bytes(count, size) > self._area:
                 raise TooLargeError("the guest has written more to its disks than the journal here takes")
             if (
                 self._committed.count
-                and room(self._committed.count + 2 * count, self._committed.size + size) > self._area
+                and batch_bytes(self._committed.count + 2 * count, self._committed.size + size) > self._area
             ):
                 raise JournalFullError("the journal is full: sync first")
             self._admitted.update(new)
@@ -358,7 +360,7 @@ class DiskStore:
             return  # the previous point still holds
         length = sum(extent.end - extent.start for _, extent in new)
         with self._memory:
-            if self._laid and self._laid + length > min(self._area, COPIED):
+            if self._laid and self._laid + length > min(self._area, RESYNC_BUFFER):
                 raise JournalFullError("the copy is faster than the volumes: sync first")
             if not self._committed.count:
                 self._resume_before = point
@@ -439,7 +441,7 @@ class DiskStore:
 
     def _apply_undo_log(self) -> None:
         with self._using_undo_log():
-            for writes in self._log.rollback(COPIED):
+            for writes in self._log.rollback(RESYNC_BUFFER):
                 self._overwrite(writes, None)
                 failpoints.point("disk.mid-rollback")
 
@@ -480,7 +482,7 @@ class DiskStore:
         self.undo, self._log.end = undo, UndoEnd()
         self.synced = self.committed = EpochId(0, 0)
         self.time = self._committed_time = 0.0
-        self._samples = Samples(dict.fromkeys(self._volumes, ()))
+        self._samples = VolumeFingerprint(dict.fromkeys(self._volumes, ()))
 
     # ------------------------------------------------------------ marks
 
@@ -660,9 +662,9 @@ def what_is_left(journal: File, volumes: Mapping[str, File]) -> Found | None:
     return Found(state, newest.epoch, exchanged, newest.time, undo)
 
 
-def _samples_of(mark: Superblock, last: Batch | None) -> Samples:
+def _samples_of(mark: Superblock, last: Batch | None) -> VolumeFingerprint:
     """Return the samples that the volumes have, whether or not the last batch is on them."""
-    return last.samples if last else Samples.unpack(mark.samples, mark.disks)
+    return last.samples if last else VolumeFingerprint.unpack(mark.samples, mark.disks)
 
 
 def _exchanged(mark: Superblock, last: Batch | None, volumes: Mapping[str, File]) -> str:
@@ -728,3 +730,36 @@ def _errors_of(file: File) -> Iterator[None]:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFullError(f"{file.name}: no space is left: make room on its disk") from error
         raise DiskFailedError(f"{file.name} fails ({error.strerror}): see the kernel's log, and replace it") from error
+
+
+# -------------------------------------------------------------------- scan
+# Finds what earlier processes of the secondary have left of guests' disks. Changes nothing.
+
+
+class StoredDiskState(NamedTuple):
+    """The state in which a guest's volumes were closed last."""
+
+    state: DiskState
+    epoch: EpochId
+    time: float  # s since 1970; when the guest's disks were last known to equal that epoch
+    undo: UndoState
+    exchanged: str = ""  # why the volumes are not those that were closed (DiskStore.exchanged); "": they are
+
+
+def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:
+    """Return what is left of one guest's disks, by their journal at `path`. `paths`: the volumes that hold a
+    replica, by disk. None: there is no journal, or it is in use.
+    """
+    try:
+        with ExitStack() as files:
+            journal = files.enter_context(closing(DirectFile(path)))
+            volumes = {}
+            for disk, volume in paths.items():
+                with suppress(OSError):  # the next session reports it
+                    volumes[disk] = files.enter_context(closing(DirectFile(Path(volume))))
+            found = what_is_left(journal, volumes)
+            if found is None:
+                return None
+            return StoredDiskState(found.state, found.epoch, found.time, found.undo, found.exchanged)
+    except (OSError, StateError):
+        return None

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from checkpointd.ha import arbiter
 from checkpointd.ha.arbiter import Ancestry
-from checkpointd.ha.ownership import Source
+from checkpointd.ha.ownership import Lineage
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.handshake import is_served
+from checkpointd.secondary.machine.handshake import is_listening
 from checkpointd.util.domain import identity_of, same_host
 from checkpointd.wire import messages
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import Ownership
     from checkpointd.secondary.guest.context import Link
     from checkpointd.secondary.machine import SecondaryMachine
-    from checkpointd.wire.peers import Peer
+    from checkpointd.wire.server import Peer
 
 # At most so many HELLOs wait for their answer. The state machine keeps only the last one, and more are a peer's fault.
 OFFERS = 8
@@ -61,7 +61,7 @@ class Connections:
         old, domain = self.hello, identity_of(hello.info)
         self._stored_term = record.term
         relation = arbiter.ancestry(
-            self.session_copy or Source(record.generations, record.domain), Source(hello.generations, domain)
+            self.session_copy or Lineage(record.generations, record.domain), Lineage(hello.generations, domain)
         )
         superseded = relation is Ancestry.DESCENDANT and hello.term < max(record.term, self._machine.term)
         conflict = relation is not Ancestry.ANCESTOR and not superseded
@@ -84,13 +84,13 @@ class Connections:
         )
 
     @property
-    def session_copy(self) -> Source | None:
+    def session_copy(self) -> Lineage | None:
         """The ancestry of the replica of the guest's memory; None: there is none. It does not depend on the ownership
         record, which may have been lost since the session began.
         """
         if self.hello is None or not self._machine.has_replica or self._machine.taken_over:
             return None
-        return Source(self.hello.generations, identity_of(self.hello.info))
+        return Lineage(self.hello.generations, identity_of(self.hello.info))
 
     def begin(self, session: int) -> tuple[Peer, messages.Hello]:
         """Make this session the current one, as the state machine has decided. Return its connection and its HELLO."""
@@ -98,7 +98,7 @@ class Connections:
         return self.peer, self.hello
 
     def welcome(self, session: int) -> messages.Hello:
-        """Return the HELLO that is being answered with WELCOME, and talk by its connection from now on: a resumed
+        """Return the HELLO that is being answered with HELLO_ACK, and talk by its connection from now on: a resumed
         session comes by a new one.
         """
         self.peer, hello = self._offered.pop(session)
@@ -134,7 +134,7 @@ class Connections:
         no such engine is heard.
         """
         other = self.hello is not None and identity_of(self.hello.info) != domain
-        return self._where() if other and is_served(self._machine) else ""
+        return self._where() if other and is_listening(self._machine) else ""
 
     def _where(self) -> str:
         """Return the text that tells people where the session's guest lives."""

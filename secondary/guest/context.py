@@ -10,22 +10,22 @@ if TYPE_CHECKING:
     from fractions import Fraction
 
     from checkpointd.daemon.history import StateChange
-    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.fencing.base import Fence
-    from checkpointd.ha.fencing.windows import Contact, Turns
+    from checkpointd.ha.fencing.windows import FenceWindows, LastContact
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.wire import messages
     from checkpointd.wire.frames import BytesLike, Header
-    from checkpointd.wire.peers import Peer, Sent
+    from checkpointd.wire.server import Peer, SendResult
 
 
 class Link(Protocol):
     """The part of checkpointd.wire.server.Acceptor that a driver uses."""
 
-    def send(self, peer: Peer, message: messages.FromSecondary, *, session: int, term: int) -> Sent: ...
-    def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> Sent: ...
+    def send(self, peer: Peer, message: messages.FromSecondary, *, session: int, term: int) -> SendResult: ...
+    def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> SendResult: ...
     def post(self, call: Callable[[], None]) -> None: ...
 
 
@@ -48,7 +48,7 @@ class DriverContext:
     limits: DriverConfig
     budget: Budget
     records: OwnershipStore
-    activations: Activations
+    activations: FailoverLog
     make_fence: Callable[[DomainInfo, str], Fence]  # gets the guest, and its primary's address
     identity: HostIdentity  # of this daemon's process
     clock: Callable[[], int]  # monotonic, ns; goes on while the host sleeps (uptime_ns())
@@ -61,4 +61,4 @@ class DriverContext:
     others_spoke: Callable[[HostIdentity, str, Fraction], int | None]
     # Gets a guest's host and UUID. Returns the last contact and the turns with an engine of another guest there, which
     # may have this host switched off. None: there is no such engine. Any thread may call it.
-    others_turns: Callable[[HostIdentity, str], tuple[Contact, Turns] | None]
+    others_turns: Callable[[HostIdentity, str], tuple[LastContact, FenceWindows] | None]

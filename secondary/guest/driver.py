@@ -11,12 +11,12 @@ import logging
 import time
 from typing import TYPE_CHECKING, Any, assert_never
 
-from checkpointd.ha.arbiter import Reason
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.ownership import Side
 from checkpointd.native import DigestKey
-from checkpointd.secondary.disk.flusher import Syncing
-from checkpointd.secondary.disk.freeze import Freezer
+from checkpointd.secondary.disk.flusher import DiskFlusher
+from checkpointd.secondary.disk.freeze import VolumeFreezer
 from checkpointd.secondary.disk.monitor import VolumeMonitor
 from checkpointd.secondary.guest.connections import Connections
 from checkpointd.secondary.guest.fencer import Fencer
@@ -40,11 +40,11 @@ if TYPE_CHECKING:
 
     from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import ReplicaMetrics
-    from checkpointd.ha.ownership import Activation, Ownership
+    from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.secondary.guest.context import DriverContext, Link
     from checkpointd.secondary.replica.worker import ReplicaWorker
     from checkpointd.wire.frames import BytesLike
-    from checkpointd.wire.peers import Peer, Sent
+    from checkpointd.wire.server import Peer, SendResult
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class GuestDriver:
         link: Link,
         worker: ReplicaWorker,
         metrics: ReplicaMetrics,
-        left: Activation | None = None,
+        left: FailoverRecord | None = None,
         last: StateChange | None = None,
         name: str = "",
     ) -> None:
@@ -112,22 +112,22 @@ class GuestDriver:
             send=self._send,
             alarm=lambda text: None if text == self._alarm else self._raise_alarm(text),
         )
-        self._syncing = Syncing(
+        self._syncing = DiskFlusher(
             worker.disks, self._disk_jobs, synced=self._disks_synced, alarm=lambda text: self._raise_alarm(text)
         )
         self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs, self._volume_changed)
-        self.freezer = Freezer(worker.disks, self._disk_jobs, link.post, around.clock)
+        self.freezer = VolumeFreezer(worker.disks, self._disk_jobs, link.post, around.clock)
         self._stalled = False  # an alarm has reported the present stall of the guest's storage
         # Answers that wait until the disks of a new session are open, by their type. None: no session waits for that.
         self._late: dict[type[ev.Instruction], ev.Instruction] | None = None
         # The volumes may lack what the guest, which has ended in order, wrote last. Its engine waits for that.
         self._owes_disks = False
-        self._digests: DigestSender | None = None  # the answer to the session's last DIGESTS_WANTED
+        self._digests: DigestSender | None = None  # the answer to the session's last DIGESTS_REQUEST
         self._alarm = ""  # text of the last alarm, for status
         self._seen_at: int | None = 0  # ns; when to look again whether the guest runs here. None: a look is under way
         self._cause = "peer-timeout"  # why the next activation would come, for the metrics
         self._doubted_ns = 0  # when the replica last came into doubt; an operator's earlier word is not about that
-        self.parting = Parting(self.machine, self.story, lambda session: self._send(messages.RetireWanted(session)))
+        self.parting = Parting(self.machine, self.story, lambda session: self._send(messages.ShutdownRequest(session)))
         self._metrics.state(str(self.machine.state))
         self._metrics.follow_ready(lambda: not self.not_ready())
         self._metrics.follow_split_brain(self._has_conflict)
@@ -156,7 +156,7 @@ class GuestDriver:
         if isinstance(message, messages.EngineLost):
             self._intake.leave()
             detail = f"the guest is {message.guest}; {message.detail}"
-            released = message.guest is messages.LeftGuest.RELEASED
+            released = message.guest is messages.GuestCondition.RELEASED
             self.handle(ev.EngineLostReceived(session, released, detail, self._around.clock()))
             return
         self.handle(ev.MessageReceived(session))
@@ -168,9 +168,9 @@ class GuestDriver:
             case messages.Query(epoch, part):
                 self.handle(ev.QueryReceived(session))
                 self._intake.query(epoch, part)
-            case messages.RegionsWanted():
+            case messages.RegionsRequest():
                 self._tell_regions(message)
-            case messages.Retire(reason, keep_pages):
+            case messages.Invalidate(reason, keep_pages):
                 self.handle(ev.InvalidateReceived(session, reason, keep_pages))
             case messages.End(reason, disks):
                 self.handle(ev.EndReceived(session, reason, disks))
@@ -178,7 +178,7 @@ class GuestDriver:
     def bulk(self, peer: Peer, header: Header, payload: BytesLike) -> None:
         """Handle a bulk frame of the current session and term. Raises FrameError."""
         self.callers.bulk(peer)
-        if header.kind is Kind.DIGESTS_WANTED:
+        if header.kind is Kind.DIGESTS_REQUEST:
             self._answer_digests(peer)
         else:
             self._intake.frame(header, payload)
@@ -300,17 +300,17 @@ class GuestDriver:
             case ev.SendCommitted(epoch, commit_ns, audited):
                 self._send(messages.Committed(epoch, commit_ns, audited))
             case ev.SendResyncRequest(reason):
-                self._send(messages.FullCopyWanted(reason))
+                self._send(messages.ResyncRequest(reason))
             case ev.SendInvalidated():
                 assert self.machine.session.number is not None, "a Retire is of a session"
-                retired = messages.Retired(self.machine.session.number)
+                retired = messages.Invalidated(self.machine.session.number)
                 if self._owes_disks:
                     self._replica_jobs.do(self._worker.end_disks, lambda trouble: self._retired(retired, trouble))
                 else:
                     self._send(retired)
             case ev.SendEngineLostAck():
                 assert self.machine.session.number is not None, "it is of a session"
-                self._send(messages.EngineLostHeard(self.machine.session.number))
+                self._send(messages.EngineLostAck(self.machine.session.number))
             case ev.Commit(epoch):
                 self._intake.commit(epoch)
             case ev.DropReplica(keep_pages, ended):
@@ -365,7 +365,7 @@ class GuestDriver:
 
     def _refuse(self, session: int, code: str, text: str) -> None:
         """Refuse an engine. A split brain is stored first, so that `status` shows it once that engine has exited."""
-        if code != Reason.SPLIT_BRAIN:
+        if code != RefusalCode.SPLIT_BRAIN:
             self.callers.refuse(session, code, text)
             return
         if text != self._alarm:
@@ -450,11 +450,11 @@ class GuestDriver:
             lambda: disks.recall(record.name, record.replicas), lambda _: self._metrics.disks(disks.status())
         )
 
-    def _tell_regions(self, wanted: messages.RegionsWanted) -> None:
+    def _tell_regions(self, wanted: messages.RegionsRequest) -> None:
         hello = self.callers.hello
         assert hello is not None, "the question is of a session"
 
-        def tell(answer: messages.Regions) -> None:
+        def tell(answer: messages.RegionsReply) -> None:
             if hello.session == self.machine.session.number:
                 self._send(answer)
 
@@ -464,7 +464,7 @@ class GuestDriver:
         self._metrics.disks(self._worker.disks.status())
         self._intake.disks_synced()
 
-    def _retired(self, answer: messages.Retired, trouble: str) -> None:
+    def _retired(self, answer: messages.Invalidated, trouble: str) -> None:
         """Answer the engine's last word, once the guest's volumes have all that they are to get. Otherwise the engine
         asks again.
         """
@@ -501,7 +501,7 @@ class GuestDriver:
         around, limits = self._around, self._around.limits
         self.signs.answer(around.clock())
         self._send(
-            messages.Welcome(
+            messages.HelloAck(
                 session,
                 hello.term,
                 last_epoch,
@@ -525,7 +525,7 @@ class GuestDriver:
             self.signs.answer(now_ns)
             disks = self._worker.disks
             storage = (disks.synced_epoch, disks.stall is not None, disks.capacities)
-            self._send(messages.Echo(beat.count, beat.sent_ns, self.machine.committed, now_ns, *storage))
+            self._send(messages.HeartbeatAck(beat.count, beat.sent_ns, self.machine.committed, now_ns, *storage))
 
     def _raise_alarm(self, text: str) -> None:
         self._alarm = text
@@ -543,7 +543,7 @@ class GuestDriver:
         def make(first: int, count: int, then: Callable[[bytes], None]) -> None:
             self._replica_jobs.do(lambda: self._worker.digests(first, count), then)
 
-        def send(header: Header, payload: bytes) -> Sent:
+        def send(header: Header, payload: bytes) -> SendResult:
             # Only by the connection that asked: on any other one nobody would read them.
             return self._link.send_bulk(peer, header, payload)
 

@@ -8,9 +8,9 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import PROOF_KEPT
-from checkpointd.ha.fencing.base import FenceResult, HostView, NoFence
-from checkpointd.ha.fencing.command import CommandFence, whom
-from checkpointd.ha.ownership import Activation, Phase, Side
+from checkpointd.ha.fencing.base import FenceResult, HostStatus, NoFence
+from checkpointd.ha.fencing.command import CommandFence, fence_environment
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Side
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.domain import HostIdentity
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.daemon.config import SecondaryOptions
-    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.ownership import Ownership
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -41,7 +41,7 @@ class Fencer:
     def __init__(
         self,
         uuid: str,
-        activations: Activations,
+        activations: FailoverLog,
         make_fence: Callable[[DomainInfo, str], Fence],
         fence_timeout: float,
         clock: Callable[[], int],
@@ -100,11 +100,11 @@ class Fencer:
         after `heard_ns`, when the primary was heard last.
         """
         failpoints.point("secondary.before-probe")
-        view = HostView(None, None, self._why_none)
+        view = HostStatus(None, None, self._why_none)
         if self._fence is not None:
             view = self._fence.probe(PROBE_TIMEOUT)
         if view.alive is None and self._is_forced(heard_ns):
-            view = HostView(False, None, f"the guest runs no more on {self._address}, as an operator has confirmed")
+            view = HostStatus(False, None, f"the guest runs no more on {self._address}, as an operator has confirmed")
         return ev.ProbeDone(attempt, view, self._clock())
 
     def fence(
@@ -140,7 +140,9 @@ class Fencer:
             why += ". If that host is lost, make sure that it is off, and run `checkpointd failover GUEST --force`"
             return ev.FenceDone(attempt, FenceResult(False, why), self._clock())
         if self._fence is not None or confirmed:
-            activation = Activation(self._uuid, self._name, self._address, term, epoch, Phase.FENCING, boot_id())
+            activation = FailoverRecord(
+                self._uuid, self._name, self._address, term, epoch, FailoverPhase.FENCING, boot_id()
+            )
             try:
                 self._activations.begin(activation)
             except StateError as error:
@@ -160,7 +162,7 @@ class Fencer:
         failpoints.point("secondary.after-fence")
         if result.fenced:
             proof = result.detail[:PROOF_KEPT]
-            self._activations.advance(self._uuid, Phase.FEEDING, proof=proof)
+            self._activations.advance(self._uuid, FailoverPhase.FEEDING, proof=proof)
             failpoints.point("secondary.fence-noted")
         return ev.FenceDone(attempt, result, self._clock())
 
@@ -243,7 +245,7 @@ def create_fence(options: SecondaryOptions, hypervisor: Hypervisor, info: Domain
             return hypervisor.process_fence(info.host)
         case FenceMethod.COMMAND:
             assert options.fence_command is not None, "it is the way"
-            whose = whom(info.uuid, info.name, info.domid, address, info.host.boot_id)
+            whose = fence_environment(info.uuid, info.name, info.domid, address, info.host.boot_id)
             return CommandFence(options.fence_command, whose, options.fence_check)
         case FenceMethod.NO_WAY if hypervisor.process_fence is not None and is_this_boot(info.host.boot_id):
             raise FenceError(

@@ -7,8 +7,8 @@ from dataclasses import replace
 from fractions import Fraction
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.ha.fencing.base import HostView
-from checkpointd.ha.fencing.windows import Contact, Turns
+from checkpointd.ha.fencing.base import HostStatus
+from checkpointd.ha.fencing.windows import FenceWindows, LastContact
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.secondary.machine.peer import EngineStatus
@@ -40,7 +40,7 @@ class PeerLiveness:
         self._around = around
         self._host: HostIdentity | None = None  # of the session's guest
         # The last contact with an engine that may have this host switched off. None: the session's engine may not.
-        self._contact: Contact | None = None
+        self._contact: LastContact | None = None
 
     def begin(self, host: HostIdentity, *, fences: bool) -> None:
         """Begin to listen for the primary of a new session, whose guest lives on `host`. `fences`: the primary may have
@@ -48,7 +48,7 @@ class PeerLiveness:
         """
         limits, now_ns = self._around.limits, self._around.clock()
         self._host = host
-        self._contact = Contact(now_ns, now_ns) if fences else None
+        self._contact = LastContact(now_ns, now_ns) if fences else None
         self.detector = FailureDetector(limits.silence_ns, limits.stuck_ns, limits.tick_ns, now_ns)
 
     def hear(self) -> None:
@@ -76,7 +76,9 @@ class PeerLiveness:
             self._contact = replace(self._contact, earliest_ns=min(beat.echoed_ns, self._contact.latest_ns))
 
     def answer(self, now_ns: int) -> None:
-        """Note that a WELCOME or an ECHO is being sent to the primary: perhaps the last one that it hears."""
+        """Note that a HELLO_ACK or an HEARTBEAT_ACK is being sent to the primary: perhaps the last one that it
+        hears.
+        """
         if self._contact is not None:
             self._contact = replace(self._contact, latest_ns=now_ns)
 
@@ -90,9 +92,9 @@ class PeerLiveness:
         if known is None:
             return True
         contact, turns = known
-        return turns.standby_may(contact, self._around.clock())
+        return turns.secondary_may_fence(contact, self._around.clock())
 
-    def turns_with(self, where: HostIdentity) -> tuple[Contact, Turns] | None:
+    def turns_with(self, where: HostIdentity) -> tuple[LastContact, FenceWindows] | None:
         """Return the last contact with the primary, and its turns. None: it has nobody switched off, or its guest does
         not live on the machine or process `where`. From any thread.
         """
@@ -100,12 +102,12 @@ class PeerLiveness:
             return None
         return self._turns()
 
-    def _turns(self) -> tuple[Contact, Turns] | None:
+    def _turns(self) -> tuple[LastContact, FenceWindows] | None:
         """Return the last contact with the primary, and its turns. None: it has no command, or is dead."""
         detector, contact = self.detector, self._contact
         if detector is None or contact is None or self._machine.old.engine is EngineStatus.TOLD_LOST:
             return None
-        return contact, Turns(detector.least_limit_ns, self._around.limits.fence_timeout_ns)
+        return contact, FenceWindows(detector.least_limit_ns, self._around.limits.fence_timeout_ns)
 
     @property
     def silent_ns(self) -> int | None:
@@ -146,4 +148,4 @@ class PeerLiveness:
         view = probe.view
         if view.alive is not None or self._machine.deaf or self.others_ns(within) is None:
             return probe
-        return replace(probe, view=HostView(True, False, f"{view.detail}; {OTHERS_HEARD}"))
+        return replace(probe, view=HostStatus(True, False, f"{view.detail}; {OTHERS_HEARD}"))

@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.ha import arbiter, start_gate
-from checkpointd.ha.arbiter import Reason
-from checkpointd.ha.ownership import REPLICAS, Content, Side, Source, Volume
+from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.ownership import REPLICAS, Lineage, Side, VolumeContent, VolumeRecord
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from checkpointd.ha.arbiter import Probe
+    from checkpointd.ha.arbiter import VolumeProbe
     from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -37,7 +37,7 @@ class OverwriteCheck:
         self._hypervisor = hypervisor
         self._uuid = uuid
 
-    def check(self, info: DomainInfo, source: Source, held: Collection[Path]) -> list[Probe]:
+    def check(self, info: DomainInfo, source: Lineage, held: Collection[Path]) -> list[VolumeProbe]:
         """Raise SplitBrainError or VolumeError unless the guest's volumes here may be overwritten with the data of
         `source`. Returns the volumes as they are now, and changes nothing. `held`: those that this process has open.
         """
@@ -52,7 +52,7 @@ class OverwriteCheck:
         """Open `disks` for a session whose primary is at `address`, and store that this host is its standby. Until this
         returns, no data of the session is written. Raises what check() and GuestDisks.begin() raise.
         """
-        info, source = hello.info, Source(hello.generations, identity_of(hello.info))
+        info, source = hello.info, Lineage(hello.generations, identity_of(hello.info))
 
         def approve(exchanged: bool) -> None:
             # A volume may have been created just now, and only the journal shows that one was overwritten in place.
@@ -66,7 +66,7 @@ class OverwriteCheck:
             before = self._records.load(self._uuid)
             contents = {_content(before, volume) for volume in volumes}
             untouched = contents <= set(REPLICAS) and len(volumes) == len(before.replicas)
-            booted = contents == {Content.GUEST}
+            booted = contents == {VolumeContent.GUEST}
             disks.begin(info, hello.term, hello.first_epoch, untouched=untouched, booted=booted, approve=approve)
         except SplitBrainError:
             self._remember(info)
@@ -82,7 +82,7 @@ class OverwriteCheck:
         except StateError as error:
             log.error("%s: %s", self._uuid, error)
 
-    def _probe(self, info: DomainInfo, held: Collection[Path]) -> list[Probe]:
+    def _probe(self, info: DomainInfo, held: Collection[Path]) -> list[VolumeProbe]:
         record = self._records.load(self._uuid)
         paths = self._hypervisor.volume_paths(info)
         volumes = start_gate.probe_running(paths)
@@ -95,18 +95,18 @@ class OverwriteCheck:
             for each in volumes
         ]
 
-    def _require(self, record: Ownership, source: Source, volumes: Sequence[Probe]) -> None:
+    def _require(self, record: Ownership, source: Lineage, volumes: Sequence[VolumeProbe]) -> None:
         refusal = arbiter.may_overwrite(record, source, volumes, created=self._hypervisor.creates_volumes)
         if refusal is not None:
-            raise (SplitBrainError if refusal.reason is Reason.SPLIT_BRAIN else VolumeError)(refusal.text)
+            raise (SplitBrainError if refusal.reason is RefusalCode.SPLIT_BRAIN else VolumeError)(refusal.text)
 
     def _standing_by(
-        self, record: Ownership, info: DomainInfo, address: str, source: Source, volumes: Sequence[Probe]
+        self, record: Ownership, info: DomainInfo, address: str, source: Lineage, volumes: Sequence[VolumeProbe]
     ) -> Ownership:
         if record.owner is Side.LOCAL and record.domain == source.domain:
             return record  # an embedded guest in this secondary's own namespace: its primary keeps the record
         self._require(record, source, volumes)  # again under the record's lock: the guest may have booted here since
-        replicas = (Volume(each.path, each.identity, Content.REPLICA, each.disk) for each in volumes)
+        replicas = (VolumeRecord(each.path, each.identity, VolumeContent.REPLICA, each.disk) for each in volumes)
         return replace(record.standing_by(address, source, replicas), name=info.name)
 
     def _remember(self, info: DomainInfo) -> None:
@@ -117,15 +117,19 @@ class OverwriteCheck:
             unknown = [each for each in volumes if not record.volume(each.path) or arbiter.is_changed(record, each)]
             if not unknown:
                 return record
-            found = (Volume(each.path, each.identity, Content.UNKNOWN, each.disk) for each in unknown if each.identity)
+            found = (
+                VolumeRecord(each.path, each.identity, VolumeContent.UNKNOWN, each.disk)
+                for each in unknown
+                if each.identity
+            )
             return replace(record.with_volumes(found), owner=Side.PEER if record.owner is Side.PEER else None)
 
         if self._hypervisor.creates_volumes:  # other volumes are listed already, because they were assigned
             self._records.update(self._uuid, listed)
 
 
-def _content(record: Ownership, volume: Probe) -> Content:
+def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:
     """Return what the record has as the content of a volume, if that is still the same one and the same disk."""
     known = record.volume(volume.path)
     same = known is not None and (known.identity, known.disk) == (volume.identity, volume.disk)
-    return known.content if known and same else Content.UNKNOWN
+    return known.content if known and same else VolumeContent.UNKNOWN

@@ -55,9 +55,9 @@ def at_end(machine: SecondaryMachine) -> str:
 class Parting:
     """Decides for one guest when the secondary may end, once an operator or systemd wants that.
 
-    The secondary first asks the guest's primary to let the replica go. A primary that is heard answers with RETIRE and
-    lets its guest's output out. Its guest is unprotected until the next secondary is there. This process stays until
-    its answer to the RETIRE has arrived.
+    The secondary first asks the guest's primary to let the replica go. A primary that is heard answers with INVALIDATE
+    and lets its guest's output out. Its guest is unprotected until the next secondary is there. This process stays
+    until its answer to the INVALIDATE has arrived.
     """
 
     def __init__(self, machine: SecondaryMachine, story: GuestReporter, ask: Callable[[int], object]) -> None:
@@ -67,7 +67,7 @@ class Parting:
         self._ask = ask
         self._ask_at = 0  # ns; when the primary is asked again. 0: it was never asked
         self.told: set[SecondaryState] = set()  # states for which the log already says what the end waits for
-        # The primary has said HELLO again after its RETIRE, so it has heard the answer. The service sets it.
+        # The primary has said HELLO again after its INVALIDATE, so it has heard the answer. The service sets it.
         self.followed = False
 
     def may_end(self, now_ns: int, *, is_over: bool, ask: bool) -> bool:

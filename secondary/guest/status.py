@@ -12,7 +12,7 @@ from checkpointd.daemon.history import StateChange, utc
 from checkpointd.secondary.machine import PROMOTED, SecondaryState
 
 if TYPE_CHECKING:
-    from checkpointd.ha.ownership import Activation
+    from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.secondary.machine import SecondaryMachine
     from checkpointd.secondary.machine.failure_detector import FailureDetector
     from checkpointd.wire.messages import Hello
@@ -34,7 +34,7 @@ class GuestReporter:
         uuid: str,
         machine: SecondaryMachine,
         name: str = "",
-        left: Activation | None = None,
+        left: FailoverRecord | None = None,
         last: StateChange | None = None,
     ) -> None:
         """`left`: an activation that an earlier process did not finish. `last`: the guest's last change of state in

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from checkpointd.ha.fencing.base import FenceResult, HostView
+    from checkpointd.ha.fencing.base import FenceResult, HostStatus
     from checkpointd.ha.ownership import Side
     from checkpointd.hypervisor.base import EndReason
 
@@ -95,7 +95,7 @@ class Tick(SecondaryEvent):
 @dataclass(frozen=True, slots=True)
 class ProbeDone(SecondaryEvent):
     attempt: int
-    view: HostView
+    view: HostStatus
     now_ns: int
 
 

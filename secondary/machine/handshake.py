@@ -38,7 +38,7 @@ def is_rival(standby: SecondaryMachine, hello: ev.HelloReceived) -> bool:
     old guest that was taken over is no copy: it has an earlier term, and is refused for that.
     """
     taken_over = hello.term < standby.term and (hello.first_epoch > 1 or hello.resume)
-    return hello.protected_from != "" and is_served(standby) and not taken_over
+    return hello.protected_from != "" and is_listening(standby) and not taken_over
 
 
 def protected_already(hello: ev.HelloReceived) -> str:
@@ -49,7 +49,7 @@ def protected_already(hello: ev.HelloReceived) -> str:
     )
 
 
-def is_served(standby: SecondaryMachine) -> bool:
+def is_listening(standby: SecondaryMachine) -> bool:
     """Return whether an engine has the session and is heard."""
     begun = standby.state in (SecondaryState.SYNCING, SecondaryState.STANDBY) or standby.session.why_anew != ""
     return begun and standby.old.speaks

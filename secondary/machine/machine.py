@@ -46,7 +46,7 @@ from checkpointd.secondary.machine.states import BROKEN_OFF, FIRST_COPY, PROMOTE
 from checkpointd.util import failpoints
 
 if TYPE_CHECKING:
-    from checkpointd.ha.ownership import Activation, Ownership
+    from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.hypervisor.base import EndReason
     from checkpointd.secondary.machine.states import FailoverPolicy
 
@@ -74,7 +74,7 @@ class SecondaryMachine:
     the replica's was taken on.
     """
 
-    def __init__(self, policy: FailoverPolicy, record: Ownership, left: Activation | None = None) -> None:
+    def __init__(self, policy: FailoverPolicy, record: Ownership, left: FailoverRecord | None = None) -> None:
         """Begin with what stable storage says of this guest: `record`, and `left`, an activation that an earlier
         process began and did not finish.
         """
@@ -168,9 +168,9 @@ class SecondaryMachine:
 
     @property
     def owes_answer(self) -> bool:
-        """Whether the primary counts on this standby, so that only its RETIRE lets the replica go. A replica that is
-        too far behind its guest does not count: it would not be started without an operator's word, so this process may
-        end without asking.
+        """Whether the primary counts on this standby, so that only its INVALIDATE lets the replica go. A replica that
+        is too far behind its guest does not count: it would not be started without an operator's word, so this process
+        may end without asking.
         """
         match self.state:
             case SecondaryState.SYNCING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.arbiter import Reason
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
@@ -45,7 +45,7 @@ class Session:
 
     @property
     def replica_epoch(self) -> int | None:
-        """The epoch from which this side would run the guest. Status, WELCOME and fence all ask here. An acked epoch
+        """The epoch from which this side would run the guest. Status, HELLO_ACK and fence all ask here. An acked epoch
         counts, because it is committed whatever happens, and before any guest is started.
         """
         return self.pending[-1] if self.pending else self.committed
@@ -56,7 +56,7 @@ class Session:
         standby = self._standby
         old = standby.old
         if handshake.is_split_brain(standby, hello):
-            standby.order(ev.SendRefused(hello.session, Reason.SPLIT_BRAIN, hello.split_brain))
+            standby.order(ev.SendRefused(hello.session, RefusalCode.SPLIT_BRAIN, hello.split_brain))
         elif standby.takeover.step is FailoverStep.FENCING or standby.adopting:
             standby.hold(hello)
         elif handshake.has_been_followed(standby, hello):

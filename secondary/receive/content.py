@@ -14,7 +14,7 @@ from checkpointd.secondary.disk import records
 from checkpointd.stream.libxl import LibxlType
 from checkpointd.stream.records import split_records
 from checkpointd.util.errors import StreamError
-from checkpointd.wire.compression import Codec, Reduced, unpack
+from checkpointd.wire.compression import CompressedPayload, ZstdCodec, unpack
 from checkpointd.wire.frames import AUDIT_ENTRY, FrameError, Kind
 from checkpointd.wire.resync_state import ResumePoint
 
@@ -50,7 +50,7 @@ class CompressedPages:
 
     def __init__(self, payload: BytesLike) -> None:
         """Parse the frame's payload. Raises FrameError."""
-        self.reduced: Reduced | None = unpack(payload)  # None once there is a record
+        self.reduced: CompressedPayload | None = unpack(payload)  # None once there is a record
         self.record: BytesLike | None = None  # set by the expander
         self.length = self.reduced.length
 
@@ -91,7 +91,7 @@ def _devices(frames: list[BytesLike]) -> bytes:
     """
     if not frames:
         return b""
-    state = Codec().decompress(b"".join(frames), "DEVICES")
+    state = ZstdCodec().decompress(b"".join(frames), "DEVICES")
     try:
         kinds = [kind for kind, _ in split_records(state)]
     except StreamError as error:
@@ -104,9 +104,9 @@ def _devices(frames: list[BytesLike]) -> bytes:
 PAGES: Section[list[BytesLike]] = Section(  # PAGE_DATA records
     Kind.PAGES, list, lambda payload, info: native.check_record(payload, info.nr_pfns), prefetch=True
 )
-REDUCED: Section[list[CompressedPages]] = Section(Kind.REDUCED, list, keep=CompressedPages, prefetch=True)
+COMPRESSED: Section[list[CompressedPages]] = Section(Kind.COMPRESSED, list, keep=CompressedPages, prefetch=True)
 ZERO: Section[list[BytesLike]] = Section(Kind.ZERO, list, partial(_words_fault, with_data=True))  # pfn words
-GONE: Section[list[BytesLike]] = Section(Kind.GONE, list, partial(_words_fault, with_data=False))  # pfn words
+GONE: Section[list[BytesLike]] = Section(Kind.UNPOPULATED, list, partial(_words_fault, with_data=False))  # pfn words
 CONTEXT: Section[bytes] = Section(
     Kind.CONTEXT, _records, final=True, needed=True
 )  # registers, the hypervisor's devices
@@ -115,8 +115,8 @@ AUDIT: Section[bytes] = Section(Kind.AUDIT, b"".join, _audit_fault, final=True) 
 WRITES: Section[list[BytesLike]] = Section(  # records of writes to disks
     Kind.WRITES, list, lambda payload, info: records.fault(payload, info.disks)
 )
-ALIKE: Section[list[records.Alike]] = Section(  # regions of disks that the primary leaves out
-    Kind.ALIKE, lambda frames: [entry for frame in frames for entry in records.split_alike(frame)]
+UNCHANGED: Section[list[records.UnchangedRegion]] = Section(  # regions of disks that the primary leaves out
+    Kind.UNCHANGED, lambda frames: [entry for frame in frames for entry in records.split_unchanged(frame)]
 )
 PROGRESS: Section[ResumePoint | None] = Section(  # how far a resync of the disks had come before this part
     Kind.PROGRESS,
@@ -125,7 +125,8 @@ PROGRESS: Section[ResumePoint | None] = Section(  # how far a resync of the disk
 )
 
 SECTIONS: dict[Kind, Section[Any]] = {
-    section.kind: section for section in (PAGES, REDUCED, ZERO, GONE, CONTEXT, DEVICES, AUDIT, WRITES, ALIKE, PROGRESS)
+    section.kind: section
+    for section in (PAGES, COMPRESSED, ZERO, GONE, CONTEXT, DEVICES, AUDIT, WRITES, UNCHANGED, PROGRESS)
 }
 
 

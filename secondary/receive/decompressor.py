@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.wire.compression import Codec
+from checkpointd.wire.compression import ZstdCodec
 from checkpointd.wire.frames import FrameError
 
 if TYPE_CHECKING:
     from checkpointd.secondary.receive.content import CompressedPages
-    from checkpointd.wire.compression import Reduced
+    from checkpointd.wire.compression import CompressedPayload
     from checkpointd.wire.frames import BytesLike, Digester
 
 Pages = tuple[int, native.Bitmap]  # address of pfn 0, and which pages are there
@@ -32,7 +32,7 @@ class Decompressor:
     """Makes PAGE_DATA records of the reduced frames for one replica. Used by the replica's thread."""
 
     def __init__(self) -> None:
-        self._codec = Codec()
+        self._codec = ZstdCodec()
 
     def expand(
         self, pages: CompressedPages, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None
@@ -44,7 +44,9 @@ class Decompressor:
             pages.reduced = None  # the part's reservation is for one of the two
         return pages.record
 
-    def _record(self, reduced: Reduced, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None) -> BytesLike:
+    def _record(
+        self, reduced: CompressedPayload, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None
+    ) -> BytesLike:
         try:
             body = self._codec.body(reduced)
         except FrameError as error:

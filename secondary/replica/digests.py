@@ -1,4 +1,4 @@
-"""Answers DIGESTS_WANTED with the digests of all pages of the replica, one frame after another."""
+"""Answers DIGESTS_REQUEST with the digests of all pages of the replica, one frame after another."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.wire.frames import AUDIT_ENTRY, FLAG, Header, Kind, seal
-from checkpointd.wire.peers import Sent
+from checkpointd.wire.server import SendResult
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,7 +32,7 @@ class DigestSender:
         nr_pfns: int,
         key: Digester,
         make: MakeDigests,
-        send: Callable[[Header, bytes], Sent],
+        send: Callable[[Header, bytes], SendResult],
     ) -> None:
         self._session = session
         self._term = term
@@ -71,11 +71,11 @@ class DigestSender:
     def _offer(self, header: Header, payload: bytes) -> None:
         self._waiting = None
         match self._send(header, payload):
-            case Sent.FULL:
+            case SendResult.FULL:
                 self._waiting = (header, payload)
-            case Sent.GONE:
+            case SendResult.DISCONNECTED:
                 self._over = True  # the primary will ask again by its next connection
-            case Sent.YES:
+            case SendResult.QUEUED:
                 self._over = bool(header.flags)
                 if not self._over:
                     self._first += PAGES_A_FRAME

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from checkpointd.secondary.replica.replica import ReplicaState
 from checkpointd.stream.files import replacing
 from checkpointd.stream.writer import write_image
-from checkpointd.util.fs import make_private
+from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,7 +34,7 @@ class ImageExporter:
         """
         if replica.state is not ReplicaState.WHOLE:
             return None
-        make_private(self._directory)
+        make_private_directory(self._directory)
         path = self._directory / f"{uuid}.{replica.epoch}.xen"
         link = self._directory / f"{uuid}.latest"
         old = link.resolve()  # written by this process or an earlier one

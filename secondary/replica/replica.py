@@ -8,7 +8,16 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, REDUCED, ZERO, CompressedPages
+from checkpointd.secondary.receive.content import (
+    AUDIT,
+    COMPRESSED,
+    CONTEXT,
+    DEVICES,
+    GONE,
+    PAGES,
+    ZERO,
+    CompressedPages,
+)
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
 from checkpointd.secondary.replica.digests import compare
 from checkpointd.secondary.replica.image import Image, NoSpaceError, Overlay, lay, words_with_memory
@@ -92,7 +101,7 @@ class Replica(Image):
         that they are laid over. Raises DeltaBaseError; the part is worth nothing then.
         """
         self._begin_epoch(part.epoch)
-        reduced = part[REDUCED]
+        reduced = part[COMPRESSED]
         while reduced:
             part[PAGES].append(self._expand(reduced[-1], key))
             reduced.pop()

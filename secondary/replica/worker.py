@@ -14,12 +14,12 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.arbiter import Reason
-from checkpointd.ha.ownership import Phase
+from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.secondary.machine.events import CommitDone, CommitFailed, DisksUnusable, GuestStarted, StartFailed
-from checkpointd.secondary.receive.content import ALIKE, PROGRESS, WRITES
+from checkpointd.secondary.receive.content import PROGRESS, UNCHANGED, WRITES
 from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
 from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.block.superblock import EpochId
-    from checkpointd.ha.failover_log import Activations
-    from checkpointd.ha.ownership import Activation
+    from checkpointd.ha.failover_log import FailoverLog
+    from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, EndReason, Restorer
     from checkpointd.secondary.disk.replica import GuestDisks
     from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
@@ -60,7 +60,7 @@ class ReplicaWorker:
         self,
         budget: Budget,
         restorer: Restorer,
-        activations: Activations,
+        activations: FailoverLog,
         uuid: str,
         disks: GuestDisks,
         consent: OverwriteCheck,
@@ -144,7 +144,7 @@ class ReplicaWorker:
             self._consent.begin(hello, address, self.disks)
         except (CheckpointdError, OSError) as error:
             self.disks.refuse()
-            code = Reason.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
+            code = RefusalCode.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
             return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
         return None
 
@@ -166,7 +166,7 @@ class ReplicaWorker:
         assert self._key is not None, "parts are of a session"
         replica = self._the_replica()
         self.disks.admit(
-            part.epoch, part[WRITES], part[ALIKE], part[PROGRESS], final=part.final, alone=replica.epoch is None
+            part.epoch, part[WRITES], part[UNCHANGED], part[PROGRESS], final=part.final, alone=replica.epoch is None
         )
         replica.expand(part, self._key)
         replica.admit(part)
@@ -290,7 +290,7 @@ class ReplicaWorker:
             try:
                 domid = self._restorer.resume(left)
             except NoCompleteCheckpointError as error:
-                if left.phase is Phase.FINISHED or not self._take_up(left):
+                if left.phase is FailoverPhase.FINISHED or not self._take_up(left):
                     raise
                 log.error("%s: building it anew from its image on disk: %s", self._uuid, error)
             else:
@@ -328,7 +328,7 @@ class ReplicaWorker:
         except OSError as error:
             log.error("%s: the image could not be taken up again: %s", self._uuid, error)
 
-    def _take_up(self, left: Activation) -> bool:
+    def _take_up(self, left: FailoverRecord) -> bool:
         """If there is no replica, make one of the image file that an earlier process left. Return whether there is a
         replica of the activation's epoch now.
         """

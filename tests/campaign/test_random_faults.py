@@ -81,7 +81,7 @@ class Misfortune:
                     lambda: driver.handle(ProtocolFault(driver.machine.session.number or 0, "bad luck"))
                 )
             case "full copy":
-                standby.service._acceptor.post(lambda: driver._send(messages.FullCopyWanted("bad luck")))
+                standby.service._acceptor.post(lambda: driver._send(messages.ResyncRequest("bad luck")))
         acks.stop()
 
     def _wait(self) -> None:

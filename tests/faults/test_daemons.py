@@ -34,7 +34,7 @@ from checkpointd.util.errors import (
     SplitBrainError,
     UsageError,
 )
-from checkpointd.util.spawn import run_module
+from checkpointd.util.spawn import module_command
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
 from tests.support.processes import state_of, until
@@ -90,7 +90,7 @@ class Site:
 
     def checkpointd(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            run_module("checkpointd.cli.main", *arguments),
+            module_command("checkpointd.cli.main", *arguments),
             env=self.rig.environment,
             capture_output=True,
             text=True,

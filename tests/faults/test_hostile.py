@@ -192,7 +192,7 @@ def test_a_trusted_peer_that_sends_garbage_harms_no_session(pair: Pair) -> None:
 
 
 # Which byte of a frame is spoilt: the last one of a page; the count of pages; the flags of reduced pages.
-SPOILT = {"digest": (Kind.PAGES, -1), "record": (Kind.PAGES, 8), "reduced": (Kind.REDUCED, 24)}
+SPOILT = {"digest": (Kind.PAGES, -1), "record": (Kind.PAGES, 8), "reduced": (Kind.COMPRESSED, 24)}
 
 
 @pytest.mark.parametrize("what", SPOILT)
@@ -203,7 +203,7 @@ def test_a_session_that_sends_garbage_ends_alone(pair: Pair, what: str) -> None:
     standby = pair.standby(peer_timeout=30_000 * MS)
     guests = [pair.guest("dirty:32@50", domid=domid) for domid in (4, 5)]
     kind, at = SPOILT[what]
-    reduce = "always" if kind is Kind.REDUCED else "off"
+    reduce = "always" if kind is Kind.COMPRESSED else "off"
     mad = pair.engine(guests[0], standby, ack_timeout=400 * MS, compression=reduce)
     sane = pair.engine(guests[1], standby, compression=reduce)
     for engine in (mad, sane):

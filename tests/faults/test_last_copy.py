@@ -1,4 +1,4 @@
-"""An embedded guest's host dies or stands still while its engine says RETIRE: the replica is the last copy."""
+"""An embedded guest's host dies or stands still while its engine says INVALIDATE: the replica is the last copy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.wire.messages import FromPrimary, Retire
+from checkpointd.wire.messages import FromPrimary, Invalidate
 from tests.support.processes import until
 from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Standby
 
@@ -38,13 +38,13 @@ def between_turns(engine: Engine) -> tuple[threading.Event, threading.Event]:
 
 
 def heard_before_its_next_step(engine: Engine, standby: Standby, guest: Guest) -> None:
-    """The control link is as quick as it may be: a RETIRE is there before the loop goes on."""
+    """The control link is as quick as it may be: a INVALIDATE is there before the loop goes on."""
     link = engine.service._control
     send = link.send
 
     def sent(message: FromPrimary) -> bool:
         taken = send(message)
-        if isinstance(message, Retire):
+        if isinstance(message, Invalidate):
             standby.wait(guest, "invalidated")
         return taken
 

@@ -11,7 +11,7 @@ from typing import Any
 from checkpointd.demo.rig import Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
-from checkpointd.util.errors import UnfitError
+from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
 from tests.support.processes import until
@@ -88,7 +88,7 @@ def test_a_guest_whose_disk_is_on_the_network_is_let_go_and_not_protected_again(
         until(lambda: len(stops) == request, "the guest's stop")  # noqa: B023 - called at once
     until(lambda: engine.thread.over, "the engine's end")
     assert engine.thread.ending is not None, engine.thread.error
-    assert engine.thread.ending.exit_code == UnfitError.exit_code
+    assert engine.thread.ending.exit_code == UnsupportedGuestError.exit_code
     assert "on the network" in engine.thread.ending.text
     assert not toolstack.look(guest.info).shut
     assert standby.driver(guest).machine.committed is None, "nobody could run it from before that request"

@@ -20,7 +20,7 @@ from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery import unplug
 from checkpointd.net import state as notes
 from checkpointd.net import tc
-from checkpointd.wire.messages import EngineLost, LeftGuest, Retire, Retired
+from checkpointd.wire.messages import EngineLost, GuestCondition, Invalidate, Invalidated
 from tests.support.fakes.file_domain import DOMID, UUID
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import Network, frame, next_text
@@ -191,11 +191,11 @@ def test_output_is_shut_until_the_secondary_has_retired_its_replica(rig: Rig, pl
     else:
         assert place.side.says(engine) == "bye"
     engine.kill()
-    until(lambda: said(rig, Retire) or released(rig), "a word of the watcher")
+    until(lambda: said(rig, Invalidate) or released(rig), "a word of the watcher")
     before = place.traffic.is_alive()
     assert not [number for number in place.traffic.seen if last < number <= before]
-    if said(rig, Retire):
-        answer(rig, Retire, Retired(SESSION))
+    if said(rig, Invalidate):
+        answer(rig, Invalidate, Invalidated(SESSION))
         place.opened()
     else:
         place.shut_since(last)
@@ -203,7 +203,7 @@ def test_output_is_shut_until_the_secondary_has_retired_its_replica(rig: Rig, pl
 
 def released(rig: Rig) -> bool:
     """Whether the watcher has said that all is undone. By then it has opened what may be opened."""
-    return any(word.guest is LeftGuest.RELEASED for word in said(rig, EngineLost))
+    return any(word.guest is GuestCondition.RELEASED for word in said(rig, EngineLost))
 
 
 @pytest.mark.parametrize("point", ["output.open-noted", "output.passing", "output.cleared", "output.closed"])

@@ -21,7 +21,7 @@ from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEv
 from checkpointd.primary.machine.inflight import InFlightParts
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.memory.dirty import DirtySet
-from checkpointd.secondary.receive.content import CONTEXT, DEVICES, PAGES, REDUCED, Part
+from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, DEVICES, PAGES, Part
 from checkpointd.util import failpoints
 from checkpointd.util.errors import NativeError
 from checkpointd.wire import messages
@@ -232,7 +232,7 @@ def test_dirt_dropped_with_a_lost_session(pair: Pair, planted: bool, monkeypatch
     until(lambda: engine.gate.waiting, "an epoch held at its end")
     session = engine.service._peer.session
     driver = standby.driver(guest)
-    standby.service._acceptor.post(lambda: driver._send(messages.FullCopyWanted("a test asks")))
+    standby.service._acceptor.post(lambda: driver._send(messages.ResyncRequest("a test asks")))
     until(lambda: engine.service._peer.session is not session, "a new session")
     engine.gate.let_go()
     engine.wait("protected")
@@ -362,7 +362,8 @@ def _commit_at_start(standby: Standby, guest: Guest) -> None:
         frames = assembler._making.frames.values()
         assert frames, "nothing of an unacked epoch has arrived"
         came = {
-            each: [frame for section, frame in frames if section is each] for each in (PAGES, REDUCED, CONTEXT, DEVICES)
+            each: [frame for section, frame in frames if section is each]
+            for each in (PAGES, COMPRESSED, CONTEXT, DEVICES)
         }
         context = b"".join(came.pop(CONTEXT)) or replica.context
         devices = b"".join(came.pop(DEVICES)) or replica.devices

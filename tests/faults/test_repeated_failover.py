@@ -65,7 +65,7 @@ def test_a_guest_wanders_between_two_hosts_and_loses_no_answer(tmp_path: Path) -
                 standby[other].state("active", since=since)
                 host, other, namespace = other, host, "secondary"
                 assert client.incr("m").value == str(turn)
-                assert lives(host, namespace).activated_in == turn + 1
+                assert lives(host, namespace).promoted_term == turn + 1
             # A standby has its disks in a namespace of its own, so that the first two copies are to new files.
             assert min(sent[:2]) > DISK // 2
             assert max(sent[2:]) < DISK // 4, "a host's disk lacks only what was written since the guest left it"

@@ -15,7 +15,7 @@ from checkpointd.bench.interleave import Figure, Goal, Spread, compare
 from checkpointd.bench.scenarios import Size
 from checkpointd.daemon.units import parse_duration
 from checkpointd.demo.rig import Rig
-from checkpointd.util.proc import processor_time
+from checkpointd.util.proc import cpu_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -119,7 +119,7 @@ def _rig(pace: Pace) -> Iterator[Rig]:
 
 def _processors(rig: Rig) -> float:
     """Return the seconds of processor time that all processes of the rig have taken."""
-    return sum(processor_time(daemon.pid) for daemon in rig.daemons)
+    return sum(cpu_time(daemon.pid) for daemon in rig.daemons)
 
 
 def _own_mib(pid: int) -> float:

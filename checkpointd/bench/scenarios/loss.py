@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from checkpointd.bench.guests import Guest
 from checkpointd.bench.interleave import Figure, Goal, Spread, compare
 from checkpointd.bench.scenarios import Size
-from checkpointd.util.proc import processor_time
+from checkpointd.util.proc import cpu_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -43,9 +43,9 @@ def _loses(
             guest.protect(INTERVAL)
             first = guest.epochs(10)
             daemons = (guest.engine.pid, guest.standby.pid)
-            used, began = sum(map(processor_time, daemons)), time.monotonic()
+            used, began = sum(map(cpu_time, daemons)), time.monotonic()
             protected.append(guest.rate(seconds))
-            used, taken = sum(map(processor_time, daemons)) - used, time.monotonic() - began
+            used, taken = sum(map(cpu_time, daemons)) - used, time.monotonic() - began
             last = guest.epochs(0)
             epochs = last["acked_epoch"] - first["acked_epoch"]
             stopped.append(epochs * last["pause_p50_ns"] / 1e9 / taken)

@@ -7,7 +7,7 @@ from typing import Protocol
 
 
 @dataclass(frozen=True, slots=True)
-class HostView:
+class HostStatus:
     """What Fence.probe() has found out about the host of the other side's guest."""
 
     alive: bool | None  # whether the host lives; None: it cannot be seen from here
@@ -39,7 +39,7 @@ class Fence(Protocol):
         """
         return ""
 
-    def probe(self, timeout: float) -> HostView:
+    def probe(self, timeout: float) -> HostStatus:
         """Find out whether the old guest's host lives, and change nothing there. Takes `timeout` seconds at most."""
         ...
 
@@ -53,8 +53,8 @@ class Fence(Protocol):
 class NoFence(Fence):
     """The fence under --unsafe-no-fencing: stops nothing and claims success, so that the guest may run twice."""
 
-    def probe(self, timeout: float) -> HostView:
-        return HostView(None, None, "not looked at: --unsafe-no-fencing")
+    def probe(self, timeout: float) -> HostStatus:
+        return HostStatus(None, None, "not looked at: --unsafe-no-fencing")
 
     def fence(self, timeout: float) -> FenceResult:
         return FenceResult(True, "NOT FENCED: --unsafe-no-fencing; the old guest may still run")

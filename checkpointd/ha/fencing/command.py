@@ -26,7 +26,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.ha.fencing.base import FenceResult, HostView
+from checkpointd.ha.fencing.base import FenceResult, HostStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -52,7 +52,7 @@ exec "$@"
 UNLEASH: Final = b"\n"
 
 
-def whom(uuid: str, name: str, domid: int | None, address: str, boot: str) -> dict[str, str]:
+def fence_environment(uuid: str, name: str, domid: int | None, address: str, boot: str) -> dict[str, str]:
     """Return the environment variables that tell a fence command whom to stop. `address`: IP address of the host to be
     switched off. `boot`: that host's boot ID. `domid`: None, if the guest has no domain there.
     """
@@ -76,20 +76,20 @@ class FenceCheck:
     """Runs the operator's --fence-check, a command that tries whether the fence would work, and stops nothing. Its exit
     code 0 says that the other host is on, and could be switched off.
 
-    Any thread may end a check at once by leave_off(), because a fence that is needed now may need the same IPMI.
+    Any thread may end a check at once by cancel(), because a fence that is needed now may need the same IPMI.
     """
 
     def __init__(self, command: Sequence[str], environment: dict[str, str]) -> None:
-        """`environment`: the variables that whom() returns."""
+        """`environment`: the variables that fence_environment() returns."""
         self._command = list(command)
         self._environment = environment
         self._lock = threading.Lock()  # for the two fields below
-        self._left_off = False  # set and cleared by leave_off(): no check may run
+        self._left_off = False  # set and cleared by cancel(): no check may run
         self._stop: int | None = None  # the eventfd that ends the check under way; None: there is none
 
     def run(self) -> str:
         """Run the check. Return why a fence would fail, with the command's last words, or "" if it would work or
-        leave_off() has ended the check. Takes CHECK_TIMEOUT at most, once other guests' checks have let it begin.
+        cancel() has ended the check. Takes CHECK_TIMEOUT at most, once other guests' checks have let it begin.
         """
         with _CHECKERS:
             with self._lock:
@@ -122,7 +122,7 @@ class FenceCheck:
         address = self._environment["CHECKPOINTD_FENCE_HOST"]
         return f"the fence is likely to fail: --fence-check {name} for {address} {how}{_tail(said)}"
 
-    def leave_off(self, *, now: bool = True) -> None:
+    def cancel(self, *, now: bool = True) -> None:
         """End the check under way, and let no other begin. With `now` False: let checks begin again."""
         with self._lock:
             self._left_off = now
@@ -145,9 +145,9 @@ class CommandFence:
         option: str = "--fence-command",
         unwanted: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`environment`: the variables that whom() returns. `check`: the command of --fence-check, if there is one.
-        `option`: the one that has given `command`, for people. `unwanted`: asked while the command runs; once it
-        returns True, the command is killed.
+        """`environment`: the variables that fence_environment() returns. `check`: the command of --fence-check, if
+        there is one. `option`: the one that has given `command`, for people. `unwanted`: asked while the command runs;
+        once it returns True, the command is killed.
         """
         self._unwanted = unwanted
         self._command = list(command)
@@ -163,17 +163,17 @@ class CommandFence:
     def check(self) -> str:
         return self._check.run() if self._check else ""
 
-    def probe(self, timeout: float) -> HostView:
-        return HostView(None, None, f"nothing is heard of {self._address}, and it cannot be looked at")
+    def probe(self, timeout: float) -> HostStatus:
+        return HostStatus(None, None, f"nothing is heard of {self._address}, and it cannot be looked at")
 
     def fence(self, timeout: float) -> FenceResult:
         if self._check is None:
             return self._fence(timeout)
-        self._check.leave_off()
+        self._check.cancel()
         try:
             return self._fence(timeout)
         finally:
-            self._check.leave_off(now=False)
+            self._check.cancel(now=False)
 
     def _fence(self, timeout: float) -> FenceResult:
         self._undead = [process for process in self._undead if process.poll() is None]
@@ -205,7 +205,7 @@ class CommandFence:
 
     def close(self) -> None:
         if self._check is not None:
-            self._check.leave_off()
+            self._check.cancel()
 
 
 def _start(command: Sequence[str], environment: dict[str, str]) -> subprocess.Popen[bytes]:

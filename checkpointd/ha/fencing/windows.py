@@ -31,9 +31,9 @@ LATEST_NS: Final = 16_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Contact:
-    """The last contact of two hosts: the moment at which the standby sent the last WELCOME or ECHO that the primary
-    has heard.
+class LastContact:
+    """The last contact of two hosts: the moment at which the standby sent the last HELLO_ACK or HEARTBEAT_ACK that the
+    primary has heard.
 
     Neither side knows this moment exactly. Each knows two times of its own clock (ns) between which it lies: the
     primary from its question and the answer to it, the standby from what heartbeats say of its answers.
@@ -44,7 +44,7 @@ class Contact:
 
 
 @dataclass(frozen=True, slots=True)
-class Turns:
+class FenceWindows:
     """The turns of one primary and its standby. Times are ns."""
 
     silence_ns: int  # after so long without a word the standby takes the primary for lost
@@ -55,12 +55,12 @@ class Turns:
         """How long the standby's first turn takes, and so how long a primary waits at least."""
         return self.silence_ns + LATE_NS + self.fence_ns + SETTLE_NS
 
-    def standby_may(self, contact: Contact, now_ns: int) -> bool:
+    def secondary_may_fence(self, contact: LastContact, now_ns: int) -> bool:
         """Return whether a command that the standby begins now ends within one of its turns."""
         is_standbys, until_ns = self._turn(now_ns - contact.latest_ns)
         return is_standbys and now_ns - contact.earliest_ns <= until_ns
 
-    def primary_may(self, contact: Contact, now_ns: int) -> bool:
+    def primary_may_fence(self, contact: LastContact, now_ns: int) -> bool:
         """Return whether a command that the primary begins now ends within one of its turns."""
         is_standbys, until_ns = self._turn(now_ns - contact.latest_ns)
         return not is_standbys and now_ns - contact.earliest_ns <= until_ns

@@ -25,7 +25,7 @@ from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, Build, Host
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import CheckpointdError, UsageError
-from checkpointd.util.spawn import run_module, show_as
+from checkpointd.util.spawn import module_command, set_process_title
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -148,7 +148,7 @@ def announce(host: Host) -> None:
 def show(host: Host) -> None:
     """Let `ps` and `pkill` show this process as if an operator had started it."""
     info, namespace = host.info, host.place.directory.parent.name
-    show_as("checkpointd", "guest", "--domid", str(info.domid), "--namespace", namespace, "--name", info.name)
+    set_process_title("checkpointd", "guest", "--domid", str(info.domid), "--namespace", namespace, "--name", info.name)
 
 
 def run(guest: BootConfig) -> EndReason:
@@ -182,7 +182,7 @@ def run_host(host: Host, guest: BootConfig, started: Callable[[], None]) -> EndR
             rebooting=True,
         )
         sys.stdout.flush()
-        program = run_module("checkpointd.hypervisor.embedded.boot", json.dumps(asdict(again)))
+        program = module_command("checkpointd.hypervisor.embedded.boot", json.dumps(asdict(again)))
         os.execv(program[0], program)  # noqa: S606 - no shell is meant
     return reason
 

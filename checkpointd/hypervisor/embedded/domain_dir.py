@@ -18,7 +18,7 @@ from pathlib import Path
 from checkpointd.daemon import paths
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.util.errors import DomainBusyError
-from checkpointd.util.fs import is_served
+from checkpointd.util.fs import is_listening
 from checkpointd.util.proc import HostIdentity, identify
 
 DOMID_MAX = 0x7FEF  # the highest that Xen gives to a domain (DOMID_FIRST_RESERVED - 1)
@@ -116,6 +116,6 @@ def read_domains(namespace: Path) -> list[DomainInfo]:
     for path in namespace.glob("*/domain.json"):
         with suppress(OSError, ValueError, TypeError, KeyError):  # it went, or was never a domain's
             info = parse_info(json.loads(path.read_text(encoding="utf-8")))
-            if is_served(Path(info.host.control)):
+            if is_listening(Path(info.host.control)):
                 found.append(info)
     return sorted(found, key=lambda info: info.domid)

@@ -10,11 +10,11 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.ha.fencing.base import Fence, FenceResult, HostView
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostStatus
 from checkpointd.hypervisor.embedded import protocol
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.fs import is_served
-from checkpointd.util.proc import boot_id, open_pidfd, sees_others
+from checkpointd.util.fs import is_listening
+from checkpointd.util.proc import boot_id, open_pidfd, proc_shows_own_namespace
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import HostIdentity
@@ -42,23 +42,23 @@ class EmbeddedFence(Fence):
         # Number of this session's engine; None: not known.
         self._engine = None if isinstance(answer, str) else int(answer["engine"])
 
-    def probe(self, timeout: float) -> HostView:
+    def probe(self, timeout: float) -> HostStatus:
         if not self._here:
-            return HostView(None, None, "the host is on another machine, or of another boot of this one")
+            return HostStatus(None, None, "the host is on another machine, or of another boot of this one")
         if self._gone(0):
-            return HostView(False, False, f"the host (pid {self._host.pid}) has exited")
+            return HostStatus(False, False, f"the host (pid {self._host.pid}) has exited")
         answer = self._order("info", timeout)
         # Where the socket could never be reached, as from a mount namespace without it, its absence says nothing.
         reached = self._engine is not None
-        if reached and (answer == MOVED or (isinstance(answer, str) and not is_served(Path(self._host.control)))):
-            return HostView(True, False, "the host lives, and its guest has rebooted", another_engine=True)
+        if reached and (answer == MOVED or (isinstance(answer, str) and not is_listening(Path(self._host.control)))):
+            return HostStatus(True, False, "the host lives, and its guest has rebooted", another_engine=True)
         if isinstance(answer, str):
-            return HostView(True, None, f"the host (pid {self._host.pid}) lives, but {answer}")
+            return HostStatus(True, None, f"the host (pid {self._host.pid}) lives, but {answer}")
         engine = int(answer["engine"])
         another = engine != 0 and self._engine not in (None, engine)
         which = "another" if another else "an" if engine else "no"
         detail = f"the host lives, {which} engine is attached, step {answer['step']}"
-        return HostView(True, engine != 0, detail, another_engine=another)
+        return HostStatus(True, engine != 0, detail, another_engine=another)
 
     def fence(self, timeout: float) -> FenceResult:
         host = self._host
@@ -77,7 +77,7 @@ class EmbeddedFence(Fence):
         # A host that obeys should exit now: wait for that, but not for ever.
         if isinstance(answer, str) or not self._gone(timeout / 4):
             assert self._pidfd is not None, "it was not gone"
-            if not sees_others():  # another process may have its pid by now
+            if not proc_shows_own_namespace():  # another process may have its pid by now
                 return FenceResult(
                     False,
                     f"the host (pid {host.pid}) does not obey, and cannot be told from other processes: /proc is that "

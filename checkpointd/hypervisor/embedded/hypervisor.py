@@ -20,7 +20,7 @@ from checkpointd.util.errors import NoSuchDomainError
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import DomainInfo, EndReason
 
 
@@ -128,7 +128,7 @@ class EmbeddedHypervisor:
         """Return False: no host starts an embedded guest when it boots."""
         return False
 
-    def restorer(self, activations: Activations) -> EmbeddedRestorer:
+    def restorer(self, activations: FailoverLog) -> EmbeddedRestorer:
         return EmbeddedRestorer(self, activations.records.state_dir)
 
     def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> EmbeddedIncoming:

@@ -28,7 +28,7 @@ from checkpointd.hypervisor.embedded.domain_dir import DomainDir, parse_info
 from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, Build, Host
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
-from checkpointd.util.spawn import run_module
+from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -47,7 +47,7 @@ REHEARSAL_TIMEOUT = 10.0  # seconds; to start an interpreter and load all module
 
 def _command(order: Message) -> tuple[str, ...]:
     """Return the command line of a process that runs main() of this module with this order."""
-    return run_module("checkpointd.hypervisor.embedded.incoming", json.dumps(order))
+    return module_command("checkpointd.hypervisor.embedded.incoming", json.dumps(order))
 
 
 def rehearse(namespace: Path) -> str:
@@ -243,7 +243,7 @@ def main(argv: Sequence[str]) -> int:
         disk=info.disks.get(volume.NAME, 0),
         output_limit=int(info.config["output_limit"]),
         paused=bool(request["paused"]),
-        term=info.activated_in,
+        term=info.promoted_term,
         state_dir=order["state_dir"],
     )
 

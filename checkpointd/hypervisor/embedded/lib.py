@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd.native import check_up_to_date
 from checkpointd.util import failpoints
-from checkpointd.util.errors import INSTALL_AGAIN, HypervisorError, NativeError, UsageError
+from checkpointd.util.errors import REINSTALL_HINT, HypervisorError, NativeError, UsageError
 
 try:
     from checkpointd._embedded import ffi, lib
 except ImportError as error:
-    raise NativeError(f"the compiled embedded hypervisor cannot be loaded ({error}): {INSTALL_AGAIN}") from error
+    raise NativeError(f"the compiled embedded hypervisor cannot be loaded ({error}): {REINSTALL_HINT}") from error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

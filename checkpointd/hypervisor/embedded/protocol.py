@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd.util import errors
 from checkpointd.util.errors import HostLostError, HypervisorError
-from checkpointd.util.fs import near
+from checkpointd.util.fs import short_socket_path
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,7 +34,7 @@ _KINDS = {kind.__name__: kind for kind in (errors.DomainBusyError, errors.NoSuch
 
 def listen(path: Path) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with near(path) as short:
+    with short_socket_path(path) as short:
         listener.bind(short)
     listener.listen()
     return listener
@@ -47,7 +47,7 @@ def connect(path: Path, timeout: float = TIMEOUT) -> socket.socket:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         connection.settimeout(timeout)
-        with near(path) as short:
+        with short_socket_path(path) as short:
             connection.connect(short)
     except BaseException:
         connection.close()

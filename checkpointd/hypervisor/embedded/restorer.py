@@ -12,7 +12,7 @@ from checkpointd.util.errors import StateError
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from checkpointd.ha.ownership import Activation
+    from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, Replica
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
     from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
@@ -48,7 +48,7 @@ class EmbeddedRestorer:
         assert self._incoming is not None
         try:
             started = self._incoming.start(
-                replica.context, replica.devices, bytes(replica.populated), paused=paused, term=info.activated_in
+                replica.context, replica.devices, bytes(replica.populated), paused=paused, term=info.promoted_term
             )
         except BaseException:
             self.discard()  # the next try begins with a fresh domain
@@ -56,7 +56,7 @@ class EmbeddedRestorer:
         self._incoming = None
         return started
 
-    def resume(self, left: Activation) -> int:
+    def resume(self, left: FailoverRecord) -> int:
         """Find the guest that an earlier process of the secondary has started, and return its domid. A domain with its
         UUID is certainly that guest, because one that was not started has ended with its creator.
         """

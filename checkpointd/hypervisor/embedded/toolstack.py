@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from checkpointd.hypervisor.embedded import protocol
 from checkpointd.hypervisor.embedded.domain_dir import parse_info, read_domains
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.spawn import run_module
+from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ def create(guest: BootConfig) -> tuple[subprocess.Popen[str], DomainInfo]:
     of the process. Raises HypervisorError, with what the process has said, if it ends before the guest runs.
     """
     process = subprocess.Popen(
-        run_module("checkpointd.hypervisor.embedded.boot", json.dumps(asdict(guest))),
+        module_command("checkpointd.hypervisor.embedded.boot", json.dumps(asdict(guest))),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

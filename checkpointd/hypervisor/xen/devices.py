@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.hypervisor.xen.disks.config import SCRIPT, is_replicated
 from checkpointd.net.checks import Obstacle
-from checkpointd.util.errors import UnfitError
+from checkpointd.util.errors import UnsupportedGuestError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -283,11 +283,11 @@ def unbufferable(devices: Iterable[Device], obstacles: Obstacles) -> list[Device
 
 def require_supported(devices: Iterable[Device], allow: UnsafeOptions, obstacles: Obstacles | None) -> list[str]:
     """Return a sentence for each risk that the user has allowed, which `status` shows as unprotected. Raises
-    UnfitError, with every reason, if a device is not allowed. `obstacles`: see check_devices().
+    UnsupportedGuestError, with every reason, if a device is not allowed. `obstacles`: see check_devices().
     """
     judgement = check_devices(devices, allow, obstacles)
     if judgement.refused:
-        raise UnfitError("the guest's devices cannot be protected: " + "; and ".join(judgement.refused))
+        raise UnsupportedGuestError("the guest's devices cannot be protected: " + "; and ".join(judgement.refused))
     return list(judgement.unprotected)
 
 

@@ -24,7 +24,7 @@ from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_
 from checkpointd.hypervisor.xen.vifs import GuestNetwork, obstacles_for
 from checkpointd.net.base import NullOutput
 from checkpointd.util import failpoints
-from checkpointd.util.errors import HypervisorError, UnfitError
+from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from checkpointd.util.proc import identify, start_time
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ class XenDomain:
     def _attach(self) -> None:
         domid = self._info.domid
         if problem := self._info.p2m_problem:
-            raise UnfitError(
+            raise UnsupportedGuestError(
                 f"domain {domid} ({self._info.name}) cannot be protected: {problem}. To protect it, {SMALLER_P2M}"
             )
         self._store.watch("@releaseDomain", "released")
@@ -190,7 +190,7 @@ class XenDomain:
             return
         reasons = json.loads(ffi.string(answer))["return"].get("blocked-reasons")
         if reasons:
-            raise UnfitError(
+            raise UnsupportedGuestError(
                 f"domain {domid} ({self._info.name}) cannot be protected: its device model cannot save the state of "
                 f"some devices ({'; '.join(reasons)}). To protect it, create it without these"
             )

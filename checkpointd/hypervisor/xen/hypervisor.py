@@ -23,14 +23,14 @@ from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, migration
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.net.checks import lacking
 from checkpointd.util.domain import MAX_PAGES
-from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnfitError
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.proc import HostIdentity, machine_boot
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import UnsafeOptions
 
 VOLUMES: Final = "volumes"  # the field of DomainInfo.config by which the other host compares its volumes
@@ -167,7 +167,7 @@ class XenHypervisor:
     def starts_at_boot(self, uuid: str, name: str) -> bool:
         return autostart.starts_at_boot(uuid, name) is not None
 
-    def restorer(self, activations: Activations) -> XlRestorer:
+    def restorer(self, activations: FailoverLog) -> XlRestorer:
         return XlRestorer(
             self._xl_domains(),
             self._run_dir / "xen",
@@ -238,12 +238,12 @@ class XenHypervisor:
             ops.close()
 
     def _refuse(self, info: DomainInfo, *, late: bool) -> None:
-        """Raise UnfitError for a guest that this adapter cannot protect (docs/xen.md says why), HypervisorError for one
-        that it cannot protect now. `late`: the guest may have suspended for a dead engine, so a suspended guest is not
-        refused.
+        """Raise UnsupportedGuestError for a guest that this adapter cannot protect (docs/xen.md says why),
+        HypervisorError for one that it cannot protect now. `late`: the guest may have suspended for a dead engine, so a
+        suspended guest is not refused.
         """
         for reason in eligibility.reasons(xl.XlConfig.of(str(info.config["xl"]))):
-            raise UnfitError(
+            raise UnsupportedGuestError(
                 f"domain {info.domid} ({info.name}) cannot be protected: {reason.why}. To protect it, {reason.remedy}"
             )
         why = ""

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen import versions
 from checkpointd.native import check_up_to_date
-from checkpointd.util.errors import INSTALL_AGAIN, HypervisorError, NativeError
+from checkpointd.util.errors import REINSTALL_HINT, HypervisorError, NativeError
 
 try:
     from checkpointd._xen import ffi, lib
 except ImportError as error:
-    raise NativeError(f"the compiled Xen adapter cannot be loaded ({error}): {INSTALL_AGAIN}") from error
+    raise NativeError(f"the compiled Xen adapter cannot be loaded ({error}): {REINSTALL_HINT}") from error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -17,7 +17,7 @@ from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.demo.ports import free_port
 from checkpointd.ha import start_gate
-from checkpointd.ha.arbiter import Reason
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded import toolstack
@@ -139,19 +139,19 @@ def test_a_guest_is_started_from_its_disks_only_if_the_standby_has_nothing_again
     public = loopback_pair(state_dir / "keys")[1].own().public
     record = Ownership(guest.info.uuid, peer=PeerAddress("127.0.0.1", standby.ports[0], public.decode()))
 
-    def objection() -> Reason | None:
+    def objection() -> RefusalCode | None:
         refusal = start_gate.query_peer(OwnershipStore(state_dir), record)
         return refusal.reason if refusal else None
 
     assert objection() is None
     engine = pair.engine(guest, standby)
     engine.wait("protected")
-    assert objection() is Reason.REPLICA
+    assert objection() is RefusalCode.REPLICA
     engine.committed()
     guest.kill()
     standby.wait(guest, "active")
     engine.thread.join()
-    assert objection() is Reason.RUNNING
+    assert objection() is RefusalCode.RUNNING
 
 
 def test_ports_that_do_not_answer(pair: Pair, guest: Guest, standby: Standby) -> None:

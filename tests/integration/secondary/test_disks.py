@@ -41,7 +41,7 @@ def volume(lab: Lab) -> bytes:
 def protected(lab: Lab) -> Engine:
     """An engine whose second epoch, with X at the disk's beginning, is acked."""
     engine = lab.engine(info=GUEST)
-    assert engine.wait(m.Welcome).disks.epoch == 0, "all has to be copied"
+    assert engine.wait(m.HelloAck).disks.epoch == 0, "all has to be copied"
     engine.send(engine.frames(1, {}, final=False, writes=zeroed(0, 0, SIZE)))
     engine.wait(m.Ack)
     engine.send(engine.frames(1, {1: 1}, part=1))
@@ -63,22 +63,22 @@ def test_a_guest_goes_on_with_its_disks_as_they_were_at_its_last_epoch(lab: Lab)
 
 def test_the_primary_learns_which_epoch_is_on_stable_storage(lab: Lab) -> None:
     engine = protected(lab)
-    until(lambda: any(isinstance(got, m.Echo) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
+    until(lambda: any(isinstance(got, m.HeartbeatAck) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
     assert volume(lab) == X
     engine.close()
     lab.restart_secondary(peer_timeout=60 * 10**9)
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("epoch") == 2, "what is left")
     assert lab.secondary.domain()["state"] == SecondaryState.WAITING
     again = lab.engine(session=8, info=GUEST, first_epoch=3)
-    disks = again.wait(m.Welcome).disks
+    disks = again.wait(m.HelloAck).disks
     assert disks.epoch == 2
-    assert disks.baselines[0].points == ((engine.wait(m.Welcome).disks.session, 2, 2),)
+    assert disks.baselines[0].points == ((engine.wait(m.HelloAck).disks.session, 2, 2),)
     assert disks.session != disks.baselines[0].points[0].session
 
 
 def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_overwritten_only_after_discard(lab: Lab) -> None:
     engine = protected(lab)
-    until(lambda: any(isinstance(got, m.Echo) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
+    until(lambda: any(isinstance(got, m.HeartbeatAck) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
     engine.close()
     lab.secondary.close()
     (lab.directory / "xvda").write_bytes(b"?" * SIZE)
@@ -90,7 +90,7 @@ def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_overwritten_o
     refused.close()
     overrides.discard(overrides.find(lab.directory, GUEST.uuid, None, lambda _: True))
     again = lab.engine(session=9, info=GUEST)
-    assert again.wait(m.Welcome).disks.epoch == 0, "all has to be compared"
+    assert again.wait(m.HelloAck).disks.epoch == 0, "all has to be compared"
 
 
 def test_session_volume_that_a_process_writes_to_is_refused(lab: Lab) -> None:
@@ -104,7 +104,7 @@ def test_what_a_guest_wrote_before_it_powered_off_is_here_once_that_is_answered(
     engine.send(engine.frames(3, {}, final=False, writes=written(0, 0, Y, 3)))
     engine.wait(m.Ack, 4)
     engine.control.send(m.End(EndReason.POWEROFF, all_written))
-    engine.wait(m.Retired)
+    engine.wait(m.Invalidated)
     if all_written:
         assert volume(lab) == Y
     else:
@@ -117,7 +117,7 @@ def test_a_guest_without_a_volume_here_is_refused_with_its_output_open(lab: Lab)
     refused = engine.wait(m.Refused)
     assert refused.code == "disks"
     assert "xvda is for the guest's disk xvda, and it is missing here" in refused.text
-    assert engine.wait(m.Welcome).replica_epoch is None
+    assert engine.wait(m.HelloAck).replica_epoch is None
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
@@ -125,7 +125,7 @@ def test_a_copy_that_does_not_fit_the_journal_costs_the_old_epoch(lab: Lab) -> N
     lab.restart_secondary(disk_journal=MIB)
     protected(lab).close()
     engine = lab.engine(session=8, info=GUEST)
-    assert engine.wait(m.Welcome).disks.epoch > 0
+    assert engine.wait(m.HelloAck).disks.epoch > 0
     for part in range(3):
         data = b"".join(written(0, (2 * part + half) * MIB // 2, Y * 1000, 5) for half in (0, 1))
         engine.send(engine.frames(5, {}, part=part, final=False, writes=data))
@@ -143,11 +143,11 @@ def test_a_guest_lost_with_its_host_while_its_memory_is_copied_anew_starts_from_
 ) -> None:
     """Its users had waited for --max-output-delay, so the replica of its memory was dropped."""
     engine = protected(lab)
-    engine.control.send(m.Retire("its users waited for too long", keep_pages=True))
-    engine.wait(m.Retired)
+    engine.control.send(m.Invalidate("its users waited for too long", keep_pages=True))
+    engine.wait(m.Invalidated)
     if copying:
         engine = lab.engine(session=8, info=GUEST)
-        engine.wait(m.Welcome)
+        engine.wait(m.HelloAck)
         engine.send(engine.frames(5, {1: 5}, final=False))
         engine.wait(m.Ack)
     service = lab.secondary.service
@@ -173,13 +173,13 @@ def test_a_guest_lost_with_its_host_while_its_memory_is_copied_anew_starts_from_
 
 def test_volumes_that_fail_in_a_copy_end_protection_with_a_reason(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = lab.engine(info=GUEST)
-    engine.wait(m.Welcome)
+    engine.wait(m.HelloAck)
 
     def fail(file: DirectFile, *_: object) -> None:
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(DirectFile, "write", fail)
     engine.send(engine.frames(1, {}, final=False, writes=zeroed(0, 0, SIZE)))
-    assert "Input/output error" in engine.wait(m.FullCopyWanted).reason
+    assert "Input/output error" in engine.wait(m.ResyncRequest).reason
     again = lab.engine(session=8, info=GUEST)
     assert "Input/output error" in again.wait(m.Refused).text

@@ -13,23 +13,23 @@ from typing import Any
 
 import pytest
 
-from checkpointd.ha.failover_log import Activations
-from checkpointd.ha.fencing.base import FenceResult, HostView
-from checkpointd.ha.ownership import Activation
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.fencing.base import FenceResult, HostStatus
+from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest import monitor
 from checkpointd.secondary.machine import SecondaryState, failover
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
-from checkpointd.wire.supervisor_client import Notices
+from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SILENCE_NS, TAIL, Lab, page_of
 
 
 def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> None:
     engine = lab.engine()
-    engine.wait(m.Welcome)
+    engine.wait(m.HelloAck)
     engine.send(engine.frames(1, {1: 1, 2: 1}, final=False))
     assert engine.wait(m.Ack) == m.Ack(1, 0, final=False)
     engine.send(engine.frames(1, {2: 2}, part=1))
@@ -58,7 +58,7 @@ def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> 
     assert lab.engine(session=9, term=2, generations=later).wait(m.Refused).code == "active"
     assert lab.engine(session=10, term=3, generations=later).wait(m.Refused).code == "active"  # it runs here
     assert lab.engine(session=11, term=3, generations=("first", "forced")).wait(m.Refused).code == "split-brain"
-    assert not any(isinstance(got, m.Welcome) for got in back.got + again.got)
+    assert not any(isinstance(got, m.HelloAck) for got in back.got + again.got)
 
 
 def test_a_guest_that_has_ended_here_is_not_active_in_this_life_nor_in_the_next(
@@ -117,7 +117,7 @@ def test_without_a_fence_nothing_is_activated_and_a_returning_primary_goes_on(la
     assert "pull its plug" in domain["reason"]
     assert lab.secondary.service.not_ready()
     back = lab.engine(resume=True)
-    welcome = back.wait(m.Welcome)
+    welcome = back.wait(m.HelloAck)
     assert (welcome.last_epoch, welcome.replica_epoch) == (1, 1)
     back.protect(2, fill=2)
     lab.secondary.wait_state(SecondaryState.STANDBY)
@@ -131,10 +131,10 @@ def test_an_end_does_not_cost_the_copy_of_a_guest_whose_host_has_just_died(
     """SIGTERM comes before the silence of its host is noticed, or while somebody looks what is left there."""
     looking, going_on = threading.Event(), threading.Event()
 
-    def slowly(timeout: float) -> HostView:
+    def slowly(timeout: float) -> HostStatus:
         looking.set()
         assert going_on.wait(LIMIT_S)
-        return HostView(False, False, "the host has exited")
+        return HostStatus(False, False, "the host has exited")
 
     monkeypatch.setattr(lab.secondary.fence, "probe", slowly)
     lab.engine().protect().close()
@@ -154,16 +154,16 @@ def test_a_new_engine_that_comes_before_the_fence_is_left_alone(
     """The note before the fence takes a busy disk long, and meanwhile the guest has an engine again. `watched`: it is
     fenced on the word of a watcher, who is heard all the while.
     """
-    lab.secondary.fence.view = HostView(True, False, "the host lives, no engine is attached")
+    lab.secondary.fence.view = HostStatus(True, False, "the host lives, no engine is attached")
     noting, going_on = threading.Event(), threading.Event()
-    begin = Activations.begin
+    begin = FailoverLog.begin
 
-    def slowly(self: Activations, activation: Activation) -> None:
+    def slowly(self: FailoverLog, activation: FailoverRecord) -> None:
         noting.set()
         assert going_on.wait(LIMIT_S)
         begin(self, activation)
 
-    monkeypatch.setattr(Activations, "begin", slowly)
+    monkeypatch.setattr(FailoverLog, "begin", slowly)
     engine = lab.engine().protect()
     engine.close()
     with closing(lab.watcher()) as watcher:
@@ -241,7 +241,7 @@ def test_that_a_guest_could_not_be_fenced_is_told_from_the_beginning(lab: Lab) -
     assert domain["no_fence"] in domain["alarm"]
     engine.close()
     assert "--fence-command" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
-    lab.engine(resume=True).wait(m.Welcome)  # else the standby would not end: it may have the only copy
+    lab.engine(resume=True).wait(m.HelloAck)  # else the standby would not end: it may have the only copy
 
 
 def test_what_fails_again_and_again_is_logged_once(lab: Lab, caplog: pytest.LogCaptureFixture) -> None:
@@ -278,7 +278,7 @@ def test_a_fence_is_looked_at_when_a_session_begins_and_then_each_minute(lab: La
     look = ("/bin/sh", "-c", f"[ -e {ipmi} ] || {{ echo no route to its IPMI; exit 1; }}")
     lab.restart_secondary(own_fence=True, fence_command=("/bin/false",), fence_check=look)
     engine = lab.engine()
-    engine.wait(m.Welcome)
+    engine.wait(m.HelloAck)
     until(lambda: "no route to its IPMI" in str(lab.secondary.domain()["alarm"]), "the alarm")
     engine.protect()
     lab.secondary.wait_state(SecondaryState.STANDBY)
@@ -307,11 +307,11 @@ def test_a_fence_command_lets_the_guest_go_on(lab: Lab) -> None:
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
-LOST = m.EngineLost(INFO.uuid, m.LeftGuest.RELEASED, "engine 4711 died")
-STRANDED = m.EngineLost(INFO.uuid, m.LeftGuest.STRANDED, "engine 4711 died")
+LOST = m.EngineLost(INFO.uuid, m.GuestCondition.RELEASED, "engine 4711 died")
+STRANDED = m.EngineLost(INFO.uuid, m.GuestCondition.STRANDED, "engine 4711 died")
 
 
-def answered(watcher: Notices, word: m.FromPrimary, kind: type[m.Message]) -> Any:
+def answered(watcher: SupervisorLink, word: m.FromPrimary, kind: type[m.Message]) -> Any:
     """Say it as a watcher does until there is such an answer."""
     found: list[m.Message] = []
 
@@ -325,23 +325,23 @@ def answered(watcher: Notices, word: m.FromPrimary, kind: type[m.Message]) -> An
     return found[0]
 
 
-def lost_engine(lab: Lab) -> Notices:
+def lost_engine(lab: Lab) -> SupervisorLink:
     """The watcher of one that has protected its guest; it has not spoken yet."""
-    lab.secondary.fence.view = HostView(None, None, "it cannot be looked at")
+    lab.secondary.fence.view = HostStatus(None, None, "it cannot be looked at")
     lab.engine().protect().close()
     return lab.watcher()
 
 
-def keep_saying(watcher: Notices, seconds: float) -> None:
+def keep_saying(watcher: SupervisorLink, seconds: float) -> None:
     """Let the watcher say for so long that the engine is lost."""
     end = time.monotonic() + seconds
-    until(lambda: answered(watcher, LOST, m.EngineLostHeard) and time.monotonic() > end, f"{seconds} s")
+    until(lambda: answered(watcher, LOST, m.EngineLostAck) and time.monotonic() > end, f"{seconds} s")
 
 
 def test_a_host_is_not_switched_off_for_one_engine_while_others_there_are_heard(lab: Lab) -> None:
     """The silent engine is stuck, or its connection is dead. A fence command cannot look which."""
     lab.restart_secondary(engine_restart_timeout=10**12, peer_timeout=4 * SILENCE_NS)
-    lab.secondary.fence.view = HostView(None, None, "it cannot be looked at")
+    lab.secondary.fence.view = HostStatus(None, None, "it cannot be looked at")
     other, engine = lab.engine(session=8, info=OTHER), lab.engine()
     other.protect()
     engine.protect()
@@ -360,7 +360,7 @@ def test_stranded_guest_with_live_neighbour_does_not_get_host_fenced(
     lab.restart_secondary(peer_timeout=10**12)
     lab.engine(session=8, info=OTHER).protect()
     with closing(lost_engine(lab)) as watcher:
-        answered(watcher, STRANDED, m.EngineLostHeard)
+        answered(watcher, STRANDED, m.EngineLostAck)
         until(lambda: failover.FENCE_WITHHELD in caplog.text or lab.secondary.fence.calls, "a decision")
     assert lab.secondary.fence.calls == []
 
@@ -404,7 +404,7 @@ def test_an_operator_who_has_seen_that_such_a_guest_does_not_run_has_it_started_
 
 def test_a_watcher_of_a_guest_that_goes_on_keeps_the_standby_waiting_without_limit(lab: Lab) -> None:
     with closing(lost_engine(lab)) as watcher:
-        answered(watcher, LOST, m.EngineLostHeard)
+        answered(watcher, LOST, m.EngineLostAck)
         domain = lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
         assert "the guest is released; engine 4711 died" in domain["reason"]
         keep_saying(watcher, 2 * SILENCE_NS / 1e9)
@@ -421,7 +421,7 @@ def test_a_watcher_of_a_guest_that_goes_on_keeps_the_standby_waiting_without_lim
 def test_a_watcher_that_falls_silent_too_is_a_lost_host(lab: Lab) -> None:
     lab.restart_secondary(engine_restart_timeout=3600 * SILENCE_NS)
     with closing(lost_engine(lab)) as watcher:
-        answered(watcher, LOST, m.EngineLostHeard)
+        answered(watcher, LOST, m.EngineLostAck)
         lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert lab.secondary.fence.calls == ["probe", "fence"]
@@ -431,7 +431,7 @@ def test_a_replica_that_its_guest_has_outrun_waits_for_an_operator(lab: Lab) -> 
     """The engine is lost, the guest goes on for longer than a new one is waited for, and then its host is silent."""
     lab.restart_secondary(engine_restart_timeout=SILENCE_NS)
     with closing(lost_engine(lab)) as watcher:
-        answered(watcher, LOST, m.EngineLostHeard)
+        answered(watcher, LOST, m.EngineLostAck)
         keep_saying(watcher, 1 + SILENCE_NS / 1e9)  # told in whole seconds
     assert "may have run on there for" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
     until(lambda: lab.secondary.domain()["confirmable"], "that an operator's word would do")
@@ -516,9 +516,9 @@ def test_a_watcher_that_says_an_engine_s_last_word_is_answered(lab: Lab) -> None
         heard: list[m.Message] = []
 
         def retired() -> bool:
-            watcher.say(m.Retire("stopped by its operator"))
+            watcher.say(m.Invalidate("stopped by its operator"))
             heard.extend(watcher.heard())
-            return m.Retired(engine.session) in heard
+            return m.Invalidated(engine.session) in heard
 
         until(retired, "the answer")
 
@@ -527,15 +527,15 @@ def test_a_guest_that_ends_after_its_engine_is_not_activated(lab: Lab) -> None:
     lab.restart_secondary(engine_restart_timeout=3600 * SILENCE_NS)
     lab.engine().protect().close()
     with closing(lab.watcher()) as watcher:
-        answered(watcher, m.End(EndReason.POWEROFF), m.Retired)
+        answered(watcher, m.End(EndReason.POWEROFF), m.Invalidated)
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
-@pytest.mark.parametrize("word", [m.Retire("stopped"), m.End(EndReason.POWEROFF)])
-def test_what_is_retired_is_never_activated(lab: Lab, word: m.Retire | m.End) -> None:
+@pytest.mark.parametrize("word", [m.Invalidate("stopped"), m.End(EndReason.POWEROFF)])
+def test_what_is_retired_is_never_activated(lab: Lab, word: m.Invalidate | m.End) -> None:
     engine = lab.engine().protect()
     assert engine.control.send(word)
-    engine.wait(m.Retired)
+    engine.wait(m.Invalidated)
     engine.close()
     until(lambda: lab.secondary.domain()["silent_ns"] > 2 * SILENCE_NS, "silence")
     assert lab.secondary.domain()["state"] == SecondaryState.INVALIDATED

@@ -132,10 +132,10 @@ def test_the_domain_that_a_dead_secondary_had_prepared_is_no_copy_of_the_guest(s
     with scene.next_life():
         back = scene.engine(8)
         try:
-            back.wait(m.Welcome)
+            back.wait(m.HelloAck)
             back.protect(5)
-            assert back.control.send(m.Retire("stopped"))
-            back.wait(m.Retired)
+            assert back.control.send(m.Invalidate("stopped"))
+            back.wait(m.Invalidated)
         finally:
             back.close()
 
@@ -155,12 +155,12 @@ def test_a_fence_without_a_term_is_told_and_a_primary_that_is_back_begins_anew(s
         assert scene.pauses != 0
         back = scene.engine(8)
         try:
-            back.wait(m.Welcome)
+            back.wait(m.HelloAck)
             assert life.service.status()["domains"][0]["state"] == SecondaryState.SYNCING
             back.protect(5)
             until(lambda: not life.service.not_ready(), "ready")
-            assert back.control.send(m.Retire("stopped"))  # else its silence would be that of a lost host
-            back.wait(m.Retired)
+            assert back.control.send(m.Invalidate("stopped"))  # else its silence would be that of a lost host
+            back.wait(m.Invalidated)
         finally:
             back.close()
             assert scene.fences() == (point != "secondary.fencing")
@@ -210,7 +210,7 @@ def test_memory_and_disk_of_a_guest_that_is_built_anew_are_of_one_epoch(scene: S
     with scene.process(point) as life:
         engine = scene.engine(7, info=replace(INFO, disks={"xvda": len(DISK)}))
         try:
-            engine.wait(m.Welcome)
+            engine.wait(m.HelloAck)
             engine.send(engine.frames(1, {1: 1}, writes=zeroed(0, 0, len(DISK))))
             engine.wait(m.Committed)
             engine.send(engine.frames(EPOCH, {1: 3}, writes=written(0, 0, b"x" * 512, 2)))
@@ -287,6 +287,6 @@ def refused_as(scene: Scene, code: str) -> None:
     back = scene.engine(7, resume=True)
     try:
         assert back.wait(m.Refused).code == code
-        assert not any(isinstance(got, m.Welcome) for got in back.got)
+        assert not any(isinstance(got, m.HelloAck) for got in back.got)
     finally:
         back.close()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from checkpointd.daemon.config import SecondaryOptions
-from checkpointd.ha.fencing.base import HostView
+from checkpointd.ha.fencing.base import HostStatus
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary import service
 from checkpointd.secondary.machine import SecondaryState
@@ -31,10 +31,10 @@ def test_a_missed_page_is_found_and_a_new_session_begins_with_a_full_copy(lab: L
     engine = lab.engine().protect()
     audit = struct.pack("<Q", 2) + KEY.digest(b"\7" * 4096)
     engine.send(engine.frames(2, {1: 5}, audit=audit))
-    assert "pfn 0x2" in engine.wait(m.FullCopyWanted).reason
+    assert "pfn 0x2" in engine.wait(m.ResyncRequest).reason
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
     again = lab.engine(session=8)
-    assert again.wait(m.Welcome).has_image is False
+    assert again.wait(m.HelloAck).has_image is False
     again.protect(3)
     lab.secondary.wait_state(SecondaryState.STANDBY)
 
@@ -43,7 +43,7 @@ def test_a_connection_that_is_no_more_does_not_keep_the_answers(lab: Lab) -> Non
     """A HELLO that was queued in a replaced connection comes late. The answers must still go to the new connection."""
     engine = lab.engine().protect()
     late = lab.engine(resume=True)
-    late.wait(m.Welcome)
+    late.wait(m.HelloAck)
     late.control.close()
     engine.send(engine.frames(2, {1: 5}))
 
@@ -58,15 +58,15 @@ def test_a_commit_that_fails_all_the_same_retires_the_replica(lab: Lab) -> None:
     engine = lab.engine().protect()
     failpoints.arm("secondary.mid-commit=fail")
     engine.send(engine.frames(2, {1: 5}))
-    assert "injected" in engine.wait(m.FullCopyWanted).reason
+    assert "injected" in engine.wait(m.ResyncRequest).reason
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
 def test_a_new_engine_learns_what_is_here_already(lab: Lab) -> None:
     lab.engine().protect(fill=6)
     again = lab.engine(session=8)
-    assert again.wait(m.Welcome).has_image
-    again.bulk.send(Header(Kind.DIGESTS_WANTED, 8, 1), timeout_s=LIMIT_S)
+    assert again.wait(m.HelloAck).has_image
+    again.bulk.send(Header(Kind.DIGESTS_REQUEST, 8, 1), timeout_s=LIMIT_S)
     received = again.bulk.receive(LIMIT_S)
     assert received is not None
     header, payload = received
@@ -80,7 +80,7 @@ def test_a_new_engine_learns_of_pages_that_are_just_coming_to_be_here(lab: Lab) 
     guest has given up since would leave.
     """
     engine = lab.engine()
-    engine.wait(m.Welcome)
+    engine.wait(m.HelloAck)
     going_on = threading.Event()
     driver = lab.secondary.service._drivers[INFO.uuid]
     driver._replica_jobs.do(lambda: going_on.wait(LIMIT_S), lambda _: None)
@@ -88,7 +88,7 @@ def test_a_new_engine_learns_of_pages_that_are_just_coming_to_be_here(lab: Lab) 
     until(lambda: driver._intake.assembler and driver._intake.assembler.under_way == (1, 0), "the part")
     until(lambda: driver._intake.has_pages, "its end")
     again = lab.engine(session=8)
-    assert again.wait(m.Welcome).has_image
+    assert again.wait(m.HelloAck).has_image
     going_on.set()
 
 
@@ -120,7 +120,7 @@ def test_digests_go_back_by_the_connection_that_asked_or_not_at_all(lab: Lab) ->
     """Nobody reads digests on another connection, which they would hold up until it ends."""
     lab.engine().protect()
     again = lab.engine(session=8)
-    again.wait(m.Welcome)
+    again.wait(m.HelloAck)
     driver = lab.secondary.service._drivers[INFO.uuid]
     digests, going_on, asked = driver._worker.digests, threading.Event(), threading.Event()
 
@@ -130,7 +130,7 @@ def test_digests_go_back_by_the_connection_that_asked_or_not_at_all(lab: Lab) ->
         return digests(first, count)
 
     driver._worker.digests = slowly  # type: ignore[method-assign]  # to break the connection meanwhile
-    again.bulk.send(Header(Kind.DIGESTS_WANTED, 8, 1), timeout_s=LIMIT_S)
+    again.bulk.send(Header(Kind.DIGESTS_REQUEST, 8, 1), timeout_s=LIMIT_S)
     assert asked.wait(LIMIT_S)
     again.bulk.close()
     again.send(again.frames(2, {3: 3}))
@@ -144,7 +144,7 @@ def test_digests_go_back_by_the_connection_that_asked_or_not_at_all(lab: Lab) ->
 
 def test_a_connection_that_turns_to_junk_suspends_its_session(lab: Lab) -> None:
     engine = lab.engine()
-    engine.wait(m.Welcome)
+    engine.wait(m.HelloAck)
     bulk = engine.bulk
     engine.send(engine.frames(1, {1: 1}))
     assert bulk._socket is not None
@@ -172,11 +172,11 @@ def test_a_guest_of_another_hypervisor_is_refused(lab: Lab) -> None:
 def test_a_guest_that_began_anew_is_not_taken_back_to_what_it_was_before(lab: Lab, news: dict[str, Any]) -> None:
     """A reboot whose End was lost: the new domain's output is open, and the replica is of the old one."""
     lab.restart_secondary(engine_restart_timeout=60 * SILENCE_NS)
-    lab.secondary.fence.view = HostView(True, False, "no engine is attached")
+    lab.secondary.fence.view = HostStatus(True, False, "no engine is attached")
     engine = lab.engine().protect()
     engine.close()
     again = lab.engine(session=8, info=replace(INFO, **news))
-    welcome = again.wait(m.Welcome)
+    welcome = again.wait(m.HelloAck)
     assert (welcome.replica_epoch, welcome.has_image) == (None, False)
     again.close()
     until(lambda: lab.secondary.domain()["silent_ns"] > 2 * SILENCE_NS, "silence")
@@ -204,7 +204,7 @@ def test_a_copy_of_a_guest_that_runs_on_the_standbys_own_host_is_refused(lab: La
 
 def test_what_is_lost_on_the_way_is_asked_for(lab: Lab) -> None:
     engine = lab.engine()
-    engine.wait(m.Welcome)
+    engine.wait(m.HelloAck)
     first, *rest = engine.frames(1, {1: 1})
     engine.send(rest)
     assert engine.wait(m.Missing) == m.Missing(1, 0, ((0, 0),))
@@ -276,8 +276,8 @@ def test_a_live_part_for_which_there_is_no_memory_is_not_tried_without_end(
     monkeypatch.setattr("checkpointd.secondary.replica.image.SparseMemory.reserve", full)
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
     until(lambda: lab.secondary.domain()["state"] == SecondaryState.SYNCING, "the replica is given up")
-    echoes = sum(isinstance(got, m.Echo) for got in engine.got)
-    engine.wait(m.Echo, echoes + 20)  # long enough for thousands
+    echoes = sum(isinstance(got, m.HeartbeatAck) for got in engine.got)
+    engine.wait(m.HeartbeatAck, echoes + 20)  # long enough for thousands
     # As its frame came, beside the replica, and in its place; a primary that asks for it sends it again.
     assert len(tries) <= 3
     monkeypatch.undo()
@@ -316,8 +316,8 @@ def test_guests_that_are_copied_at_once_take_turns(lab: Lab) -> None:
     first, second = lab.engine(), lab.engine(session=17, info=OTHER)
     pages = dict.fromkeys(range(200), 5)  # of the 256 that there is room for
     frames = first.frames(1, pages, final=False)
-    first.wait(m.Welcome)
-    second.wait(m.Welcome)
+    first.wait(m.HelloAck)
+    second.wait(m.HelloAck)
     first.send(frames[:1])
     until(lambda: lab.secondary.service.status()["epoch_memory_used"], "its pages")
     second.send(second.frames(1, pages, final=False))
@@ -348,7 +348,7 @@ def test_guests_that_have_ended_make_room(lab: Lab, monkeypatch: pytest.MonkeyPa
         info = replace(INFO, uuid=f"{number}{INFO.uuid[1:]}")
         guest = lab.engine(session=10 + number, info=info).protect()
         assert guest.control.send(m.End(EndReason.POWEROFF))
-        guest.wait(m.Retired)
+        guest.wait(m.Invalidated)
         guest.close()
         until(lambda info=info: lab.secondary.service._drivers[info.uuid].is_over, "silence")  # type: ignore[misc]  # a lambda's default
     assert len(lab.secondary.service.status()["domains"]) <= 2
@@ -395,11 +395,11 @@ def test_a_secondary_that_restarted_acks_nothing_of_an_old_session(lab: Lab) -> 
     engine.close()
     lab.restart_secondary()
     back = lab.engine(resume=True)
-    welcome = back.wait(m.Welcome)
+    welcome = back.wait(m.HelloAck)
     assert (welcome.last_epoch, welcome.replica_epoch, welcome.has_image) == (0, None, False)
     back.send(back.frames(2, {1: 5}))
     assert back.control.send(m.Query(2, 0))
-    back.wait(m.FullCopyWanted)
+    back.wait(m.ResyncRequest)
     assert not any(isinstance(got, m.Ack) for got in back.got)
     back.close()
     until(lambda: lab.secondary.domain()["silent_ns"] > 2 * SILENCE_NS, "silence")

@@ -52,14 +52,17 @@ def commit(engine: Engine, epoch: int, writes: bytes) -> None:
     engine.wait(m.Committed, epoch)
 
 
-def await_echo(engine: Engine, wanted: Callable[[m.Echo], bool]) -> None:
-    until(lambda: any(isinstance(got, m.Echo) and wanted(got) for got in list(engine.got)), "such an ECHO")
+def await_echo(engine: Engine, wanted: Callable[[m.HeartbeatAck], bool]) -> None:
+    until(
+        lambda: any(isinstance(got, m.HeartbeatAck) and wanted(got) for got in list(engine.got)),
+        "such an HEARTBEAT_ACK",
+    )
 
 
 def protect(lab: Lab) -> Engine:
     """Return an engine whose epoch 2, with X at the start of the disk, is on the secondary's volume."""
     engine = lab.engine(info=GUEST)
-    engine.wait(m.Welcome)
+    engine.wait(m.HelloAck)
     commit(engine, 1, zeroed(0, 0, SIZE))
     commit(engine, 2, written(0, 0, X, 2))
     await_echo(engine, lambda echo: echo.synced_epoch == 2)
@@ -92,7 +95,7 @@ CHANGES: dict[str, Callable[[Path], object]] = {
 def test_volume_changed_during_session_drops_the_replica(lab: Lab, volume: Path, change: str) -> None:
     engine = protect(lab)
     CHANGES[change](volume)
-    assert str(volume) in engine.wait(m.FullCopyWanted).reason
+    assert str(volume) in engine.wait(m.ResyncRequest).reason
     assert str(volume) in lab.secondary.domain()["not_ready"]
     engine.close()
     lab.secondary.close()
@@ -160,13 +163,13 @@ def test_volume_grown_during_session_keeps_the_replica(lab: Lab, volume: Path) -
 @pytest.mark.parametrize("secondary_first", [False, True])
 def test_disk_grown_between_sessions_keeps_its_epoch(lab: Lab, volume: Path, secondary_first: bool) -> None:
     engine = protect(lab)
-    engine.control.send(m.Retire("resize"))
-    engine.wait(m.Retired)
+    engine.control.send(m.Invalidate("resize"))
+    engine.wait(m.Invalidated)
     engine.close()
     if secondary_first:
         os.truncate(volume, 3 * SIZE)
     grown = lab.engine(session=8, info=replace(GUEST, disks={"xvda": 2 * SIZE}))
-    assert grown.wait(m.Welcome).disks.epoch == 2
+    assert grown.wait(m.HelloAck).disks.epoch == 2
     grown.send(grown.frames(3, {1: 3}, writes=written(0, 2 * SIZE - 512, Y, 3)))
     await_echo(grown, lambda echo: echo.synced_epoch == 3)
     content = volume.read_bytes()
@@ -225,7 +228,7 @@ def test_storage_hangs_with_full_journal_releases_the_primary(
         retry = lab.engine(session=8, info=GUEST)
         assert retry.wait(m.Refused).code == "storage"
         retry.close()
-    assert lab.engine(session=9, info=GUEST).wait(m.Welcome).disks.epoch == 4
+    assert lab.engine(session=9, info=GUEST).wait(m.HelloAck).disks.epoch == 4
 
 
 # ---------------------------------------------------------------- backups
@@ -277,6 +280,6 @@ def test_freeze_ended_early_is_reported_as_inconsistent(
 
 
 def test_freeze_during_first_copy_is_refused(lab: Lab) -> None:
-    lab.engine(info=GUEST).wait(m.Welcome)
+    lab.engine(info=GUEST).wait(m.HelloAck)
     with pytest.raises(StateError, match="no consistent replica"):
         Backup(lab)

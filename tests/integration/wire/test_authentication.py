@@ -177,10 +177,10 @@ BROKEN = {
     "version": [HEAD[:4] + struct.pack("<H", VERSION + 1) + HEAD[6:]],
     "kind": [HEAD[:6] + b"\x3f\x00" + HEAD[8:]],
     "other side's kind": [pack(Header(Kind.ACK, SESSION, TERM))],
-    "other socket's kind": [pack(Header(Kind.DIGESTS_WANTED, SESSION, TERM))],
+    "other socket's kind": [pack(Header(Kind.DIGESTS_REQUEST, SESSION, TERM))],
     "session 0": [HEAD[:16] + bytes(8) + HEAD[24:]],
     "length": [HEAD, b"unannounced"],
-    "deep JSON": [pack(Header(Kind.RETIRE, SESSION, TERM, length=200_000)), b"[" * 200_000],
+    "deep JSON": [pack(Header(Kind.INVALIDATE, SESSION, TERM, length=200_000)), b"[" * 200_000],
     "no JSON": [pack(Header(Kind.HELLO, SESSION, TERM, length=4)), b"\xff\xfe\xfd\xfc"],
     "huge number": [pack(Header(Kind.END, SESSION, TERM, length=100_011)), b'{"reason":' + b"9" * 100_000 + b"}"],
 }

@@ -11,8 +11,7 @@ import pytest
 from checkpointd.util.errors import WireError
 from checkpointd.wire.bulk_client import CREDIT, BulkLink
 from checkpointd.wire.frames import HEADER_BYTES, FrameError, Header, Kind
-from checkpointd.wire.peers import Peer, Sent
-from checkpointd.wire.server import _BULK_TURN
+from checkpointd.wire.server import _BULK_TURN, Peer, SendResult
 from checkpointd.wire.sockets import Endpoint
 from tests.support.processes import until
 from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, pages, wire_rig
@@ -93,7 +92,7 @@ def test_a_confirmation_waits_for_room_and_confirms_all_before_it(rig: Rig) -> N
     digests = Header(Kind.DIGESTS, SESSION, TERM, length=8 + MIB)
 
     def is_full() -> bool:
-        return secondary.acceptor.send_bulk(peer, digests, bytes(8 + MIB)) is Sent.FULL
+        return secondary.acceptor.send_bulk(peer, digests, bytes(8 + MIB)) is SendResult.FULL
 
     until(lambda: all(secondary.on_its_thread(is_full) for _ in range(3)), "no room for an answer")
     assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S)
@@ -176,7 +175,7 @@ def test_the_secondary_is_found_where_the_control_connection_is(rig: Rig) -> Non
 def test_what_is_asked_for_is_given_up_with_its_connection(rig: Rig) -> None:
     endpoint, _, proxy = rig.proxied()
     link = rig.bulk(endpoint)
-    assert link.send(Header(Kind.DIGESTS_WANTED, SESSION, TERM), timeout_s=LIMIT_S)
+    assert link.send(Header(Kind.DIGESTS_REQUEST, SESSION, TERM), timeout_s=LIMIT_S)
     assert link.flush(LIMIT_S)
     proxy.cut()
     with pytest.raises(WireError, match="lost the connection"):
@@ -197,27 +196,27 @@ def test_a_port_where_nobody_listens_is_named(rig: Rig) -> None:
 
 def test_digests_come_back_to_who_asked(rig: Rig) -> None:
     link = rig.bulk()
-    assert link.send(Header(Kind.DIGESTS_WANTED, SESSION, TERM), timeout_s=LIMIT_S)
+    assert link.send(Header(Kind.DIGESTS_REQUEST, SESSION, TERM), timeout_s=LIMIT_S)
     until(lambda: rig.secondary.bulk, "the question")
     peer, header, payload = rig.secondary.bulk[0]
-    assert (header.kind, payload.nbytes) == (Kind.DIGESTS_WANTED, 0)
+    assert (header.kind, payload.nbytes) == (Kind.DIGESTS_REQUEST, 0)
     answer = bytes(8) + bytes(range(32))
     digests = Header(Kind.DIGESTS, SESSION, TERM, flags=1, length=len(answer))
     acceptor = rig.secondary.acceptor
-    assert rig.secondary.on_its_thread(lambda: acceptor.send_bulk(peer, digests, answer)) is Sent.YES
+    assert rig.secondary.on_its_thread(lambda: acceptor.send_bulk(peer, digests, answer)) is SendResult.QUEUED
     assert link.receive(LIMIT_S) == (digests, answer)
     assert link.receive(0.0) is None
 
-    def flood() -> Sent:
+    def flood() -> SendResult:
         own = Header(Kind.DIGESTS, SESSION, TERM, length=8 + MIB)
         for _ in range(300):
-            if (sent := acceptor.send_bulk(peer, own, bytes(8 + MIB))) is not Sent.YES:
+            if (sent := acceptor.send_bulk(peer, own, bytes(8 + MIB))) is not SendResult.QUEUED:
                 break
         return sent
 
-    assert rig.secondary.on_its_thread(flood) is Sent.FULL
+    assert rig.secondary.on_its_thread(flood) is SendResult.FULL
     gone = Peer(peer.key, b"nobody")
-    assert rig.secondary.on_its_thread(lambda: acceptor.send_bulk(gone, digests, answer)) is Sent.GONE
+    assert rig.secondary.on_its_thread(lambda: acceptor.send_bulk(gone, digests, answer)) is SendResult.DISCONNECTED
 
 
 def test_a_heartbeat_waits_for_no_more_than_one_turn_of_bulk(rig: Rig) -> None:

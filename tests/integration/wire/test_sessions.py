@@ -13,11 +13,10 @@ import zmq
 from checkpointd.util.errors import WireError
 from checkpointd.wire.frames import FrameError
 from checkpointd.wire.keys import loopback_pair
-from checkpointd.wire.messages import Ack, EngineLost, Hello, LeftGuest, Query, Welcome, encode
-from checkpointd.wire.peers import Sent
-from checkpointd.wire.server import Acceptor
-from checkpointd.wire.sockets import CONNECT_MS, DIALLED_HANDSHAKE_MS, Endpoint, new_context
-from checkpointd.wire.supervisor_client import Notices
+from checkpointd.wire.messages import Ack, EngineLost, GuestCondition, Hello, HelloAck, Query, encode
+from checkpointd.wire.server import ReplicationServer, SendResult
+from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, Endpoint, new_context
+from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.processes import until
 from tests.support.rigs.wire import (
     HELLO,
@@ -54,9 +53,9 @@ def test_a_session_begins_and_its_heartbeats_come_back(rig: Rig) -> None:
     assert counts == list(range(1, len(counts) + 1))
     last = rig.secondary.beats()[-1]
     assert (last.epoch, last.phase, last.progress) == (5, 2, 99)
-    assert isinstance(rig.delivered[0], Welcome)
+    assert isinstance(rig.delivered[0], HelloAck)
     assert (link.connected, link.trouble) == (True, "")
-    assert link.last_heard_ns is not None
+    assert link.last_received_ns is not None
     assert all(0 <= rtt < LIMIT_S * 1e9 for rtt in rig.rtts)
     peer = rig.secondary.control[0][0]
     assert peer.key == rig.primary_keys.own().public
@@ -77,7 +76,7 @@ def test_a_secondary_that_answers_at_once_is_not_missed(rig: Rig, monkeypatch: p
     monkeypatch.setattr(zmq.Socket, "get_monitor_socket", late)
     link = rig.link()
     link.hello(HELLO)
-    until(lambda: link.connected, "the connection", timeout=CONNECT_MS / 1000 + DIALLED_HANDSHAKE_MS / 1000)
+    until(lambda: link.connected, "the connection", timeout=CONNECT_MS / 1000 + CLIENT_HANDSHAKE_MS / 1000)
 
 
 def test_nothing_can_be_sent_before_a_session_and_the_queue_is_bounded(rig: Rig) -> None:
@@ -123,7 +122,7 @@ def test_after_a_cut_both_links_resume(rig: Rig) -> None:
     result = rig.secondary.on_its_thread(
         lambda: rig.secondary.acceptor.send(old, Ack(1, 0, True), session=SESSION, term=TERM)
     )
-    assert result is Sent.GONE
+    assert result is SendResult.DISCONNECTED
     bulk.send(pages(1), bytes(MIB), timeout_s=LIMIT_S)
     assert bulk.flush(LIMIT_S)
     until(lambda: rig.secondary.bulk[-1][1].sequence == 1, "a frame after the cut")
@@ -214,7 +213,7 @@ def test_a_port_in_use_is_told_and_leaves_nothing_behind(rig: Rig) -> None:
     used = rig.endpoint.bulk_port
     context = new_context()
     with pytest.raises(WireError, match=f"127.0.0.1:{used}"):
-        Acceptor(
+        ReplicationServer(
             context,
             "127.0.0.1",
             0,
@@ -238,9 +237,9 @@ def test_a_link_with_a_round_trip_of_a_second_connects(rig: Rig) -> None:
     control.delay_s = 0.5
     link = rig.link(endpoint)
     link.hello(HELLO)
-    watcher = Notices(rig.peers, endpoint, rig.primary_keys.own(), session=SESSION, term=TERM)
+    watcher = SupervisorLink(rig.peers, endpoint, rig.primary_keys.own(), session=SESSION, term=TERM)
     rig.stack.callback(watcher.close)
-    lost = EngineLost(INFO.uuid, LeftGuest.RELEASED, "engine 4711 died")
+    lost = EngineLost(INFO.uuid, GuestCondition.RELEASED, "engine 4711 died")
     said = False
     troubles = set()
 

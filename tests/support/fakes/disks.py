@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import REGION_BYTES, WriteLog, format_memory
 from checkpointd.primary.disk.checksums import RegionComparer
-from checkpointd.wire.messages import IN_MEMORY, Regions, RegionsWanted
+from checkpointd.wire.messages import IN_MEMORY, RegionsReply, RegionsRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -133,7 +133,7 @@ class FakeComparison(RegionComparer):
     """Compares a guest's disks with a standby's, which answers when a test wants it."""
 
     def __init__(self, disks: Disks, key: DigestKey) -> None:
-        self.asked: list[RegionsWanted] = []
+        self.asked: list[RegionsRequest] = []
         self.reader = FakeReader()
         self._key = key
         super().__init__(disks, self.asked.append, self.reader)
@@ -152,7 +152,7 @@ class FakeComparison(RegionComparer):
             there = volumes[wanted.disk][region * REGION_BYTES : (region + 1) * REGION_BYTES]
             late = (wanted.disk, region) in waiting
             digests.append(IN_MEMORY if late else self._key.digest(there))
-        self.heard(Regions(wanted.number, epoch, b"".join(digests)), self._key)
+        self.heard(RegionsReply(wanted.number, epoch, b"".join(digests)), self._key)
 
     def read_some(self) -> None:
         """Let the engine read the regions of one answer."""

@@ -32,7 +32,7 @@ from checkpointd.net.buffer import NetworkOutput
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify, start_time
 from checkpointd.wire.keys import KeyPair
-from checkpointd.wire.messages import End, Retire
+from checkpointd.wire.messages import End, Invalidate
 from checkpointd.wire.sockets import Endpoint
 
 DOMID = 4
@@ -162,7 +162,7 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
                     return
                 case ["bye", word]:
                     states.remove(run_dir, DOMID)
-                    handle.hand_over(Retire("stopped") if word == "retire" else End(EndReason(word)))
+                    handle.hand_over(Invalidate("stopped") if word == "retire" else End(EndReason(word)))
                     handle.bye()
                     if output is not None:
                         output.close()

@@ -12,8 +12,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from checkpointd.ha.failover_log import Activations
-from checkpointd.ha.ownership import Activation, Phase
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
@@ -126,13 +126,13 @@ def runs(xen: FakeDomains) -> bool:
     return domain is not None and domain["pauses"] == 0
 
 
-def activations_in(folder: Path) -> Activations:
-    return Activations(OwnershipStore(folder))
+def activations_in(folder: Path) -> FailoverLog:
+    return FailoverLog(OwnershipStore(folder))
 
 
-def fenced(epoch: int, *, phase: Phase = Phase.FEEDING) -> Activation:
+def fenced(epoch: int, *, phase: FailoverPhase = FailoverPhase.FEEDING) -> FailoverRecord:
     """An activation of `epoch` in term 2, as it is noted once the old guest is stopped."""
-    return Activation(UUID, "guest", "192.0.2.1", 2, epoch, phase, boot_id())
+    return FailoverRecord(UUID, "guest", "192.0.2.1", 2, epoch, phase, boot_id())
 
 
 def live_and_die(folder: Path) -> None:

@@ -12,7 +12,7 @@ from checkpointd.demo.rig import PATIENCE, Rig
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
-from checkpointd.util.spawn import run_module
+from checkpointd.util.spawn import module_command
 from tests.support.processes import until
 from tests.support.rigs.installation import wait_booted
 
@@ -50,7 +50,7 @@ class Host(Rig):
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a command to its end. Its standard error is merged into `stdout`."""
         return subprocess.run(
-            run_module("checkpointd.cli.main", *arguments),
+            module_command("checkpointd.cli.main", *arguments),
             env=self.environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

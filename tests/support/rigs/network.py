@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from checkpointd.util.closing import Closing
-from checkpointd.util.netlink import Connection, attribute
+from checkpointd.util.netlink import NetlinkSocket, attribute
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -207,7 +207,7 @@ def attach_program(interface: str, hook: str) -> None:
     try:
         if hook == "xdp":  # RTM_SETLINK with IFLA_XDP: IFLA_XDP_FD, IFLA_XDP_FLAGS = XDP_FLAGS_SKB_MODE
             options = attribute(1, struct.pack("=i", program)) + attribute(3, struct.pack("=I", 2))
-            with Connection(socket.NETLINK_ROUTE) as kernel:
+            with NetlinkSocket(socket.NETLINK_ROUTE) as kernel:
                 kernel.order(19, 0, struct.pack("=4xi8x", index) + attribute(43 | 0x8000, options))
         elif libc.syscall(sys_bpf, prog_attach, struct.pack("=III20x", index, program, tcx_ingress), 32):
             pytest.skip(f"needs Linux 6.6 or later ({os.strerror(ctypes.get_errno())})")

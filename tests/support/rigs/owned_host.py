@@ -10,7 +10,7 @@ from checkpointd.admin import overrides
 from checkpointd.block.superblock import EpochId, journal_of
 from checkpointd.block.volume import identity
 from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import Content, Ownership, PeerAddress, Source, Volume
+from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
 from tests.support.chaos.power_cuts import MemoryLog
@@ -36,8 +36,8 @@ class OwnedHost:
         return self.records.load(WEB)
 
     @property
-    def guest(self) -> overrides.Guest:
-        return overrides.Guest(self.records, self.record)
+    def guest(self) -> overrides.StoredGuest:
+        return overrides.StoredGuest(self.records, self.record)
 
     def change(self, change: Callable[[Ownership], Ownership]) -> None:
         self.records.update(WEB, change)
@@ -54,8 +54,8 @@ class OwnedHost:
 
     def stand_by(self) -> None:
         """Store what a secondary stores before the first data arrives."""
-        volume = Volume(str(self.image), identity(self.image), Content.REPLICA, "xvda")
-        self.change(lambda _: Ownership(WEB, 1, name="web").standing_by("192.0.2.1", Source(("first",)), [volume]))
+        volume = VolumeRecord(str(self.image), identity(self.image), VolumeContent.REPLICA, "xvda")
+        self.change(lambda _: Ownership(WEB, 1, name="web").standing_by("192.0.2.1", Lineage(("first",)), [volume]))
         make_journal(journal_of(self.state_dir, WEB), SIZE)
 
     @contextmanager

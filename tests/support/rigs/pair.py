@@ -21,6 +21,7 @@ from checkpointd.daemon.options import ListenAddress, SecondaryAddress
 from checkpointd.demo.ports import free_port
 from checkpointd.demo.proof import Snapshot, Verdict
 from checkpointd.ha import start_gate
+from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.ha.ownership import PeerAddress
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.base import PAGE_SIZE
@@ -37,7 +38,7 @@ from checkpointd.primary.service import ExitStatus, PrimaryService
 from checkpointd.secondary import machine as standby
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
-from checkpointd.util.proc import ProcessWatch, kill, start_time
+from checkpointd.util.proc import kill, start_time
 from checkpointd.wire import messages
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
@@ -414,7 +415,7 @@ class Engine:
                     on_fatal=fatal,
                 ),
                 bulk=lambda control: self.gate,
-                watch=ProcessWatch,
+                watch=ProcessFence,
                 metrics=self.metrics,
             )
             self.states: list[str] = []

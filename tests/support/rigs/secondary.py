@@ -17,7 +17,7 @@ import zmq
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
-from checkpointd.ha.fencing.base import FenceResult, HostView
+from checkpointd.ha.fencing.base import FenceResult, HostStatus
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
@@ -36,14 +36,14 @@ from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import Header, Kind, PartEnd, seal
 from checkpointd.wire.keys import loopback_pair
 from checkpointd.wire.sockets import Endpoint, new_context
-from checkpointd.wire.supervisor_client import Notices
+from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.processes import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import Hypervisor
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
     from checkpointd.wire.keys import KeyStore
@@ -64,7 +64,7 @@ class FakeFence:
     """A fence that finds the old host as the test wants it."""
 
     def __init__(self) -> None:
-        self.view = HostView(False, False, "the host has exited")
+        self.view = HostStatus(False, False, "the host has exited")
         self.result = FenceResult(True, "it has exited")
         self.calls: list[str] = []
         self.lack = ""  # why it could not be
@@ -75,7 +75,7 @@ class FakeFence:
     def check(self) -> str:
         return ""
 
-    def probe(self, timeout: float) -> HostView:
+    def probe(self, timeout: float) -> HostStatus:
         self.calls.append("probe")
         return self.view
 
@@ -128,7 +128,7 @@ class FakeHypervisor:
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         return {disk: self.disks / disk for disk in info.disks}
 
-    def restorer(self, activations: Activations) -> EmbeddedRestorer:
+    def restorer(self, activations: FailoverLog) -> EmbeddedRestorer:
         return EmbeddedRestorer(cast("EmbeddedHypervisor", self))
 
     def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> Any:
@@ -289,7 +289,7 @@ class Engine:
 
     def protect(self, epoch: int = 1, fill: int = 1) -> Self:
         """Send one whole epoch, and wait for its commit."""
-        self.wait(m.Welcome)
+        self.wait(m.HelloAck)
         self.send(self.frames(epoch, {1: fill, 2: fill}))
         until(
             lambda: any(isinstance(g, m.Committed) and g.epoch == epoch for g in list(self.got)), f"commit of {epoch}"
@@ -316,11 +316,11 @@ class Lab:
         self.engines.append(Engine(self.context, self.primary_keys, ports, session=session, **more))
         return self.engines[-1]
 
-    def watcher(self, session: int = 7, term: int = 1) -> Notices:
+    def watcher(self, session: int = 7, term: int = 1) -> SupervisorLink:
         """The watcher's link, which speaks for a dead engine. The test closes it."""
         keys = self.primary_keys
         endpoint = Endpoint("127.0.0.1", keys.trusted()["loopback"], *self.secondary.ports)
-        return Notices(self.context, endpoint, keys.own(), session=session, term=term)
+        return SupervisorLink(self.context, endpoint, keys.own(), session=session, term=term)
 
     def restart_secondary(self, **options: Any) -> None:
         started = self.secondary.hypervisor

@@ -19,8 +19,8 @@ from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import FrameError, Header, Kind
 from checkpointd.wire.keys import KeyPair, KeyStore, loopback_pair
-from checkpointd.wire.messages import Echo, FromSecondary, Heartbeat, Hello, Message, Refused, Welcome
-from checkpointd.wire.server import Acceptor
+from checkpointd.wire.messages import FromSecondary, Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused
+from checkpointd.wire.server import ReplicationServer
 from checkpointd.wire.sockets import CONTROL, Endpoint, Traffic, dealer, new_context
 from tests.support.oracles.leaks import nothing_leaks
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from checkpointd.wire.peers import Peer
+    from checkpointd.wire.server import Peer
     from checkpointd.wire.sockets import Context
 
 LIMIT_S = 20.0  # for any wait; none comes near it
@@ -60,7 +60,7 @@ class Secondary:
         self.before_bulk: Callable[[], None] = lambda: None
         self.order: list[str] = []
         self.ticks = 0
-        self.acceptor = Acceptor(
+        self.acceptor = ReplicationServer(
             context,
             "127.0.0.1",
             0,
@@ -97,10 +97,10 @@ class Secondary:
         self.order.append("control")
         mark = {"session": header.session, "term": header.term}
         if isinstance(message, Hello):
-            welcome = Welcome(header.session, header.term, 0, None, False, 1 << 30, HOST, 1, 1)
+            welcome = HelloAck(header.session, header.term, 0, None, False, 1 << 30, HOST, 1, 1)
             self.acceptor.send(peer, welcome, **mark)
         elif isinstance(message, Heartbeat):
-            self.acceptor.send(peer, Echo(message.count, message.sent_ns, None), **mark)
+            self.acceptor.send(peer, HeartbeatAck(message.count, message.sent_ns, None), **mark)
 
     def on_bulk(self, peer: Peer, header: Header, payload: memoryview) -> None:
         self.before_bulk()

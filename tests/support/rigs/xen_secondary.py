@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
-from checkpointd.ha.fencing.base import Fence, FenceResult, HostView
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostStatus
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
@@ -27,7 +27,7 @@ from checkpointd.wire.sockets import new_context
 from tests.support.fakes.xl import FakeDomains
 
 if TYPE_CHECKING:
-    from checkpointd.ha.failover_log import Activations
+    from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import Hypervisor
 
 SILENCE_NS = 500_000_000
@@ -43,7 +43,7 @@ class FakeXen:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def restorer(self, activations: Activations) -> XlRestorer:
+    def restorer(self, activations: FailoverLog) -> XlRestorer:
         return XlRestorer(FakeDomains(self._folder), self._folder / "notes", activations, limits=PATIENT)
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
@@ -79,8 +79,8 @@ class FenceThatCounts(Fence):
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def probe(self, timeout: float) -> HostView:
-        return HostView(None, None, "not looked at")
+    def probe(self, timeout: float) -> HostStatus:
+        return HostStatus(None, None, "not looked at")
 
     def fence(self, timeout: float) -> FenceResult:
         with (self._folder / "fenced").open("a") as file:

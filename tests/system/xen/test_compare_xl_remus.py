@@ -235,7 +235,7 @@ def turn(rig: Rig, living: Living, way: str, interval: int) -> Turn:
     )
 
 
-Turns = dict[str, list[Turn]]  # by who took checkpoints
+FenceWindows = dict[str, list[Turn]]  # by who took checkpoints
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +248,7 @@ def said(met: bool) -> str:
     return "met" if met else "missed"
 
 
-def judge_stall(felt: Turns) -> Verdict:
+def judge_stall(felt: FenceWindows) -> Verdict:
     """The goal: above the floor, at most a tenth of xl remus's stall. The engine's own part of that is how long the
     guest is stopped, which dom0 sees.
     """
@@ -269,7 +269,7 @@ def judge_stall(felt: Turns) -> Verdict:
     )
 
 
-def judge_rate(felt: Turns) -> Verdict:
+def judge_rate(felt: FenceWindows) -> Verdict:
     """The goal: the load keeps 95 % of its rate. Cleaning the log takes some of it, whoever does it; of what that
     leaves the engine is not to take more than xl remus.
     """
@@ -298,7 +298,7 @@ def test_beside_xl_remus(
     guest_was_broken: Callable[[], bool],
     rounds: Callable[[int], int],
     interval: int,
-    judge: Callable[[Turns], Verdict],
+    judge: Callable[[FenceWindows], Verdict],
     request: pytest.FixtureRequest,
 ) -> None:
     """All ways take turns, JUDGED times. The medians decide whether the goal is met."""
@@ -323,10 +323,10 @@ def create(rig: Rig) -> Living:
     return living
 
 
-def compare(rig: Rig, guest_was_broken: Callable[[], bool], interval: int, rounds: int) -> tuple[Turns, int]:
+def compare(rig: Rig, guest_was_broken: Callable[[], bool], interval: int, rounds: int) -> tuple[FenceWindows, int]:
     """Run all ways in turns. Also returns how many turns were repeated because QEMU had broken the guest."""
     living, broken = create(rig), 0
-    felt: Turns = {way: [] for way in WAYS}
+    felt: FenceWindows = {way: [] for way in WAYS}
     for _, way in product(range(rounds), WAYS):
         while True:
             try:
@@ -342,7 +342,7 @@ def compare(rig: Rig, guest_was_broken: Callable[[], bool], interval: int, round
     return felt, broken
 
 
-def table(felt: Turns, broken: int, host: Machine) -> str:
+def table(felt: FenceWindows, broken: int, host: Machine) -> str:
     lines = [
         f"Commit {commit()}. {machine()}; Xen {host.ssh('xl info xen_version').out.strip()} in software emulation.",
         f"PVH guest, {LOAD.memory} MiB, {LOAD.rate} page writes a second over {LOAD.pages * 4 // 1024} MiB; "

@@ -11,8 +11,8 @@ import pytest
 from checkpointd.admin import overrides
 from checkpointd.block.superblock import EpochId
 from checkpointd.ha import start_gate
-from checkpointd.ha.arbiter import Reason, Refusal
-from checkpointd.ha.ownership import LATER, Content, Ownership, Side
+from checkpointd.ha.arbiter import Refusal, RefusalCode
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership, Side, VolumeContent
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.secondary.disk import DirectFile, Write
 from checkpointd.util.domain import DomainInfo, HostIdentity
@@ -50,12 +50,12 @@ def hypervisor(monkeypatch: pytest.MonkeyPatch) -> Mock:
 @pytest.fixture(autouse=True)
 def peer(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """The query to the secondary, which is unreachable unless the test sets a reply."""
-    query = Mock(return_value=Refusal(Reason.PEER_UNREACHABLE, "it is unreachable"))
+    query = Mock(return_value=Refusal(RefusalCode.PEER_UNREACHABLE, "it is unreachable"))
     monkeypatch.setattr(start_gate, "query_peer", query)
     return query
 
 
-def standalone(host: OwnedHost) -> overrides.Report:
+def standalone(host: OwnedHost) -> overrides.OverrideReport:
     return overrides.standalone(host.guest, host.state_dir)
 
 
@@ -78,7 +78,7 @@ def test_standalone_running_guest_stores_a_later_term_before_output_opens(host: 
     opened: list[Ownership] = []
     hypervisor.domains, hypervisor.unblock_output = lambda: [INFO], lambda _: opened.append(host.record)
     assert "unprotected" in standalone(host).result
-    assert [(record.term, record.standby) for record in opened] == [(1 + LATER, None)]
+    assert [(record.term, record.standby) for record in opened] == [(1 + OVERRIDE_TERM_STEP, None)]
 
 
 def test_standalone_output_that_failed_to_open_opens_on_retry(host: OwnedHost, hypervisor: Mock) -> None:
@@ -99,8 +99,10 @@ def test_standalone_guest_with_a_primary_is_refused(host: OwnedHost, hypervisor:
     assert (host.record.term, hypervisor.unblock_output.called) == (1, False)
 
 
-@pytest.mark.parametrize("reason", [Reason.RUNNING, Reason.REPLICA])
-def test_standalone_peer_runs_or_may_run_the_guest_changes_nothing(host: OwnedHost, peer: Mock, reason: Reason) -> None:
+@pytest.mark.parametrize("reason", [RefusalCode.RUNNING, RefusalCode.REPLICA])
+def test_standalone_peer_runs_or_may_run_the_guest_changes_nothing(
+    host: OwnedHost, peer: Mock, reason: RefusalCode
+) -> None:
     host.protect()
     before, peer.return_value = host.record, Refusal(reason, "its objection")
     with pytest.raises(OwnershipError, match="its objection"):
@@ -112,8 +114,11 @@ def test_standalone_peer_runs_or_may_run_the_guest_changes_nothing(host: OwnedHo
     ("reply", "line"),
     [
         (None, "Verified:     127.0.0.1 does not run the guest, and has neither"),
-        (Refusal(Reason.PEER_UNREACHABLE, "no route"), "NOT verified: whether the standby has failed over: no route"),
-        (Refusal(Reason.STALE, ""), "WRITES THAT ARE MISSING HERE"),
+        (
+            Refusal(RefusalCode.PEER_UNREACHABLE, "no route"),
+            "NOT verified: whether the standby has failed over: no route",
+        ),
+        (Refusal(RefusalCode.STALE, ""), "WRITES THAT ARE MISSING HERE"),
     ],
 )
 def test_standalone_stopped_guest_boots_and_the_report_has_the_reply(
@@ -125,7 +130,7 @@ def test_standalone_stopped_guest_boots_and_the_report_has_the_reply(
         host.boot()
     peer.return_value = reply
     assert line in str(standalone(host))
-    assert (host.record.term, host.record.generations[:-1]) == (1 + LATER, before)
+    assert (host.record.term, host.record.generations[:-1]) == (1 + OVERRIDE_TERM_STEP, before)
     host.boot()
 
 
@@ -191,7 +196,7 @@ def test_promote_disks_inherits_only_from_a_final_replica(host: OwnedHost, *, fi
     with host.replica(WRITE):
         host.change(lambda old: old.without_replica(final=final))
     report = overrides.promote_disks(host.guest)
-    assert (host.record.owner, host.record.term) == (Side.LOCAL, 1 + LATER)
+    assert (host.record.owner, host.record.term) == (Side.LOCAL, 1 + OVERRIDE_TERM_STEP)
     assert ("first" in host.record.generations) == final
     assert ("checkpointd discard" in report.result) == ("also acknowledged ones" in report.data) == (not final)
 
@@ -255,7 +260,7 @@ def test_discard_blocks_the_boot_keeps_the_data_and_can_be_undone(host: OwnedHos
         overrides.discard(host.guest)
     overrides.discard(host.guest)
     assert peer.call_args.kwargs == {"discarded": True}
-    assert ([volume.content for volume in host.record.volumes], host.record.conflict) == ([Content.DISCARDED], "")
+    assert ([volume.content for volume in host.record.volumes], host.record.conflict) == ([VolumeContent.DISCARDED], "")
     with pytest.raises(OwnershipError):
         host.boot()
     standalone(host)
@@ -268,7 +273,7 @@ def test_assign_permits_no_boot_and_no_loss_of_data(host: OwnedHost, data: bytes
     host.image.write_bytes(data)
     assert ("checkpointd discard" in overrides.assign(host.records, WEB, host.image)) == bool(data)
     assert "already assigned" in overrides.assign(host.records, WEB, host.image)
-    assert [volume.content for volume in host.record.volumes] == [Content.UNKNOWN]
+    assert [volume.content for volume in host.record.volumes] == [VolumeContent.UNKNOWN]
     with pytest.raises(OwnershipError):
         host.boot()
 

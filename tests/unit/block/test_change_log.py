@@ -17,7 +17,7 @@ from checkpointd.block.tracking.era_map import EraMapFormat
 from checkpointd.block.tracking.tracker import Tracker
 from checkpointd.native import write_log
 from checkpointd.primary.disk.tracking import HORIZON, ChangeTracking
-from checkpointd.secondary.disk.baselines import Session, sync_point, with_session
+from checkpointd.secondary.disk.baselines import SessionRange, sync_point, with_session
 from tests.support.fakes.disks import HEAD
 
 if TYPE_CHECKING:
@@ -114,13 +114,15 @@ def test_decompress_of_a_hostile_bitmap_raises(data: bytes) -> None:
 
 
 def test_sync_point_after_a_new_session_names_the_session_of_each_epoch() -> None:
-    sessions = with_session([Session(A, 1, 1), Session("old", 0, 1)], Session(B, 1, 100), [EpochId(1, 7)])
+    sessions = with_session(
+        [SessionRange(A, 1, 1), SessionRange("old", 0, 1)], SessionRange(B, 1, 100), [EpochId(1, 7)]
+    )
     assert len(sessions) == 2
     assert [sync_point(sessions, EpochId(1, number)) for number in (7, 100)] == [(A, 7, 7), (B, 100, 100)]
 
 
 def test_sync_point_of_a_repeated_epoch_number_is_unknown() -> None:
-    sessions = with_session([Session(A, 1, 1)], Session(B, 1, 5), [EpochId(1, 7), EpochId(1, 8)])
+    sessions = with_session([SessionRange(A, 1, 1)], SessionRange(B, 1, 5), [EpochId(1, 7), EpochId(1, 8)])
     assert [sync_point(sessions, EpochId(1, number)) for number in (4, 7, 8, 9)] == [None, None, None, (B, 9, 9)]
 
 

@@ -18,7 +18,7 @@ from checkpointd.cli import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
-from checkpointd.ha.ownership import Content, Side
+from checkpointd.ha.ownership import Side, VolumeContent
 from checkpointd.util.errors import DaemonError, OwnershipError, UsageError
 from tests.support.rigs.owned_host import WEB, OwnedHost
 
@@ -150,14 +150,14 @@ def test_discard_on_a_terminal_needs_the_name(
     assert shell.run("discard", "web") == code
     assert str(shell.image) in shell.output
     assert "ONLY CURRENT COPY" in shell.output
-    assert shell.record.volumes[0].content is (Content.GUEST if code else Content.DISCARDED)
+    assert shell.record.volumes[0].content is (VolumeContent.GUEST if code else VolumeContent.DISCARDED)
 
 
 def test_discard_running_guest_is_refused(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overrides, "choose_hypervisor", lambda *_: Mock(domains=lambda: [Mock(uuid=WEB, domid=4)]))
     shell.boot()
     assert shell.run("discard", "web", "--yes") == OwnershipError.exit_code
-    assert shell.record.volumes[0].content is Content.GUEST
+    assert shell.record.volumes[0].content is VolumeContent.GUEST
 
 
 def test_discard_on_a_standby_drops_the_replica_of_memory(shell: Shell) -> None:

@@ -18,7 +18,7 @@ from checkpointd.daemon import client as fleet
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
-from checkpointd.ha.ownership import Content, Ownership, Volume
+from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError
 
@@ -124,7 +124,9 @@ def test_a_guest_that_may_not_start_from_its_disks_here_is_told_unless_a_daemon_
 ) -> None:
     """After a power cut of both hosts this is where an operator looks first."""
     records = OwnershipStore(tmp_path)
-    records.update(UUID, lambda _: Ownership(UUID, 1, name="kv", volumes=(Volume("/dev/vg/kv", "1", Content.GUEST),)))
+    records.update(
+        UUID, lambda _: Ownership(UUID, 1, name="kv", volumes=(VolumeRecord("/dev/vg/kv", "1", VolumeContent.GUEST),))
+    )
     assert "kv" not in run()[1]
     records.update(UUID, Ownership.superseded)
     for argv in ((), ("kv",)):

@@ -15,7 +15,7 @@ from checkpointd.cli.main import COMMANDS
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.demo.ports import free_port
 from checkpointd.util.errors import KeyFileError, StateError
-from checkpointd.util.spawn import run_module
+from checkpointd.util.spawn import module_command
 from checkpointd.wire.keys import loopback_pair
 
 SPEAKING = [["--help"], ["--version"], ["keys", "show"], *([command, "--help"] for command in COMMANDS)]
@@ -39,13 +39,13 @@ def started(directory: Path, streams: str, *command: str) -> subprocess.Complete
 
 @pytest.mark.parametrize("argv", SPEAKING, ids=" ".join)
 def test_a_full_disk_behind_standard_output_is_told(tmp_path: Path, argv: list[str]) -> None:
-    done = started(tmp_path, ">/dev/full", *run_module("checkpointd.cli.main", *argv))
+    done = started(tmp_path, ">/dev/full", *module_command("checkpointd.cli.main", *argv))
     assert done.stderr == "checkpointd: standard output cannot be used: No space left on device\n"
     assert done.returncode == StateError.exit_code
 
 
 def test_a_closed_standard_output_is_told(tmp_path: Path) -> None:
-    done = started(tmp_path, ">&-", *run_module("checkpointd.cli.main", "keys", "show"))
+    done = started(tmp_path, ">&-", *module_command("checkpointd.cli.main", "keys", "show"))
     assert done.stderr == "checkpointd: standard output cannot be used: Bad file descriptor\n"
     assert done.returncode == StateError.exit_code
 
@@ -53,13 +53,13 @@ def test_a_closed_standard_output_is_told(tmp_path: Path) -> None:
 def test_a_letter_that_the_terminal_has_not_ends_no_command(tmp_path: Path) -> None:
     with HistoryWriter(tmp_path / "state") as history:
         history.add(StateChange("primary", "münchen", "uuid", "connecting", "syncing", ""))
-    command = ("env", "PYTHONIOENCODING=ascii", *run_module("checkpointd.cli.main", "history"))
+    command = ("env", "PYTHONIOENCODING=ascii", *module_command("checkpointd.cli.main", "history"))
     assert "m\\xfcnchen, primary" in started(tmp_path, "", *command).stdout
 
 
 def test_nobody_to_complain_to_does_not_change_the_exit_code(tmp_path: Path) -> None:
     for streams in ("2>&-", "2>/dev/full"):
-        done = started(tmp_path, streams, *run_module("checkpointd.cli.main", "keys", "trust", "B", "no key"))
+        done = started(tmp_path, streams, *module_command("checkpointd.cli.main", "keys", "trust", "B", "no key"))
         assert (done.stdout, done.stderr, done.returncode) == ("", "", 7)
 
 
@@ -87,7 +87,7 @@ def test_a_full_disk_behind_the_directories_is_told(tmp_path: Path, command: str
         "secondary": ["--no-metrics", f"--control-port={free_port()}", f"--bulk-port={free_port()}"],
         "guest": ["--listen", "127.0.0.1:0"],
     }
-    ours = run_module("checkpointd.cli.main", command, *more[command])
+    ours = module_command("checkpointd.cli.main", command, *more[command])
     done = started(tmp_path, "", sys.executable, "-c", FULL, *ours)
     assert done.returncode in (KeyFileError.exit_code, StateError.exit_code)
     assert done.stderr.startswith("checkpointd: ")

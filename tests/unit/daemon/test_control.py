@@ -19,7 +19,7 @@ from checkpointd.daemon import control
 from checkpointd.daemon.control import ControlServer, send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, UsageError
-from checkpointd.util.fs import near
+from checkpointd.util.fs import short_socket_path
 
 
 def refuse() -> None:
@@ -49,7 +49,7 @@ def server(tmp_path: Path) -> Iterator[ControlServer]:
 
 
 def raw(server: ControlServer, request: bytes) -> dict[str, Any]:
-    with socket.socket(socket.AF_UNIX) as connection, near(server.path) as short:
+    with socket.socket(socket.AF_UNIX) as connection, short_socket_path(server.path) as short:
         connection.connect(short)
         connection.sendall(request)
         connection.shutdown(socket.SHUT_WR)
@@ -102,7 +102,7 @@ def test_a_client_that_says_nothing_holds_up_the_next_for_a_bounded_time(
     server: ControlServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control, "REQUEST_TIME", 0.05)
-    with socket.socket(socket.AF_UNIX) as idle, near(server.path) as short:
+    with socket.socket(socket.AF_UNIX) as idle, short_socket_path(server.path) as short:
         idle.connect(short)
         assert send_command(entry(server), "greet", name="you")
 

@@ -14,57 +14,69 @@ from itertools import count
 import pytest
 
 from checkpointd.ha import arbiter
-from checkpointd.ha.arbiter import Ancestry, Probe, Reason, Refusal, Start
-from checkpointd.ha.ownership import LATER, Activation, Content, Ownership, PeerAddress, Phase, Side, Source, Volume
+from checkpointd.ha.arbiter import Ancestry, Refusal, RefusalCode, StartAttempt, VolumeProbe
+from checkpointd.ha.ownership import (
+    OVERRIDE_TERM_STEP,
+    FailoverPhase,
+    FailoverRecord,
+    Lineage,
+    Ownership,
+    PeerAddress,
+    Side,
+    VolumeContent,
+    VolumeRecord,
+)
 from checkpointd.util.domain import GENERATIONS_MAX
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
-DISK = Probe("xvda", "/dev/vg/web", "LVM-1")
-OWN = Volume(DISK.path, DISK.identity, Content.GUEST, DISK.disk)
-COPY = replace(OWN, content=Content.REPLICA)
+DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1")
+OWN = VolumeRecord(DISK.path, DISK.identity, VolumeContent.GUEST, DISK.disk)
+COPY = replace(OWN, content=VolumeContent.REPLICA)
 NEW = Ownership(WEB, name="web")
 BOOTED = NEW.started("first domain", [OWN], inherit=True)
 PROTECTED = BOOTED.protected_by(PeerAddress("beta", 7070, "key"), ["xvda"])
 ENDED = replace(PROTECTED, standby=None)
-PRIMARY = Source(PROTECTED.generations, PROTECTED.domain)
+PRIMARY = Lineage(PROTECTED.generations, PROTECTED.domain)
 STANDBY = NEW.in_term(1).standing_by("alpha", PRIMARY, [COPY])
-PROMOTED = replace(STANDBY.failed_over(2), activation=Activation(WEB, "web", "alpha", 2, 8, Phase.FEEDING, "boot"))
+PROMOTED = replace(
+    STANDBY.failed_over(2), activation=FailoverRecord(WEB, "web", "alpha", 2, 8, FailoverPhase.FEEDING, "boot")
+)
 FORCED = STANDBY.without_replica().standalone(3, inherit=False)
-BOOT = Start("next domain", [DISK])
+BOOT = StartAttempt("next domain", [DISK])
 INCOMING = replace(BOOT, incoming=True)
-UNREACHABLE = Refusal(Reason.PEER_UNREACHABLE, "beta is unreachable")
+UNREACHABLE = Refusal(RefusalCode.PEER_UNREACHABLE, "beta is unreachable")
 SEEDS = 150  # histories that the model plays; enough to find each planted fault
 STEPS = 80  # events in one history; enough for several failovers
 
 
-def reason(refusal: Refusal | None) -> Reason | None:
+def reason(refusal: Refusal | None) -> RefusalCode | None:
     return refusal.reason if refusal else None
 
 
-STARTS: dict[str, tuple[Ownership, Start, Refusal | None, Reason | None]] = {
+STARTS: dict[str, tuple[Ownership, StartAttempt, Refusal | None, RefusalCode | None]] = {
     "new guest": (NEW, BOOT, None, None),
-    "never protected, new volume": (BOOTED, Start("d", [replace(DISK, identity="2")]), None, None),
+    "never protected, new volume": (BOOTED, StartAttempt("d", [replace(DISK, identity="2")]), None, None),
     "protection ended, peer unreachable": (ENDED, BOOT, UNREACHABLE, None),
-    "protection ended, peer was forced": (ENDED, BOOT, Refusal(Reason.STALE, ""), Reason.STALE),
+    "protection ended, peer was forced": (ENDED, BOOT, Refusal(RefusalCode.STALE, ""), RefusalCode.STALE),
     "protected, peer agrees": (PROTECTED, BOOT, None, None),
-    "protected, peer unreachable": (PROTECTED, BOOT, UNREACHABLE, Reason.PEER_UNREACHABLE),
-    "protected, no disks, peer unreachable": (PROTECTED, Start("d"), UNREACHABLE, Reason.PEER_UNREACHABLE),
-    "protected, peer runs it": (PROTECTED, BOOT, Refusal(Reason.RUNNING, ""), Reason.RUNNING),
-    "superseded": (PROTECTED.superseded(), BOOT, None, Reason.NOT_OWNER),
+    "protected, peer unreachable": (PROTECTED, BOOT, UNREACHABLE, RefusalCode.PEER_UNREACHABLE),
+    "protected, no disks, peer unreachable": (PROTECTED, StartAttempt("d"), UNREACHABLE, RefusalCode.PEER_UNREACHABLE),
+    "protected, peer runs it": (PROTECTED, BOOT, Refusal(RefusalCode.RUNNING, ""), RefusalCode.RUNNING),
+    "superseded": (PROTECTED.superseded(), BOOT, None, RefusalCode.NOT_OWNER),
     "superseded, then failed back": (ENDED.standing_by("beta", PRIMARY, [COPY]).failed_over(3), BOOT, None, None),
-    "standby": (STANDBY, BOOT, None, Reason.REPLICA),
-    "replica of the disks": (STANDBY.without_replica(), BOOT, None, Reason.NOT_OWNER),
-    "final replica": (STANDBY.without_replica(final=True), BOOT, None, Reason.NOT_OWNER),
+    "standby": (STANDBY, BOOT, None, RefusalCode.REPLICA),
+    "replica of the disks": (STANDBY.without_replica(), BOOT, None, RefusalCode.NOT_OWNER),
+    "final replica": (STANDBY.without_replica(final=True), BOOT, None, RefusalCode.NOT_OWNER),
     "forced failover": (FORCED, BOOT, None, None),
     "failover": (PROMOTED, INCOMING, None, None),
     "boot after a failover": (PROMOTED, BOOT, None, None),
-    "migration after a failover": (replace(PROMOTED, activation=None), INCOMING, None, Reason.MIGRATION),
-    "migration": (NEW, INCOMING, None, Reason.MIGRATION),
-    "restored record": (ENDED.restored(), BOOT, None, Reason.RESTORED),
-    "discarded": (ENDED.discarded(), BOOT, None, Reason.NOT_OWNER),
-    "replaced volume": (ENDED, Start("d", [replace(DISK, identity="2")]), None, Reason.VOLUME_CHANGED),
-    "modified volume": (ENDED, Start("d", [replace(DISK, modified=True)]), None, Reason.VOLUME_CHANGED),
-    "blank replacement": (ENDED, Start("d", [replace(DISK, identity="2", blank=True)]), None, None),
+    "migration after a failover": (replace(PROMOTED, activation=None), INCOMING, None, RefusalCode.MIGRATION),
+    "migration": (NEW, INCOMING, None, RefusalCode.MIGRATION),
+    "restored record": (ENDED.restored(), BOOT, None, RefusalCode.RESTORED),
+    "discarded": (ENDED.discarded(), BOOT, None, RefusalCode.NOT_OWNER),
+    "replaced volume": (ENDED, StartAttempt("d", [replace(DISK, identity="2")]), None, RefusalCode.VOLUME_CHANGED),
+    "modified volume": (ENDED, StartAttempt("d", [replace(DISK, modified=True)]), None, RefusalCode.VOLUME_CHANGED),
+    "blank replacement": (ENDED, StartAttempt("d", [replace(DISK, identity="2", blank=True)]), None, None),
 }
 
 
@@ -79,8 +91,8 @@ def test_may_start_each_case_has_its_reason(case: str) -> None:
 
 def test_must_query_peer_only_for_a_new_domain_with_a_known_secondary() -> None:
     assert arbiter.must_query_peer(PROTECTED, BOOT)
-    assert arbiter.must_query_peer(ENDED, Start(""))
-    assert not arbiter.must_query_peer(PROTECTED, Start(PROTECTED.domain))
+    assert arbiter.must_query_peer(ENDED, StartAttempt(""))
+    assert not arbiter.must_query_peer(PROTECTED, StartAttempt(PROTECTED.domain))
     assert not arbiter.must_query_peer(PROMOTED, BOOT)
     assert not arbiter.must_query_peer(PROTECTED.standalone(3, inherit=True), BOOT)
 
@@ -98,11 +110,11 @@ def test_must_query_peer_only_for_a_new_domain_with_a_known_secondary() -> None:
     ],
 )
 def test_ancestry_follows_generations(target: str, source: str, expected: Ancestry) -> None:
-    assert arbiter.ancestry(Source(tuple(target)), Source(tuple(source))) is expected
+    assert arbiter.ancestry(Lineage(tuple(target)), Lineage(tuple(source))) is expected
 
 
 def test_ancestry_same_domain_with_a_lost_record_is_ancestor() -> None:
-    assert arbiter.ancestry(PRIMARY, Source(("new",), PRIMARY.domain)) is Ancestry.ANCESTOR
+    assert arbiter.ancestry(PRIMARY, Lineage(("new",), PRIMARY.domain)) is Ancestry.ANCESTOR
 
 
 def test_generations_after_many_boots_fit_a_message() -> None:
@@ -118,34 +130,34 @@ def test_generations_after_many_boots_fit_a_message() -> None:
         (NEW, False, False, None),
         (STANDBY.without_replica(), False, False, None),
         (PROMOTED.discarded(), False, False, None),
-        (STANDBY, False, True, Reason.REPLICA),
-        (NEW, True, False, Reason.RUNNING),
-        (PROMOTED, False, False, Reason.STALE),
-        (FORCED, False, False, Reason.SPLIT_BRAIN),
+        (STANDBY, False, True, RefusalCode.REPLICA),
+        (NEW, True, False, RefusalCode.RUNNING),
+        (PROMOTED, False, False, RefusalCode.STALE),
+        (FORCED, False, False, RefusalCode.SPLIT_BRAIN),
     ],
 )
 def test_objection_to_a_boot_of_the_old_primary(
-    record: Ownership, expected: Reason | None, *, running: bool, replica: bool
+    record: Ownership, expected: RefusalCode | None, *, running: bool, replica: bool
 ) -> None:
-    assert reason(arbiter.objection(record, Source(PRIMARY.generations), running=running, replica=replica)) is expected
+    assert reason(arbiter.objection(record, Lineage(PRIMARY.generations), running=running, replica=replica)) is expected
 
 
-ASSIGNED = NEW.with_volumes([replace(OWN, content=Content.UNKNOWN)])
-OVERWRITES: dict[str, tuple[Ownership, Probe, bool, Reason | None]] = {
+ASSIGNED = NEW.with_volumes([replace(OWN, content=VolumeContent.UNKNOWN)])
+OVERWRITES: dict[str, tuple[Ownership, VolumeProbe, bool, RefusalCode | None]] = {
     "its replica": (STANDBY, DISK, False, None),
-    "not assigned": (NEW, replace(DISK, blank=True), False, Reason.NOT_ASSIGNED),
-    "replaced": (STANDBY, replace(DISK, identity="2", blank=True), False, Reason.NOT_ASSIGNED),
+    "not assigned": (NEW, replace(DISK, blank=True), False, RefusalCode.NOT_ASSIGNED),
+    "replaced": (STANDBY, replace(DISK, identity="2", blank=True), False, RefusalCode.NOT_ASSIGNED),
     "to be created": (NEW, replace(DISK, identity="", blank=True), True, None),
-    "unknown data in a file": (NEW, DISK, True, Reason.SPLIT_BRAIN),
+    "unknown data in a file": (NEW, DISK, True, RefusalCode.SPLIT_BRAIN),
     "assigned and blank": (ASSIGNED, replace(DISK, blank=True), False, None),
-    "assigned with data": (ASSIGNED, DISK, False, Reason.SPLIT_BRAIN),
-    "modified": (STANDBY, replace(DISK, modified=True), False, Reason.SPLIT_BRAIN),
-    "restored record": (STANDBY.restored(), DISK, False, Reason.SPLIT_BRAIN),
-    "newer": (PROMOTED, DISK, False, Reason.SPLIT_BRAIN),
-    "newer, at another path": (PROMOTED, Probe("xvda", "/other", "", blank=True), True, Reason.SPLIT_BRAIN),
-    "forced": (FORCED, DISK, False, Reason.SPLIT_BRAIN),
+    "assigned with data": (ASSIGNED, DISK, False, RefusalCode.SPLIT_BRAIN),
+    "modified": (STANDBY, replace(DISK, modified=True), False, RefusalCode.SPLIT_BRAIN),
+    "restored record": (STANDBY.restored(), DISK, False, RefusalCode.SPLIT_BRAIN),
+    "newer": (PROMOTED, DISK, False, RefusalCode.SPLIT_BRAIN),
+    "newer, at another path": (PROMOTED, VolumeProbe("xvda", "/other", "", blank=True), True, RefusalCode.SPLIT_BRAIN),
+    "forced": (FORCED, DISK, False, RefusalCode.SPLIT_BRAIN),
     "discarded": (FORCED.discarded(), DISK, False, None),
-    "discarded, then replaced": (FORCED.discarded(), replace(DISK, identity="2"), True, Reason.SPLIT_BRAIN),
+    "discarded, then replaced": (FORCED.discarded(), replace(DISK, identity="2"), True, RefusalCode.SPLIT_BRAIN),
 }
 
 
@@ -158,9 +170,9 @@ def test_may_overwrite_each_case_has_its_reason(case: str) -> None:
 def test_may_overwrite_disk_detached_before_a_failover_is_a_split_brain() -> None:
     """The new owner's generations descend from this host's, but it has never had that disk."""
     old = BOOTED.protected_by(PeerAddress("beta"), [])
-    source = Source(PROMOTED.generations)
+    source = Lineage(PROMOTED.generations)
     assert arbiter.may_overwrite(PROTECTED, source, [DISK], created=False) is None
-    assert reason(arbiter.may_overwrite(old, source, [DISK], created=False)) is Reason.SPLIT_BRAIN
+    assert reason(arbiter.may_overwrite(old, source, [DISK], created=False)) is RefusalCode.SPLIT_BRAIN
 
 
 # -------------------------------------------------------------------- the model
@@ -179,8 +191,8 @@ class Host:
     overridden_by: Host | None = None  # the operator has forced that host, and confirmed that this one is off
 
     @property
-    def source(self) -> Source:
-        return Source(self.record.generations, self.record.domain if self.running else "")
+    def source(self) -> Lineage:
+        return Lineage(self.record.generations, self.record.domain if self.running else "")
 
 
 class World:
@@ -301,8 +313,8 @@ class World:
         if not host.data or host.replica_of or (self.careful and (active or not self.acknowledged <= host.data)):
             return
         record = host.record
-        inherit = record.volumes[0].content is Content.FINAL if record.replicas else record.owner is not None
-        host.record = record.with_volumes([OWN]).standalone(record.term + LATER, inherit=inherit)
+        inherit = record.volumes[0].content is VolumeContent.FINAL if record.replicas else record.owner is not None
+        host.record = record.with_volumes([OWN]).standalone(record.term + OVERRIDE_TERM_STEP, inherit=inherit)
         host.blocked = False
         self.seen["force"] += 1
         for other in self.hosts.values():
@@ -341,28 +353,29 @@ def play(size: int, *, careful: bool) -> Counter[str]:
 @pytest.mark.parametrize("size", [2, 3])
 def test_no_guest_starts_twice_or_from_an_outdated_disk(size: int) -> None:
     seen = play(size, careful=True)
-    outcomes = ("boot", "failover", "failback", "force", Reason.NOT_OWNER, Reason.RUNNING, Reason.STALE)
+    outcomes = ("boot", "failover", "failback", "force", RefusalCode.NOT_OWNER, RefusalCode.RUNNING, RefusalCode.STALE)
     assert [outcome for outcome in outcomes if seen[outcome] < SEEDS // 20] == []
 
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_model_careless_operator_loses_no_acknowledged_write_without_discard(size: int) -> None:
     seen = play(size, careful=False)
-    outcomes = ("overwrite", "overwrite refused", "failback", "force", Reason.RESTORED)
+    outcomes = ("overwrite", "overwrite refused", "failback", "force", RefusalCode.RESTORED)
     assert [outcome for outcome in outcomes if seen[outcome] < SEEDS // 20] == []
 
 
 MAY_START, ANCESTRY, STANDALONE = arbiter.may_start, arbiter.ancestry, Ownership.standalone
 
 
-def permitting(ignored: Reason) -> Callable[[Ownership, Start, Refusal | None], Refusal | None]:
+def permitting(ignored: RefusalCode) -> Callable[[Ownership, StartAttempt, Refusal | None], Refusal | None]:
     return lambda *facts: None if reason(MAY_START(*facts)) is ignored else MAY_START(*facts)
 
 
 @pytest.mark.parametrize(
-    "ignored", [Reason.NOT_OWNER, Reason.REPLICA, Reason.PEER_UNREACHABLE, Reason.RUNNING, Reason.STALE]
+    "ignored",
+    [RefusalCode.NOT_OWNER, RefusalCode.REPLICA, RefusalCode.PEER_UNREACHABLE, RefusalCode.RUNNING, RefusalCode.STALE],
 )
-def test_model_gate_that_ignores_a_reason_is_detected(ignored: Reason, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_gate_that_ignores_a_reason_is_detected(ignored: RefusalCode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arbiter, "may_start", permitting(ignored))
     with pytest.raises(AssertionError, match=r"it runs on another host|its disk is outdated"):
         play(2, careful=True)

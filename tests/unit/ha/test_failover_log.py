@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.ha.failover_log import Activations
-from checkpointd.ha.fencing.base import Fence, FenceResult, HostView
-from checkpointd.ha.ownership import Activation, Phase
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostStatus
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -20,20 +20,20 @@ from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import HostIdentity, boot_id
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
-NOTE = Activation(UUID, "web", "192.0.2.1", 2, 8, Phase.FENCING, "boot")
+NOTE = FailoverRecord(UUID, "web", "192.0.2.1", 2, 8, FailoverPhase.FENCING, "boot")
 INFO = DomainInfo(UUID, 4, "web", 64, 64, "fake", HostIdentity("boot", 1, 1))
 
 
 class FenceThatLooks(Fence):
     """A fence that succeeds as the test wants, and reads the activation's note meanwhile."""
 
-    def __init__(self, activations: Activations, *, fenced: bool) -> None:
+    def __init__(self, activations: FailoverLog, *, fenced: bool) -> None:
         self.fenced = fenced
         self.activations = activations
-        self.seen: list[Activation | None] = []
+        self.seen: list[FailoverRecord | None] = []
 
-    def probe(self, timeout: float) -> HostView:
-        return HostView(None, None, "")
+    def probe(self, timeout: float) -> HostStatus:
+        return HostStatus(None, None, "")
 
     def fence(self, timeout: float) -> FenceResult:
         self.seen.append(self.activations.load(UUID))
@@ -43,32 +43,32 @@ class FenceThatLooks(Fence):
 
 
 @pytest.fixture
-def activations(tmp_path: Path) -> Activations:
-    return Activations(OwnershipStore(tmp_path))
+def activations(tmp_path: Path) -> FailoverLog:
+    return FailoverLog(OwnershipStore(tmp_path))
 
 
-def authority(activations: Activations, fence: Fence) -> Fencer:
+def authority(activations: FailoverLog, fence: Fence) -> Fencer:
     made = Fencer(UUID, activations, lambda *_: fence, 1.0, lambda: 0)
     assert made.begin(INFO, "192.0.2.1") == ""
     return made
 
 
-def test_a_note_comes_back_as_it_was_until_it_is_forgotten(activations: Activations) -> None:
+def test_a_note_comes_back_as_it_was_until_it_is_forgotten(activations: FailoverLog) -> None:
     activations.begin(NOTE)
     assert activations.left() == [NOTE]
-    activations.advance(UUID, Phase.SEALED, domid=5)
+    activations.advance(UUID, FailoverPhase.SEALED, domid=5)
     found = activations.load(UUID)
     assert found is not None
-    assert (found.phase, found.domid) == (Phase.SEALED, 5)
+    assert (found.phase, found.domid) == (FailoverPhase.SEALED, 5)
     activations.forget(UUID)
     activations.forget(UUID)
     assert activations.left() == []
-    activations.advance(UUID, Phase.FINISHED)
+    activations.advance(UUID, FailoverPhase.FINISHED)
     assert activations.left() == [], "nothing is begun by advancing"
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"uuid": 3}', "\x00" * 5000])
-def test_a_note_that_cannot_be_read_stops_the_daemon_and_says_what_to_do(activations: Activations, text: str) -> None:
+def test_a_note_that_cannot_be_read_stops_the_daemon_and_says_what_to_do(activations: FailoverLog, text: str) -> None:
     activations.begin(NOTE)
     activations.records.path(UUID).write_text(text)
     with pytest.raises(StateError, match="runs on one host only, then remove the file"):
@@ -77,23 +77,23 @@ def test_a_note_that_cannot_be_read_stops_the_daemon_and_says_what_to_do(activat
 
 @pytest.mark.parametrize("fenced", [False, True])
 def test_the_note_is_there_before_anybody_is_fenced_and_stays_after_a_failure(
-    activations: Activations, fenced: bool
+    activations: FailoverLog, fenced: bool
 ) -> None:
     fence = FenceThatLooks(activations, fenced=fenced)
     done = authority(activations, fence).fence(1, 2, 8, 0)
     assert done.result.fenced is fenced
     (seen,) = fence.seen
     assert seen is not None
-    assert (seen.phase, seen.term, seen.epoch, seen.address) == (Phase.FENCING, 2, 8, "192.0.2.1")
+    assert (seen.phase, seen.term, seen.epoch, seen.address) == (FailoverPhase.FENCING, 2, 8, "192.0.2.1")
     assert seen.boot_id == boot_id()
     found = activations.load(UUID)
     assert found is not None
-    assert found.phase is (Phase.FEEDING if fenced else Phase.FENCING)
+    assert found.phase is (FailoverPhase.FEEDING if fenced else FailoverPhase.FENCING)
     assert found.proof == ("so" if fenced else "")
 
 
 @pytest.mark.parametrize("confirmed", [False, True])
-def test_who_is_heard_again_before_the_command_is_run_is_left_alone(activations: Activations, confirmed: bool) -> None:
+def test_who_is_heard_again_before_the_command_is_run_is_left_alone(activations: FailoverLog, confirmed: bool) -> None:
     """The note before it may take a busy disk seconds. An operator who had looked may be wrong by then, too."""
     fence = FenceThatLooks(activations, fenced=True)
     standby = authority(activations, fence)
@@ -106,7 +106,7 @@ def test_who_is_heard_again_before_the_command_is_run_is_left_alone(activations:
     assert fence.seen == []
 
 
-def test_the_old_host_is_not_switched_off_while_it_may_do_the_same_to_this_one(activations: Activations) -> None:
+def test_the_old_host_is_not_switched_off_while_it_may_do_the_same_to_this_one(activations: FailoverLog) -> None:
     """The two hosts take turns. A standby that was told that the old host is off need not wait."""
     fence = FenceThatLooks(activations, fenced=True)
     standby = authority(activations, fence)
@@ -117,7 +117,7 @@ def test_the_old_host_is_not_switched_off_while_it_may_do_the_same_to_this_one(a
     assert standby.fence(2, 2, 8, 0, may=lambda: False).result.fenced
 
 
-def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(activations: Activations) -> None:
+def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(activations: FailoverLog) -> None:
     fence = FenceThatLooks(activations, fenced=False)
     standby = authority(activations, fence)
     standby.forced_ns = 1000
@@ -132,7 +132,7 @@ def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(activa
     assert not authority(activations, fence).fence(1, 2, 8, 999).result.fenced, "it ends with its process"
 
 
-def test_without_a_note_nobody_is_fenced(activations: Activations, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_note_nobody_is_fenced(activations: FailoverLog, monkeypatch: pytest.MonkeyPatch) -> None:
     fence = FenceThatLooks(activations, fenced=True)
     made = authority(activations, fence)
     monkeypatch.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
@@ -144,11 +144,11 @@ def test_without_a_note_nobody_is_fenced(activations: Activations, monkeypatch: 
 
 
 def test_a_later_phase_that_cannot_be_noted_stops_nothing_and_is_told(
-    activations: Activations, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    activations: FailoverLog, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     activations.begin(NOTE)
     monkeypatch.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
-    activations.advance(UUID, Phase.SEALED)
+    activations.advance(UUID, FailoverPhase.SEALED)
     assert "the failover phase sealed is not stored" in caplog.text
 
 

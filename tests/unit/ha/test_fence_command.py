@@ -19,7 +19,7 @@ import pytest
 
 from checkpointd.daemon.options import command
 from checkpointd.daemon.units import BadValueError
-from checkpointd.ha.fencing.command import CommandFence, FenceCheck, whom
+from checkpointd.ha.fencing.command import CommandFence, FenceCheck, fence_environment
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.util.proc import ProcessWatch, identify
 from tests.support.processes import state_of, until
@@ -27,7 +27,7 @@ from tests.support.processes import state_of, until
 INFO = DomainInfo(
     "12345678-1234-4234-8234-123456789abc", 4, "web; rm -rf /", 9, 9, "xen", HostIdentity("b0/4026532000", 0, 0)
 )
-WHOM = whom(INFO.uuid, INFO.name, INFO.domid, "192.0.2.7", INFO.host.boot_id)
+WHOM = fence_environment(INFO.uuid, INFO.name, INFO.domid, "192.0.2.7", INFO.host.boot_id)
 LIMIT = 30.0  # s; for what should take a moment
 SHORT = 0.2  # s; for what must not end in time
 
@@ -186,7 +186,7 @@ def test_nothing_can_be_seen_of_the_other_machine() -> None:
 
 
 def check(script: str) -> FenceCheck:
-    environment = whom(INFO.uuid, INFO.name, INFO.domid, "192.0.2.7", INFO.host.boot_id)
+    environment = fence_environment(INFO.uuid, INFO.name, INFO.domid, "192.0.2.7", INFO.host.boot_id)
     return FenceCheck(("/bin/sh", "-c", script), environment)
 
 

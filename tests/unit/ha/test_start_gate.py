@@ -14,8 +14,8 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.ha import start_gate
-from checkpointd.ha.arbiter import Reason, Refusal
-from checkpointd.ha.ownership import Activation, Ownership, Phase, Side
+from checkpointd.ha.arbiter import Refusal, RefusalCode
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.util.errors import OwnershipError, StateError, VolumeError
 from tests.support import ROOT
 from tests.support.fakes.scripts import script
@@ -24,8 +24,8 @@ from tests.support.rigs.owned_host import WEB, OwnedHost
 
 SHOP = "7a2d2ce5-6d0c-4c52-9a53-1c1f6f7d0a12"
 HOOK = ROOT / "deploy/xen/checkpointd.hook"
-REPLICA = Refusal(Reason.REPLICA, "It has a replica")
-RUNNING = Refusal(Reason.RUNNING, "It runs there")
+REPLICA = Refusal(RefusalCode.REPLICA, "It has a replica")
+RUNNING = Refusal(RefusalCode.RUNNING, "It runs there")
 
 
 @pytest.fixture
@@ -93,10 +93,10 @@ def test_admit_session_that_begins_during_the_check_wins(host: OwnedHost) -> Non
 
 def test_admit_boot_after_an_interrupted_failover_prevents_its_resumption(host: OwnedHost) -> None:
     host.stand_by()
-    activation = Activation(WEB, "web", "192.0.2.1", 2, 8, Phase.FEEDING, "boot")
+    activation = FailoverRecord(WEB, "web", "192.0.2.1", 2, 8, FailoverPhase.FEEDING, "boot")
     host.change(lambda old: replace(old.failed_over(2), activation=activation))
     host.boot()
-    assert host.record.activation == replace(activation, phase=Phase.FINISHED)
+    assert host.record.activation == replace(activation, phase=FailoverPhase.FINISHED)
 
 
 @pytest.mark.usefixtures("peer")

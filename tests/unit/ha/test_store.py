@@ -14,8 +14,24 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.ha.ownership import Activation, Content, Ownership, PeerAddress, Phase, Side, Volume
-from checkpointd.ha.store import ASK_AGAIN, EPOCH_BLOCK, DaemonLock, Epochs, HeldError, OwnershipStore, has_primary
+from checkpointd.ha.ownership import (
+    FailoverPhase,
+    FailoverRecord,
+    Ownership,
+    PeerAddress,
+    Side,
+    VolumeContent,
+    VolumeRecord,
+)
+from checkpointd.ha.store import (
+    ASK_AGAIN,
+    EPOCH_BLOCK,
+    DaemonLock,
+    EpochAllocator,
+    LockedError,
+    OwnershipStore,
+    has_primary,
+)
 from checkpointd.util.errors import StateError
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
@@ -25,11 +41,13 @@ OLD = Ownership(
     3,
     standby=Side.PEER,
     next_epoch=20_001,
-    activation=Activation(UUID, "web", "192.0.2.1", 3, 8, Phase.SEALED, "boot", "it is off", 5, paused=True),
+    activation=FailoverRecord(
+        UUID, "web", "192.0.2.1", 3, 8, FailoverPhase.SEALED, "boot", "it is off", 5, paused=True
+    ),
     generations=("a", "b"),
     since=1e9,
     domain="boot 0 0 4",
-    volumes=(Volume("/dev/vg/web", "LVM-1", Content.GUEST, "xvda"),),
+    volumes=(VolumeRecord("/dev/vg/web", "LVM-1", VolumeContent.GUEST, "xvda"),),
     peer=PeerAddress("192.0.2.2", 7430, "a-key"),
     conflict="Split brain",
     name="web",
@@ -141,7 +159,7 @@ def test_load_copied_file_has_no_owner_and_no_ancestry(tmp_path: Path, store: Ow
         store = OwnershipStore(tmp_path / "backup")
     found = store.load(UUID)
     assert (found.owner, found.generations, found.domain, found.activation) == (None, (), "", None)
-    assert [volume.content for volume in found.volumes] == [Content.UNKNOWN]
+    assert [volume.content for volume in found.volumes] == [VolumeContent.UNKNOWN]
     assert (found.term, found.next_epoch, found.peer) == (OLD.term, OLD.next_epoch, OLD.peer)
     store.reserve_epochs(UUID)
     assert store.load(UUID).owner is None, "writing the record again does not make it current"
@@ -189,7 +207,7 @@ def test_epochs_are_reserved_in_blocks_that_never_meet(store: OwnershipStore) ->
 def test_epochs_are_asked_for_while_there_are_some_left(
     store: OwnershipStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    epochs = Epochs(store, UUID)
+    epochs = EpochAllocator(store, UUID)
     last = epochs.first + EPOCH_BLOCK - 1
 
     with monkeypatch.context() as patched:
@@ -247,7 +265,7 @@ def test_one_process_at_a_time(tmp_path: Path, uuid: str | None) -> None:
     assert not has_primary(tmp_path, UUID)
     with DaemonLock(tmp_path, uuid), DaemonLock(tmp_path, OTHER):
         assert has_primary(tmp_path, UUID) == (uuid is not None)
-        with pytest.raises(HeldError, match=f"in use by another checkpointd .pid {os.getpid()}"):
+        with pytest.raises(LockedError, match=f"in use by another checkpointd .pid {os.getpid()}"):
             DaemonLock(tmp_path, uuid)
     assert not has_primary(tmp_path, UUID)
     DaemonLock(tmp_path, uuid).close()

@@ -11,7 +11,7 @@ import pytest
 from checkpointd.block.nbd_server import RING_BYTES
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.ha.fencing.command import CommandFence
-from checkpointd.ha.ownership import Content, Source, Volume
+from checkpointd.ha.ownership import Lineage, VolumeContent, VolumeRecord
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, HostIdentity
 from checkpointd.hypervisor.capacity import Capacity, mapping_limit
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
@@ -38,11 +38,11 @@ from checkpointd.util.errors import (
     NativeError,
     NoSuchDomainError,
     RefusedError,
-    UnfitError,
+    UnsupportedGuestError,
     WireError,
 )
 from checkpointd.util.proc import boot_id
-from checkpointd.wire.preflight import Check, Checked
+from checkpointd.wire.messages import CheckReply, CheckRequest
 from tests.support.fakes.scripts import script
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -54,7 +54,7 @@ DIGESTS = 16 * INFO.ram_pages
 CPU = CpuPolicy((0x0183FBFF, 0x80202001), (0xD, 2, 0x80000021))
 GUEST = DomainFacts(INFO, BuildInfo("pvh"), "running", cpu=CPU)
 HERE = Capacity(800 * MIB, 900 * MIB, "4.17", CPU)
-CHECKED = Checked(
+CHECK_REPLY = CheckReply(
     "0.1.0",
     "xen",
     "4.17",
@@ -71,7 +71,7 @@ CHECKED = Checked(
     lacking="",
     clock_ns=0,
 )
-PEER = Peer(CHECKED, 1000)
+PEER = Peer(CHECK_REPLY, 1000)
 GOOD = Facts(WANTED, "xen", "0.1.0", ("4.17", "4.20"), domain=GUEST, here=HERE, peer=PEER)
 
 
@@ -80,7 +80,7 @@ def with_guest(**changes: Any) -> Facts:
 
 
 def with_peer(**changes: Any) -> Facts:
-    return replace(GOOD, peer=replace(PEER, checked=replace(CHECKED, **changes)))
+    return replace(GOOD, peer=replace(PEER, checked=replace(CHECK_REPLY, **changes)))
 
 
 def wanting(**changes: Any) -> Facts:
@@ -139,7 +139,7 @@ def test_each_item_is_told_once() -> None:
 
 @pytest.mark.parametrize(("kind", "word"), [("pv", "dirty log"), ("invented", "not known")])
 def test_types_that_cannot_be_protected_say_why(kind: str, word: str) -> None:
-    item = is_refused(with_guest(build=BuildInfo(kind)), "type", UnfitError)
+    item = is_refused(with_guest(build=BuildInfo(kind)), "type", UnsupportedGuestError)
     assert word in item.text
     assert item.hint
 
@@ -192,8 +192,8 @@ def test_windows_drivers_that_take_each_epoch_for_a_failover_are_a_warning() -> 
 
 
 def test_what_the_stream_has_no_place_for_is_refused() -> None:
-    is_refused(with_guest(build=BuildInfo("pvh", nested=True)), "nested virtualization", UnfitError)
-    is_refused(with_guest(build=BuildInfo("pvh", vnuma_nodes=2)), "vNUMA", UnfitError)
+    is_refused(with_guest(build=BuildInfo("pvh", nested=True)), "nested virtualization", UnsupportedGuestError)
+    is_refused(with_guest(build=BuildInfo("pvh", vnuma_nodes=2)), "vNUMA", UnsupportedGuestError)
     is_refused(with_guest(pod_pages=1), "populate on demand")
 
 
@@ -245,9 +245,9 @@ def test_a_secondary_that_cannot_tell_its_network_of_the_guest_is_a_warning() ->
 
 
 def test_disks_and_networks_are_judged_by_what_is_allowed() -> None:
-    assert "--unsafe-disk" in is_refused(with_guest(devices=(disk(writable=True),)), "disk", UnfitError).hint
+    assert "--unsafe-disk" in is_refused(with_guest(devices=(disk(writable=True),)), "disk", UnsupportedGuestError).hint
     unheld = {"vif4.0": Obstacle("the kernel lacks a module", "load it")}
-    item = is_refused(with_guest(devices=(disk(), VIF), obstacles=unheld), "output", UnfitError)
+    item = is_refused(with_guest(devices=(disk(), VIF), obstacles=unheld), "output", UnsupportedGuestError)
     assert "the kernel lacks a module" in item.text
     assert item.hint.startswith("load it, or accept with --unsafe-output")
     allowed = replace(
@@ -268,7 +268,7 @@ def test_a_disk_of_our_script_is_part_of_the_epochs_if_dom0_has_what_that_needs(
     ours = disk(writable=True, ours=True)
     assert "a part of its epochs" in the(with_guest(devices=(ours,)), "disk").text
     lacks = with_guest(devices=(ours,), missing_modules=("nbd",))
-    assert exit_code(judge(lacks)) == UnfitError.exit_code
+    assert exit_code(judge(lacks)) == UnsupportedGuestError.exit_code
     assert exit_code(judge(with_guest(devices=(disk(),), missing_modules=("nbd",)))) == 0
 
 
@@ -280,7 +280,7 @@ def test_persistent_grants_and_passthrough_have_no_option() -> None:
         (Device("vusb", "0", "vusb 0"), "passthrough"),
         (Device("vtpm", "0", "vtpm 0"), "device"),
     ):
-        is_refused(replace(with_guest(devices=(device,)), wanted=everything), name, UnfitError)
+        is_refused(replace(with_guest(devices=(device,)), wanted=everything), name, UnsupportedGuestError)
 
 
 def test_no_passthrough_and_no_disk_are_told_too() -> None:
@@ -543,7 +543,7 @@ def test_a_secondary_that_nobody_named_is_unknown_and_no_refusal() -> None:
 
 def test_an_embedded_guest_has_fewer_items() -> None:
     guest = replace(GUEST, build=None, info=replace(INFO, hypervisor="embedded"))
-    peer = replace(PEER, checked=replace(CHECKED, hypervisor="embedded", xen=""))
+    peer = replace(PEER, checked=replace(CHECK_REPLY, hypervisor="embedded", xen=""))
     facts = replace(GOOD, hypervisor="embedded", domain=guest, peer=peer)
     names = {item.name for item in judge(facts)}
     assert exit_code(judge(facts)) == 0
@@ -556,11 +556,11 @@ def test_an_embedded_guest_has_fewer_items() -> None:
 
 def answered(
     tmp_path: Path, *, asks: str = "", volumes: str = "", generations: tuple[str, ...] = (), **options: Any
-) -> Checked:
+) -> CheckReply:
     """`asks`: the boot ID of the host that asks; "": this machine. `volumes`: see Check."""
     chosen = {"run_dir": tmp_path, "state_dir": tmp_path, **options}
     return answering.answer(
-        Check(INFO.uuid, "web", asks or boot_id(), volumes=volumes, generations=generations),
+        CheckRequest(INFO.uuid, "web", asks or boot_id(), volumes=volumes, generations=generations),
         SecondaryOptions(**chosen),
         EmbeddedHypervisor("secondary", tmp_path),
         "192.0.2.7",
@@ -595,8 +595,8 @@ def test_a_secondary_says_whether_it_could_keep_the_guests_disks(
 
 def test_a_secondary_where_the_guest_was_started_has_its_newer_disks(tmp_path: Path) -> None:
     records = EmbeddedHypervisor("secondary", tmp_path).records(tmp_path)
-    replica = Volume("/dev/vg/web", "LVM-1", Content.REPLICA, "xvda")
-    records.update(INFO.uuid, lambda old: old.standing_by("192.0.2.7", Source(("first",)), [replica]))
+    replica = VolumeRecord("/dev/vg/web", "LVM-1", VolumeContent.REPLICA, "xvda")
+    records.update(INFO.uuid, lambda old: old.standing_by("192.0.2.7", Lineage(("first",)), [replica]))
     assert answered(tmp_path, generations=("first",)).split_brain == ""
     records.update(INFO.uuid, lambda old: old.failed_over(2))
     assert "is newer than the primary's" in answered(tmp_path, generations=("first",)).split_brain
@@ -660,7 +660,7 @@ def test_judge_engine_without_protection_is_refused_with_its_reason() -> None:
 
 
 def test_check_with_page_at_high_frame_refuses_the_guest() -> None:
-    is_refused(with_guest(info=replace(INFO, nr_pfns=1 << 24)), "address space", UnfitError)
+    is_refused(with_guest(info=replace(INFO, nr_pfns=1 << 24)), "address space", UnsupportedGuestError)
 
 
 def test_check_with_shared_link_warns_for_each_host() -> None:

@@ -12,17 +12,17 @@ from typing import Any, cast
 import pytest
 
 from checkpointd.daemon.config import PrimaryOptions
-from checkpointd.ha.fencing.windows import Contact, uptime_ns
+from checkpointd.ha.fencing.windows import LastContact, uptime_ns
 from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import events as e
 from checkpointd.util.domain import DomainInfo, HostIdentity
-from checkpointd.wire.messages import Welcome
+from checkpointd.wire.messages import HelloAck
 from tests.support.processes import until
 
 MS = 1_000_000
 S = 1000 * MS
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "web", 9, 9, "xen", HostIdentity("a0", 0, 0))
-WELCOME = Welcome(1, 1, 0, 1, True, 1, HostIdentity("b0/4026532000", 7, 7), silence_ns=1 * S, fence_ns=30 * S)
+HELLO_ACK = HelloAck(1, 1, 0, 1, True, 1, HostIdentity("b0/4026532000", 7, 7), silence_ns=1 * S, fence_ns=30 * S)
 SAYS = 'echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_BOOT_ID ($CHECKPOINTD_FENCE_DOMID)"'
 WORKS = ("/bin/sh", "-c", SAYS)
 FAILS = ("/bin/sh", "-c", f"{SAYS}; exit 1")
@@ -34,13 +34,13 @@ class Site:
     def __init__(self, *command: str) -> None:
         ago = uptime_ns() - (1 + 30 + 2) * S
         self.link = SimpleNamespace(
-            last_heard_ns=time.monotonic_ns() - 33 * S,
+            last_received_ns=time.monotonic_ns() - 33 * S,
             lost_ns=time.monotonic_ns() - 30 * S,
-            contact=Contact(ago, ago),
+            contact=LastContact(ago, ago),
             round_trip_ns=0,
             peer_address="192.0.2.2",
         )
-        self.peer = SimpleNamespace(welcome=WELCOME)
+        self.peer = SimpleNamespace(welcome=HELLO_ACK)
         self.told: SimpleQueue[e.PrimaryEvent] = SimpleQueue()
         options = PrimaryOptions(domid=4, on_peer_loss="continue", peer_fence_command=command or None)
         self.fence = SecondaryFencer(options, INFO, 3, cast("Any", self.peer), cast("Any", self.link), self.told.put)
@@ -52,7 +52,7 @@ def test_the_command_learns_of_the_standbys_host_and_its_success_leads_to_a_late
     off = site.told.get(timeout=30)
     assert isinstance(off, e.PeerFenced)
     assert off.later_term == 5
-    assert off.last_contact_ns == site.link.last_heard_ns
+    assert off.last_contact_ns == site.link.last_received_ns
     assert off.proof.endswith(": 192.0.2.2 b0 ()")
 
 
@@ -70,7 +70,7 @@ def test_a_standby_that_is_heard_before_the_command_begins_is_left_alone(monkeyp
     begin = site.fence._call.start
 
     def late(call: Callable[[], object]) -> bool:
-        site.link.last_heard_ns += 1
+        site.link.last_received_ns += 1
         return begin(call)
 
     monkeypatch.setattr(site.fence._call, "start", late)
@@ -84,7 +84,7 @@ def test_the_command_is_broken_off_once_the_standby_is_heard(tmp_path: Path) -> 
     site = Site("/bin/sh", "-c", f"echo > {begun}; sleep 20; exit 0")
     site.fence.begin()
     until(begun.exists, "the command's beginning")
-    site.link.last_heard_ns += 1
+    site.link.last_received_ns += 1
     assert site.told.get(timeout=10) == e.FenceFailed("")
 
 

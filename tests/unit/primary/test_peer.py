@@ -30,8 +30,8 @@ def new_peer(synced: Callable[[int], None] = NOTHING) -> SecondaryPeer:
     )
 
 
-def echo(committed: int | None, synced: int = 0) -> m.Echo:
-    return m.Echo(1, 1, committed, synced_epoch=synced)
+def echo(committed: int | None, synced: int = 0) -> m.HeartbeatAck:
+    return m.HeartbeatAck(1, 1, committed, synced_epoch=synced)
 
 
 @pytest.mark.parametrize(
@@ -48,9 +48,9 @@ def test_an_epoch_that_was_given_up_is_told_once(words: list[m.Message], told: i
     peer = new_peer()
     session = peer.session.number
     news = [word for word in words if peer.hear(session, word)]
-    assert sum(isinstance(word, m.Echo) for word in news) == told
-    assert [word for word in words if not isinstance(word, m.Echo)] == [
-        word for word in news if not isinstance(word, m.Echo)
+    assert sum(isinstance(word, m.HeartbeatAck) for word in news) == told
+    assert [word for word in words if not isinstance(word, m.HeartbeatAck)] == [
+        word for word in news if not isinstance(word, m.HeartbeatAck)
     ]
 
 

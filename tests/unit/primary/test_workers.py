@@ -25,7 +25,7 @@ from checkpointd.primary.memory.capture import Frame, MemoryCapture
 from checkpointd.primary.memory.dirty import DirtySet
 from checkpointd.primary.send import ReplicaDigests, Sender, SendSession, sender
 from checkpointd.primary.watchdog import Watchdog
-from checkpointd.util.errors import CheckpointdError, StuckError
+from checkpointd.util.errors import CheckpointdError, EngineStalledError
 from checkpointd.wire import frames
 from checkpointd.wire.frames import AUDIT_ENTRY, NO_DIGEST, Header, Kind, PartEnd
 from checkpointd.wire.messages import EVERYTHING
@@ -409,7 +409,7 @@ def test_the_watchdog_ends_a_process_without_progress() -> None:
     told = threading.Event()
     watchdog = Watchdog(lambda: 0.01, lambda: 1, ended.put, look=0.001, last_words=told.set)
     watchdog.start()
-    assert ended.get(timeout=PATIENCE) == StuckError.exit_code
+    assert ended.get(timeout=PATIENCE) == EngineStalledError.exit_code
     assert told.wait(PATIENCE)
     watchdog.stop()
 
@@ -426,7 +426,7 @@ def test_the_watchdog_ends_a_process_that_has_no_thread_left_for_last_words(monk
 
     monkeypatch.setattr(threading.Thread, "start", only_the_watchdog)
     watchdog.start()
-    assert ended.get(timeout=PATIENCE) == StuckError.exit_code
+    assert ended.get(timeout=PATIENCE) == EngineStalledError.exit_code
     watchdog.stop()
 
 
@@ -500,7 +500,7 @@ def test_a_reduced_part_counts_as_what_it_stands_for(bench: Bench, reducing: Red
     bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), large(bench))
     assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
     assert [(header.kind, len(payload)) for header, payload in bench.link.sent] == [
-        (Kind.REDUCED, 40),
+        (Kind.COMPRESSED, 40),
         (Kind.ZERO, 80),
         (Kind.PART_END, 16),
     ]

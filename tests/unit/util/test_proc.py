@@ -13,17 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.util import proc
-from checkpointd.util.proc import (
-    HostIdentity,
-    ProcessWatch,
-    boot_id,
-    identify,
-    kill,
-    machine_boot,
-    processor_time,
-    start_time,
-)
+from checkpointd.util.proc import HostIdentity, boot_id, cpu_time, identify, kill, machine_boot, start_time
 
 PATIENCE = 30.0  # s
 
@@ -39,7 +31,7 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def test_a_process_is_seen_to_go(sleeper: subprocess.Popen[bytes]) -> None:
-    watch = ProcessWatch(identify(sleeper.pid))
+    watch = ProcessFence(identify(sleeper.pid))
     assert watch.gone(0) is False
     assert not watch.fence(0).fenced
     os.kill(sleeper.pid, signal.SIGKILL)
@@ -51,7 +43,7 @@ def test_a_process_is_seen_to_go(sleeper: subprocess.Popen[bytes]) -> None:
 def test_another_process_with_the_same_pid_is_not_it(sleeper: subprocess.Popen[bytes]) -> None:
     started = start_time(sleeper.pid)
     assert started is not None
-    watch = ProcessWatch(HostIdentity(boot_id(), sleeper.pid, started - 1))
+    watch = ProcessFence(HostIdentity(boot_id(), sleeper.pid, started - 1))
     assert watch.gone(0) is True
     watch.close()
 
@@ -59,10 +51,10 @@ def test_another_process_with_the_same_pid_is_not_it(sleeper: subprocess.Popen[b
 def test_what_a_process_has_worked_is_known_until_it_is_waited_for() -> None:
     with subprocess.Popen([sys.executable, "-c", "sum(range(10_000_000))"]) as process:
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-        assert processor_time(process.pid) > 0
+        assert cpu_time(process.pid) > 0
         assert start_time(process.pid) is None
     with pytest.raises(ProcessLookupError, match=str(process.pid)):
-        processor_time(process.pid)
+        cpu_time(process.pid)
 
 
 def test_a_dead_leader_whose_group_lives_is_gone() -> None:
@@ -74,7 +66,7 @@ def test_a_dead_leader_whose_group_lives_is_gone() -> None:
         identity = identify(leader.pid)
         leader.kill()
     try:
-        with closing(ProcessWatch(identity)) as watch:
+        with closing(ProcessFence(identity)) as watch:
             assert watch.gone(0) is True
     finally:
         os.kill(member, signal.SIGKILL)
@@ -86,7 +78,7 @@ def test_one_that_cannot_be_looked_at_is_not_taken_for_gone(
     """Another user's, where /proc is mounted with hidepid."""
     identity = identify(sleeper.pid)
     monkeypatch.setattr(proc, "start_time", lambda pid: None)
-    watch = ProcessWatch(identity)
+    watch = ProcessFence(identity)
     assert watch.gone(0) is False
     sleeper.kill()
     assert watch.gone(PATIENCE) is True
@@ -101,13 +93,13 @@ def test_a_container_is_a_machine_of_its_own(sleeper: subprocess.Popen[bytes], m
     monkeypatch.setattr(proc, "INIT_PIDS", own + 1)
     assert boot_id() == f"{identity.boot_id}/{own}"
     assert machine_boot() == identity.boot_id, "by which a domain of Xen is known, which has no process"
-    watch = ProcessWatch(identity)
+    watch = ProcessFence(identity)
     assert watch.gone(0) is None
     watch.close()
 
 
 def test_nobody_here_knows_of_another_machine(sleeper: subprocess.Popen[bytes]) -> None:
-    watch = ProcessWatch(HostIdentity("another boot", sleeper.pid, 1))
+    watch = ProcessFence(HostIdentity("another boot", sleeper.pid, 1))
     assert watch.gone(0) is None
     assert not watch.fence(0).fenced
     watch.close()

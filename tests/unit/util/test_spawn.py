@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from checkpointd import __version__
-from checkpointd.util.spawn import run_module
+from checkpointd.util.spawn import module_command
 
 
 def test_nothing_is_imported_from_the_current_directory(tmp_path: Path) -> None:
@@ -14,6 +14,6 @@ def test_nothing_is_imported_from_the_current_directory(tmp_path: Path) -> None:
     (tmp_path / "argparse.py").write_text(strange, encoding="utf-8")
     (tmp_path / "checkpointd").mkdir()
     (tmp_path / "checkpointd" / "__init__.py").write_text(strange, encoding="utf-8")
-    command = run_module("checkpointd.cli.main", "--version")
+    command = module_command("checkpointd.cli.main", "--version")
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr) == (f"checkpointd {__version__}\n", "")

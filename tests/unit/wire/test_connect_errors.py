@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import zmq
 
-from checkpointd.wire.connect_errors import Dialling
+from checkpointd.wire.connect_errors import ConnectDiagnoser
 from checkpointd.wire.sockets import HANDSHAKE_MS
 
 MS = 1_000_000  # ns
@@ -13,7 +13,7 @@ MS = 1_000_000  # ns
 
 def told(round_trip_ms: int, ended_after_ms: int) -> str:
     """The words for a handshake that came to nothing so long after TCP had connected."""
-    dialling = Dialling("B")
+    dialling = ConnectDiagnoser("B")
     dialling.begin(0)
     assert dialling.trouble(zmq.EVENT_CONNECT_DELAYED, 5 * MS) == ""
     assert dialling.trouble(zmq.EVENT_CONNECTED, (5 + round_trip_ms) * MS) == ""
@@ -37,6 +37,6 @@ def test_a_slow_link_is_called_so_with_what_was_measured(round_trip_ms: int) -> 
 
 def test_a_connection_that_was_there_before_its_monitor_is_no_old_one() -> None:
     """Within one machine TCP has connected before the monitor can look."""
-    dialling = Dialling("B")
+    dialling = ConnectDiagnoser("B")
     dialling.begin(10**15)
     assert "key" in dialling.trouble(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, 10**15 + MS)

@@ -57,39 +57,39 @@ def test_kinds_are_those_of_the_specification() -> None:
         "HELLO": 0x01,
         "HEARTBEAT": 0x02,
         "QUERY": 0x03,
-        "RETIRE": 0x04,
+        "INVALIDATE": 0x04,
         "END": 0x05,
         "ENGINE_LOST": 0x06,
-        "REGIONS_WANTED": 0x07,
-        "CHECK": 0x20,
-        "CHECKED": 0x60,
+        "REGIONS_REQUEST": 0x07,
+        "CHECK_REQUEST": 0x20,
+        "CHECK_REPLY": 0x60,
         "START_REQUEST": 0x21,
         "START_REPLY": 0x61,
-        "WELCOME": 0x41,
+        "HELLO_ACK": 0x41,
         "REFUSED": 0x42,
-        "ECHO": 0x43,
+        "HEARTBEAT_ACK": 0x43,
         "ACK": 0x44,
         "MISSING": 0x45,
         "COMMITTED": 0x46,
-        "FULL_COPY_WANTED": 0x47,
-        "RETIRED": 0x48,
-        "ENGINE_LOST_HEARD": 0x49,
-        "RETIRE_WANTED": 0x4A,
-        "REGIONS": 0x4B,
+        "RESYNC_REQUEST": 0x47,
+        "INVALIDATED": 0x48,
+        "ENGINE_LOST_ACK": 0x49,
+        "SHUTDOWN_REQUEST": 0x4A,
+        "REGIONS_REPLY": 0x4B,
         "PAGES": 0x81,
         "ZERO": 0x82,
-        "GONE": 0x83,
+        "UNPOPULATED": 0x83,
         "CONTEXT": 0x84,
         "AUDIT": 0x85,
         "PART_END": 0x86,
-        "DIGESTS_WANTED": 0x87,
-        "REDUCED": 0x88,
+        "DIGESTS_REQUEST": 0x87,
+        "COMPRESSED": 0x88,
         "WRITES": 0x89,
         "DEVICES": 0x8A,
-        "ALIKE": 0x8B,
+        "UNCHANGED": 0x8B,
         "PROGRESS": 0x8C,
         "DIGESTS": 0xC1,
-        "TAKEN": 0xC2,
+        "BULK_ACK": 0xC2,
     }
 
 
@@ -137,7 +137,7 @@ def test_each_wrong_field_is_named(field: str, offset: int, raw: bytes) -> None:
 @pytest.mark.parametrize(
     ("field", "header"),
     [
-        ("epoch", Header(Kind.RETIRED, 1, 1, epoch=1)),
+        ("epoch", Header(Kind.INVALIDATED, 1, 1, epoch=1)),
         ("part", Header(Kind.COMMITTED, 1, 1, epoch=1, part=1, length=16)),
         ("sequence", Header(Kind.ACK, 1, 1, epoch=1, sequence=1)),
         ("digest", Header(Kind.ACK, 1, 1, epoch=1, digest=b"x" * 16)),
@@ -186,7 +186,7 @@ def test_a_changed_octet_is_another_header_or_a_frame_error(at: int, change: int
         ("header", [b""]),
         ("length", [pack(PAGES)]),
         ("length", [pack(PAGES), bytes(8)]),
-        ("message", [pack(Header(Kind.DIGESTS_WANTED, 1, 1)), b""]),
+        ("message", [pack(Header(Kind.DIGESTS_REQUEST, 1, 1)), b""]),
         ("kind", [pack(Header(Kind.ACK, 1, 1))]),
     ],
 )
@@ -198,7 +198,7 @@ def test_a_message_that_is_none_is_told_by_its_field(field: str, parts: list[byt
 
 @pytest.mark.parametrize("length", [0, 16, BULK_PAYLOAD_MAX])
 def test_a_message_comes_back_as_it_was(length: int) -> None:
-    header = replace(PAGES, length=length) if length else Header(Kind.DIGESTS_WANTED, 1, 1)
+    header = replace(PAGES, length=length) if length else Header(Kind.DIGESTS_REQUEST, 1, 1)
     payload = bytes(range(256)) * (length // 256) + bytes(length % 256)
     parts = pack_message(header, memoryview(payload))
     back, body = unpack_message(parts, Channel.BULK_TO_SECONDARY)
@@ -221,7 +221,7 @@ def test_the_digest_finds_memory_that_changed_after_it_was_sealed() -> None:
 
 
 def test_a_frame_without_payload_has_no_digest() -> None:
-    header = seal(Header(Kind.DIGESTS_WANTED, 1, 1), b"", Blake())
+    header = seal(Header(Kind.DIGESTS_REQUEST, 1, 1), b"", Blake())
     assert header.digest == bytes(16)
     check_digest(header, b"", Blake())
 

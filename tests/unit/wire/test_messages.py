@@ -20,30 +20,30 @@ from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, F
 from checkpointd.wire.messages import (
     EVERYTHING,
     Ack,
-    Check,
-    Checked,
+    CheckReply,
+    CheckRequest,
     Committed,
-    Echo,
     End,
     EngineLost,
-    EngineLostHeard,
-    FullCopyWanted,
+    EngineLostAck,
+    GuestCondition,
     Heartbeat,
+    HeartbeatAck,
     Hello,
-    LeftGuest,
+    HelloAck,
+    Invalidate,
+    Invalidated,
     Message,
     Missing,
     Query,
     Refused,
-    Regions,
-    RegionsWanted,
-    Retire,
-    Retired,
-    RetireWanted,
+    RegionsReply,
+    RegionsRequest,
+    ResyncRequest,
+    ShutdownRequest,
     StartReply,
     StartRequest,
     SyncedDisks,
-    Welcome,
     decode,
     encode,
 )
@@ -62,9 +62,9 @@ INFO = DomainInfo(
     config={"mac": "00:16:3e:00:00:01", "port": 7000, "auto": True},
 )
 HELLO = Hello(SESSION, TERM, INFO, 100_000_000, bytes(range(32)), b"static" * 50, first_epoch=1, resume=False)
-WELCOME = Welcome(SESSION, TERM, 7, None, True, 1 << 30, HOST, 10**9, 5 * 10**9)
+HELLO_ACK = HelloAck(SESSION, TERM, 7, None, True, 1 << 30, HOST, 10**9, 5 * 10**9)
 
-CHECKED = Checked(
+CHECK_REPLY = CheckReply(
     "0.1.0",
     "xen",
     "4.17",
@@ -104,10 +104,10 @@ def pairs(numbers: list[int]) -> tuple[tuple[int, int], ...]:
 messages = st.one_of(
     st.builds(Heartbeat, u64, u64, u64, u64, u32, u32, u64),
     st.builds(Query, u64, u32),
-    st.builds(Retire, text),
+    st.builds(Invalidate, text),
     st.builds(End, st.sampled_from(EndReason), st.booleans()),
     st.builds(
-        Welcome,
+        HelloAck,
         st.just(SESSION),
         st.just(TERM),
         i63,
@@ -127,26 +127,34 @@ messages = st.one_of(
         ),
     ),
     st.builds(Refused, st.just(SESSION), st.just(TERM), st.sampled_from(["term", "memory"]), text),
-    st.builds(Echo, u64, u64, st.none() | u64, u64, u64),
+    st.builds(HeartbeatAck, u64, u64, st.none() | u64, u64, u64),
     st.builds(Ack, u64, u32, st.booleans()),
     st.builds(Missing, u64, u32, st.lists(st.integers(0, 2**29), max_size=20, unique=True).map(pairs)),
     st.builds(Committed, u64, u64, u32),
-    st.builds(FullCopyWanted, text),
-    st.builds(RegionsWanted, u64, u32, i63, st.integers(1, REGIONS_MAX)),
-    st.builds(Regions, u64, i63, st.integers(1, REGIONS_MAX).map(lambda n: bytes(16 * n))),
-    st.just(RetireWanted(SESSION)),
-    st.builds(Retired, st.just(SESSION)),
-    st.builds(EngineLost, st.uuids().map(str), st.sampled_from(LeftGuest), text),
-    st.builds(EngineLostHeard, st.just(SESSION)),
+    st.builds(ResyncRequest, text),
+    st.builds(RegionsRequest, u64, u32, i63, st.integers(1, REGIONS_MAX)),
+    st.builds(RegionsReply, u64, i63, st.integers(1, REGIONS_MAX).map(lambda n: bytes(16 * n))),
+    st.just(ShutdownRequest(SESSION)),
+    st.builds(Invalidated, st.just(SESSION)),
+    st.builds(EngineLost, st.uuids().map(str), st.sampled_from(GuestCondition), text),
+    st.builds(EngineLostAck, st.just(SESSION)),
     st.builds(
-        Check, st.uuids().map(str), text, st.uuids().map(str), text, text, text, st.just({"xvda": 4096}), generations
+        CheckRequest,
+        st.uuids().map(str),
+        text,
+        st.uuids().map(str),
+        text,
+        text,
+        text,
+        st.just({"xvda": 4096}),
+        generations,
     ),
     st.builds(StartRequest, st.uuids().map(str), generations, text, st.booleans()),
     st.builds(StartReply, st.sampled_from(["", "split-brain"]), text),
     generations.map(lambda each: replace(HELLO, generations=each)),
-    text.map(lambda each: replace(CHECKED, split_brain=each)),
+    text.map(lambda each: replace(CHECK_REPLY, split_brain=each)),
     st.builds(
-        Checked,
+        CheckReply,
         text,
         st.just("xen"),
         text,
@@ -220,7 +228,7 @@ def test_each_message_has_an_example() -> None:
 def test_fixed_payloads_are_those_of_the_specification() -> None:
     _, beat = encode(Heartbeat(1, 2, 9, 3, 4, 5, 6), session=1, term=0)
     assert beat.hex() == "01000000000000000200000000000000030000000000000004000000050000000600000000000000"
-    _, echo = encode(Echo(1, 2, None, 3, 4, True, (5,)), session=1, term=0)
+    _, echo = encode(HeartbeatAck(1, 2, None, 3, 4, True, (5,)), session=1, term=0)
     assert (
         echo.hex() == "010000000000000002000000000000000300000000000000040000000000000001000000000000000500000000000000"
     )
@@ -229,20 +237,20 @@ def test_fixed_payloads_are_those_of_the_specification() -> None:
 
 
 def test_free_text_loses_what_cannot_travel() -> None:
-    lost = EngineLost(INFO.uuid, LeftGuest.STRANDED, "no\nmemory")
+    lost = EngineLost(INFO.uuid, GuestCondition.STRANDED, "no\nmemory")
     parts = encode(lost, session=1, term=0)
     assert decode(parts, channel(parts))[1] == replace(lost, detail="no memory")
-    checked = replace(CHECKED, fence="the command " + 300 * "x" + "\n")
+    checked = replace(CHECK_REPLY, fence="the command " + 300 * "x" + "\n")
     parts = encode(checked, session=1, term=0)
     assert decode(parts, channel(parts))[1] == replace(checked, fence=checked.fence[:256])
     for name, sent in (("web\nserver", "web server"), ("é" * 300, "é" * 256), ("\udcff\0", "")):
         hello = replace(HELLO, info=replace(INFO, name=name))
         parts = encode(hello, session=SESSION, term=TERM)
         assert decode(parts, channel(parts))[1] == replace(hello, info=replace(INFO, name=sent))
-    for make in (Retire, FullCopyWanted):
+    for make in (Invalidate, ResyncRequest):
         parts = encode(make("disk\nfull\x1b[31m" + 2000 * "x"), session=1, term=0)
         _, message = decode(parts, channel(parts))
-        assert isinstance(message, (Retire, FullCopyWanted))
+        assert isinstance(message, (Invalidate, ResyncRequest))
         assert message.reason.startswith("disk full [31mxxx")
         assert len(message.reason) == 1024
 
@@ -263,7 +271,7 @@ def test_a_message_is_not_sent_under_another_session_than_its_own() -> None:
     with pytest.raises(FrameError, match="session and term"):
         encode(HELLO, session=SESSION + 1, term=TERM)
     with pytest.raises(FrameError, match="session and term"):
-        encode(WELCOME, session=SESSION, term=TERM + 1)
+        encode(HELLO_ACK, session=SESSION, term=TERM + 1)
 
 
 @pytest.mark.parametrize(
@@ -316,7 +324,7 @@ def fault(kind: Kind, payload: bytes) -> str:
         ("thousands of objects", b'{"reason":[' + b"{}," * 80_000 + b"{}]}"),
     ],
 )
-@pytest.mark.parametrize("kind", [Kind.RETIRE, Kind.HELLO, Kind.WELCOME, Kind.MISSING])
+@pytest.mark.parametrize("kind", [Kind.INVALIDATE, Kind.HELLO, Kind.HELLO_ACK, Kind.MISSING])
 def test_json_garbage_names_the_message(what: str, payload: bytes, kind: Kind) -> None:
     assert fault(kind, payload) == kind.name, what
 
@@ -324,17 +332,17 @@ def test_json_garbage_names_the_message(what: str, payload: bytes, kind: Kind) -
 @pytest.mark.parametrize(
     ("field", "payload"),
     [
-        ("RETIRE.reason", b"{}"),
-        ("RETIRE.reason", b'{"reason":1}'),
-        ("RETIRE.reason", b'{"reason":null}'),
-        ("RETIRE.reason", b'{"reason":"\\ud800"}'),
-        ("RETIRE.reason", b'{"reason":"a\\nb"}'),
-        ("RETIRE.reason", b'{"reason":"' + b"x" * 1025 + b'"}'),
-        ("RETIRE.more", b'{"reason":"a","more":1}'),
+        ("INVALIDATE.reason", b"{}"),
+        ("INVALIDATE.reason", b'{"reason":1}'),
+        ("INVALIDATE.reason", b'{"reason":null}'),
+        ("INVALIDATE.reason", b'{"reason":"\\ud800"}'),
+        ("INVALIDATE.reason", b'{"reason":"a\\nb"}'),
+        ("INVALIDATE.reason", b'{"reason":"' + b"x" * 1025 + b'"}'),
+        ("INVALIDATE.more", b'{"reason":"a","more":1}'),
     ],
 )
 def test_a_wrong_reason_is_named(field: str, payload: bytes) -> None:
-    assert fault(Kind.RETIRE, payload) == field
+    assert fault(Kind.INVALIDATE, payload) == field
 
 
 @pytest.mark.parametrize(
@@ -384,13 +392,13 @@ def test_fixed_payloads_are_checked() -> None:
     assert fault(Kind.COMMITTED, bytes(12) + b"\x01\0\0\0") == "reserved"
     assert fault(Kind.END, b'{"reason":"boredom"}') == "END.reason"
     assert fault(Kind.REFUSED, b'{"code":"NO WAY","text":""}') == "REFUSED.code"
-    echo = Header(Kind.ECHO, 1, 1, epoch=5, length=40)
+    echo = Header(Kind.HEARTBEAT_ACK, 1, 1, epoch=5, length=40)
     with pytest.raises(FrameError, match="epoch"):
         decode([pack(echo), bytes(40)], Channel.CONTROL_TO_PRIMARY)
 
 
 def test_the_largest_payload_is_bounded() -> None:
-    assert fault(Kind.RETIRE, b" " * (CONTROL_PAYLOAD_MAX + 1)) == "length"
+    assert fault(Kind.INVALIDATE, b" " * (CONTROL_PAYLOAD_MAX + 1)) == "length"
 
 
 json_values = st.recursive(
@@ -403,26 +411,26 @@ json_kinds = st.sampled_from(
         Kind.START_REQUEST,
         Kind.START_REPLY,
         Kind.HELLO,
-        Kind.RETIRE,
+        Kind.INVALIDATE,
         Kind.END,
         Kind.ENGINE_LOST,
-        Kind.WELCOME,
+        Kind.HELLO_ACK,
         Kind.REFUSED,
         Kind.MISSING,
-        Kind.CHECK,
-        Kind.CHECKED,
+        Kind.CHECK_REQUEST,
+        Kind.CHECK_REPLY,
     ]
 )
 GOOD: dict[Kind, Message] = {
     Kind.HELLO: HELLO,
-    Kind.RETIRE: Retire("why", keep_pages=True),
+    Kind.INVALIDATE: Invalidate("why", keep_pages=True),
     Kind.END: End(EndReason.POWEROFF),
-    Kind.ENGINE_LOST: EngineLost(INFO.uuid, LeftGuest.RELEASED, "killed by signal 9"),
-    Kind.WELCOME: WELCOME,
+    Kind.ENGINE_LOST: EngineLost(INFO.uuid, GuestCondition.RELEASED, "killed by signal 9"),
+    Kind.HELLO_ACK: HELLO_ACK,
     Kind.REFUSED: Refused(SESSION, TERM, "busy", "text"),
     Kind.MISSING: Missing(0, 0, ((0, 3), (9, 9))),
-    Kind.CHECK: Check(INFO.uuid, INFO.name, INFO.host.boot_id),
-    Kind.CHECKED: CHECKED,
+    Kind.CHECK_REQUEST: CheckRequest(INFO.uuid, INFO.name, INFO.host.boot_id),
+    Kind.CHECK_REPLY: CHECK_REPLY,
     Kind.START_REQUEST: StartRequest(INFO.uuid, ("a", "b"), "boot 0 0 4"),
     Kind.START_REPLY: StartReply("stale", "text"),
 }

@@ -8,16 +8,16 @@ import pytest
 
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.wire.frames import FrameError
-from checkpointd.wire.messages import Ack, Echo, Heartbeat, Hello, Message, Refused, Welcome, encode
-from checkpointd.wire.session import HELLO_AGAIN_NS, ROUND_TRIPS, SILENCE_NS, ControlSession, Progress
+from checkpointd.wire.messages import Ack, Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused, encode
+from checkpointd.wire.session import HELLO_AGAIN_NS, ROUND_TRIPS, SILENCE_NS, ControlSession, LoopProgress
 
 MS = 1_000_000  # ns
 BEAT = 100 * MS
 HOST = HostIdentity("boot", 1, 1)
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "g", 10, 10, "embedded", HOST)
 HELLO = Hello(7, 2, INFO, 1, bytes(32), b"", 1, resume=False)
-WELCOME = Welcome(7, 2, 0, None, False, 1, HOST, 1, 1)
-IDLE = Progress()
+HELLO_ACK = HelloAck(7, 2, 0, None, False, 1, HOST, 1, 1)
+IDLE = LoopProgress()
 
 
 def opened() -> ControlSession:
@@ -61,7 +61,7 @@ def test_hello_comes_first_and_again_until_it_is_answered() -> None:
     assert kinds(send_all(session, 0)) == ["Hello", "Heartbeat"]
     assert kinds(send_all(session, BEAT)) == ["Heartbeat"]
     assert kinds(send_all(session, HELLO_AGAIN_NS)) == ["Hello", "Heartbeat"]
-    assert hear(session, WELCOME) == WELCOME
+    assert hear(session, HELLO_ACK) == HELLO_ACK
     assert kinds(send_all(session, 3 * HELLO_AGAIN_NS)) == ["Heartbeat"]
 
 
@@ -72,7 +72,7 @@ def test_after_a_reconnect_hello_says_whether_it_was_welcomed() -> None:
     assert session.wait_ns(1) is None
     session.connect(1)
     assert session.due(1, IDLE) == HELLO
-    hear(session, WELCOME)
+    hear(session, HELLO_ACK)
     session.disconnect()
     session.connect(2)
     assert session.due(2, IDLE) == replace(HELLO, resume=True)
@@ -83,7 +83,7 @@ def test_after_a_reconnect_hello_says_whether_it_was_welcomed() -> None:
 def test_heartbeats_keep_their_time_and_do_not_burst() -> None:
     session = opened()
     send_all(session, 0)
-    hear(session, WELCOME)
+    hear(session, HELLO_ACK)
     assert session.wait_ns(30_000_000) == 70_000_000
     # A heartbeat that was a little late does not delay the next one.
     assert kinds(send_all(session, BEAT + 10_000_000)) == ["Heartbeat"]
@@ -96,7 +96,7 @@ def test_heartbeats_keep_their_time_and_do_not_burst() -> None:
 def test_heartbeats_carry_progress_and_count() -> None:
     session = opened()
     send_all(session, 0)
-    assert session.due(BEAT, Progress(epoch=5, phase=3, count=99)) == Heartbeat(2, BEAT, 5, 99, 3)
+    assert session.due(BEAT, LoopProgress(epoch=5, phase=3, count=99)) == Heartbeat(2, BEAT, 5, 99, 3)
 
 
 def test_a_blocked_message_is_tried_again_soon_and_not_counted() -> None:
@@ -118,7 +118,7 @@ def test_frames_of_another_session_or_term_are_dropped_unread() -> None:
     session = opened()
     assert hear(session, Ack(1, 0, True), mark=(8, 2)) is None
     assert hear(session, Ack(1, 0, True), mark=(7, 1)) is None
-    bad = encode(WELCOME, session=7, term=2)
+    bad = encode(HELLO_ACK, session=7, term=2)
     bad[1] = b"[" * len(bad[1])
     assert session.received([bad[0].replace(b"\x07" + bytes(7), b"\x08" + bytes(7)), bad[1]], 0) is None
     assert session.dropped == 3
@@ -147,7 +147,7 @@ def test_a_connection_without_an_echo_is_given_up() -> None:
     assert not session.silent(SILENCE_NS - 1)
     assert session.silent(SILENCE_NS)
     soon = SILENCE_NS // 2
-    hear(session, Echo(1, 0, None), now=soon)
+    hear(session, HeartbeatAck(1, 0, None), now=soon)
     assert not session.silent(soon + SILENCE_NS - 1)
     assert session.silent(soon + SILENCE_NS)
     session.disconnect()
@@ -174,24 +174,24 @@ def test_two_hosts_that_answer_late_hear_of_each_other() -> None:
             session.connect(now)
             connected = now
     for _ in range(99):  # a host that has stood still answers many at once
-        hear(session, Echo(1, connected, None), now=now)
+        hear(session, HeartbeatAck(1, connected, None), now=now)
     assert not session.silent(now + late), "the next answer is as late"
     for _ in range(1000):  # once they come in time again, so does the verdict
         now += BEAT
-        hear(session, Echo(1, now, None), now=now)
+        hear(session, HeartbeatAck(1, now, None), now=now)
     assert session.silent(now + SILENCE_NS)
 
 
 def test_an_echo_gives_the_round_trip() -> None:
     session = opened()
-    hear(session, Echo(1, sent_ns=1000, committed_epoch=None), now=5000)
+    hear(session, HeartbeatAck(1, sent_ns=1000, committed_epoch=None), now=5000)
     assert session.rtt_ns == 4000
 
 
 def test_heartbeats_repeat_when_the_secondary_sent_its_last_answer() -> None:
     """Only so does the secondary learn which of its answers have come."""
     session = opened()
-    hear(session, Echo(1, 1000, None, echoed_ns=77), now=5000)
+    hear(session, HeartbeatAck(1, 1000, None, echoed_ns=77), now=5000)
     assert session.contact == (1000, 5000)
     (beat,) = [sent for sent in send_all(session, BEAT) if isinstance(sent, Heartbeat)]
     assert beat.echoed_ns == 77
@@ -206,7 +206,7 @@ def test_the_first_contact_is_the_answer_to_the_first_hello() -> None:
     session = opened()
     send_all(session, 5)
     assert kinds(send_all(session, HELLO_AGAIN_NS + 5)) == ["Hello", "Heartbeat"]
-    hear(session, WELCOME, now=HELLO_AGAIN_NS + 9)
+    hear(session, HELLO_ACK, now=HELLO_AGAIN_NS + 9)
     assert session.contact == (5, HELLO_AGAIN_NS + 9)
 
 
@@ -215,7 +215,7 @@ def test_how_far_away_the_secondary_is_follows_from_the_quickest_answer() -> Non
     session = opened()
     for count in range(1, ROUND_TRIPS + 1):
         assert session.round_trip_ns == 0
-        hear(session, Echo(count, count * BEAT, None), now=count * BEAT + (700 if count == 9 else 5000) * MS)
+        hear(session, HeartbeatAck(count, count * BEAT, None), now=count * BEAT + (700 if count == 9 else 5000) * MS)
     assert session.round_trip_ns == 700 * MS
     session.connect(10 * SILENCE_NS)
     assert session.round_trip_ns == 0, "another connection may go another way"

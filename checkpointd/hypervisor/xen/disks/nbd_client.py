@@ -17,14 +17,14 @@ from checkpointd.block.nbd_server import END, READY, SOCKET, is_over
 from checkpointd.native.write_log import WriteLog
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.fs import make_private, near
-from checkpointd.util.spawn import await_word, run_module
+from checkpointd.util.fs import make_private_directory, short_socket_path
+from checkpointd.util.spawn import module_command, wait_until_ready
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-PROGRAM: Final = run_module("checkpointd.block.nbd_server")
+PROGRAM: Final = module_command("checkpointd.block.nbd_server")
 
 START_TIMEOUT: Final = 120.0  # s; a Python starts in half a second, and in half a minute on a machine in trouble
 ANSWER_TIMEOUT: Final = 30.0  # s; the keeper answers at once, except while it replaces a leg
@@ -142,7 +142,7 @@ def _call(directory: Path) -> _Keeper | None:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     connection.settimeout(ANSWER_TIMEOUT)
     try:
-        with near(directory / SOCKET) as path:
+        with short_socket_path(directory / SOCKET) as path:
             connection.connect(path)
         return _Keeper(connection)
     except (FileNotFoundError, ConnectionError):
@@ -155,7 +155,7 @@ def _call(directory: Path) -> _Keeper | None:
 
 def _start(directory: Path, uuid: str, disks: Mapping[str, int], command: Sequence[str]) -> None:
     """Start a keeper, and wait until its leg records. Raises HypervisorError."""
-    make_private(directory)
+    make_private_directory(directory)
     named = (word for disk, size in disks.items() for word in ("--disk", f"{disk}={size}"))
     process = subprocess.Popen(
         [*command, "--directory", str(directory), "--name", f"checkpointd {uuid}", *named],
@@ -166,5 +166,5 @@ def _start(directory: Path, uuid: str, disks: Mapping[str, int], command: Sequen
         start_new_session=True,  # signals to our process group or terminal do not reach it
     )
     _started.append(process)
-    if (code := await_word(process, READY, START_TIMEOUT)) is not None:
+    if (code := wait_until_ready(process, READY, START_TIMEOUT)) is not None:
         raise HypervisorError(f"the guest's writes cannot be recorded (exit code {code}): the reason is above")

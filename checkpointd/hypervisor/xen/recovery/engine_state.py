@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import DomainBusyError, HypervisorError
-from checkpointd.util.fs import make_private
+from checkpointd.util.fs import make_private_directory
 from checkpointd.util.proc import HostIdentity, boot_id, is_this_boot, start_time
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ def store(run_dir: Path, state: EngineState) -> None:
     not either.
     """
     path = path_of(run_dir, state.domid)
-    make_private(path.parent)
+    make_private_directory(path.parent)
     temporary = path.with_suffix(".new")
     try:
         temporary.write_text(json.dumps(asdict(state)) + "\n", encoding="ascii")
@@ -153,7 +153,7 @@ class SuspendMarker:
         """
         path = _asked_path(run_dir, domid)
         try:
-            make_private(path.parent)
+            make_private_directory(path.parent)
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             try:
                 # Written before it is mapped: a full file system raises an error here, and would raise a SIGBUS later.
@@ -180,7 +180,7 @@ class DomainLock(Closing):
         """
         path = path_of(run_dir, domid).with_suffix(".lock")
         try:
-            make_private(path.parent)
+            make_private_directory(path.parent)
             flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
             self._fd = os.open(path, flags, 0o600) if shared is None else os.dup(shared)
         except OSError as error:

@@ -13,7 +13,8 @@ instructions have a result, which comes back as an event before the next instruc
 What the engine has left of the guest's output held stays held (invariant 1), except in two states:
 
 - RELEASING, if the engine's own note permits it: no secondary had a replica when the engine died.
-- OPENING: the secondary has answered the engine's RETIRE or END, so it has dropped its replica. A guest that has ended
+- OPENING: the secondary has answered the engine's INVALIDATE or END, so it has dropped its replica. A guest that has
+ended
   may go on all the same, such as after `xl save -c`.
 """
 
@@ -24,7 +25,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.wire.messages import End, EngineLost, LeftGuest, Refused, Retire, Retired
+from checkpointd.wire.messages import End, EngineLost, GuestCondition, Invalidate, Invalidated, Refused
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import EndReason
@@ -74,7 +75,7 @@ class Met:
 class Bye:
     """The engine has left the guest in order. `word`: its last word, if the secondary has not answered that."""
 
-    word: End | Retire | None = None
+    word: End | Invalidate | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +209,7 @@ class Look:
 class Say:
     """Send this message to the secondary."""
 
-    message: EngineLost | End | Retire
+    message: EngineLost | End | Invalidate
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,7 +260,7 @@ class SupervisorMachine:
         self._late_until: float | None = None  # the guest may suspend until then for the dead engine
         # Why the guest has ended, and until when the secondary is told so.
         self._ended: tuple[EndReason, float] | None = None
-        self._word: End | Retire | None = None  # LAST_WORD: what to say
+        self._word: End | Invalidate | None = None  # LAST_WORD: what to say
         self._until = 0.0  # LAST_WORD: until when to say it
 
     @property
@@ -326,7 +327,7 @@ class SupervisorMachine:
 
     def _stranded(self) -> Say:
         """Make the message that the engine is lost and that the guest may stand still."""
-        return Say(EngineLost(self._uuid, LeftGuest.STRANDED, self._why))
+        return Say(EngineLost(self._uuid, GuestCondition.STRANDED, self._why))
 
     # ------------------------------------------------------------ after its death
 
@@ -399,13 +400,13 @@ class SupervisorMachine:
         # STRANDED leads to a fence, and a guest can suspend itself at any time. So a suspend counts only while the dead
         # engine may be its cause.
         by_engine = not self._released or self._late_until is not None
-        guest = LeftGuest.STRANDED if self._frozen or (stands and by_engine) else LeftGuest.RELEASED
+        guest = GuestCondition.STRANDED if self._frozen or (stands and by_engine) else GuestCondition.RELEASED
         remarks = [SELF_SUSPENDED] if stands and not by_engine else []
         return [Say(EngineLost(self._uuid, guest, ", ".join([self._why, *self._done, *remarks])))]
 
     def _answer(self, message: Message) -> list[Instruction]:
         """End once the secondary knows that the guest has ended. Pause the guest if the secondary's host runs it."""
-        if isinstance(message, Retired) and self._ended:
+        if isinstance(message, Invalidated) and self._ended:
             self.state = SupervisorState.OVER
         if isinstance(message, Refused):
             if not self._replaced:
@@ -426,11 +427,11 @@ class SupervisorMachine:
             case Round() | Stopped():
                 self.state = SupervisorState.OVER
                 return [Log(logging.ERROR, "the secondary does not know that protection ended"), SettleOutput()]
-            case Answer(Retired()):
+            case Answer(Invalidated()):
                 self.state = SupervisorState.OPENING
                 return [Log(logging.INFO, "the secondary has retired its replica"), SettleOutput(retired=True)]
             case Answer(Refused() as refused):
-                if isinstance(self._word, Retire):
+                if isinstance(self._word, Invalidate):
                     return [PauseGuest(refused.text)]
                 self.state = SupervisorState.OVER
                 return [taken_over(refused.text)]  # what has ended here cannot be paused

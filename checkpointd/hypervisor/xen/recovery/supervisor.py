@@ -38,12 +38,12 @@ from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery import machine as m
 from checkpointd.hypervisor.xen.recovery import unplug
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
-from checkpointd.util.proc import HostIdentity, boot_id, is_ending, is_over, open_pidfd, processor_time
-from checkpointd.util.spawn import stay_in_memory
+from checkpointd.util.proc import HostIdentity, all_threads_exited, boot_id, cpu_time, is_exiting, open_pidfd
+from checkpointd.util.spawn import lock_memory
 from checkpointd.wire import messages
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.sockets import Context, Endpoint, new_context
-from checkpointd.wire.supervisor_client import Notices
+from checkpointd.wire.supervisor_client import SupervisorLink
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -81,7 +81,7 @@ class Supervisor:
         ops: DomainOps,
         *,
         limit: float,
-        dial: Callable[[dict[str, Any]], Notices],
+        dial: Callable[[dict[str, Any]], SupervisorLink],
         source: int = 0,
         tick: float = TICK,
     ) -> None:
@@ -105,7 +105,7 @@ class Supervisor:
         self._machine = m.SupervisorMachine(
             engine.pid, uuid, ticks=max(1, round(limit / tick)), tick=tick, worked=self._worked()
         )
-        self._contacts: list[Notices] = []
+        self._contacts: list[SupervisorLink] = []
         self._buffer = b""  # the beginning of a line whose end has not come yet
         self._trouble = ""  # the last error that _complain() was given
         self._asked: float | None = None  # what states.pending_suspend() said when the engine was found dead
@@ -169,7 +169,7 @@ class Supervisor:
         ready: dict[int, int] = {}
         for _ in range(LOOKS):
             ready = dict(self._poll.poll(self._tick * 1000 / LOOKS))
-            if ready or is_ending(self._engine.pid):
+            if ready or is_exiting(self._engine.pid):
                 break
         if self._source in ready:
             data = os.read(self._source, 1 << 16)
@@ -177,7 +177,7 @@ class Supervisor:
             self._take(data)
         elif ready:
             self._find_dead()
-        elif not is_ending(self._engine.pid):
+        elif not is_exiting(self._engine.pid):
             self._tell(m.Silent(self._worked()))
         elif not self._poll.poll(0):  # else its last words, which may be "bye", have come since
             self._tell(m.PipeClosed())
@@ -206,7 +206,7 @@ class Supervisor:
         if self._pidfd is not None:
             poll = select.poll()
             poll.register(self._pidfd, select.POLLIN)
-            if not (is_over(self._engine.pid) or poll.poll(self._machine.every * 1000)):
+            if not (all_threads_exited(self._engine.pid) or poll.poll(self._machine.every * 1000)):
                 self._tell(m.Round())
                 return
         self._find_dead()
@@ -219,7 +219,7 @@ class Supervisor:
     def _worked(self) -> float:
         """Return the seconds of processor time that the engine has had. 0: the engine is gone."""
         try:
-            return processor_time(self._engine.pid)
+            return cpu_time(self._engine.pid)
         except ProcessLookupError:
             return 0.0
 
@@ -360,19 +360,19 @@ class Supervisor:
             poll.poll(left * 1000)
 
 
-def _last_word(word: dict[str, str]) -> messages.End | messages.Retire | None:
+def _last_word(word: dict[str, str]) -> messages.End | messages.Invalidate | None:
     if "end" in word:
         return messages.End(EndReason(word["end"]))
-    return messages.Retire(word["retire"]) if "retire" in word else None
+    return messages.Invalidate(word["retire"]) if "retire" in word else None
 
 
-def dial(context: Context) -> Callable[[dict[str, Any]], Notices]:
+def dial(context: Context) -> Callable[[dict[str, Any]], SupervisorLink]:
     """Return a function that connects to the secondary that a "contact" line of the engine's describes."""
 
-    def connect(word: dict[str, Any]) -> Notices:
+    def connect(word: dict[str, Any]) -> SupervisorLink:
         endpoint = Endpoint(word["host"], word["key"].encode(), word["port"])
         keys = KeyPair(word["public"].encode(), word["secret"].encode())
-        return Notices(context, endpoint, keys, session=word["session"], term=word["term"])
+        return SupervisorLink(context, endpoint, keys, session=word["session"], term=word["term"])
 
     return connect
 
@@ -412,7 +412,7 @@ def _watch(args: argparse.Namespace, ops: DomainOps | None) -> int:
 
         signal.signal(signal.SIGTERM, stop)
         ops.query(args.domid)  # once, so that all of the way is in memory
-        stay_in_memory()
+        lock_memory()
         with contextlib.suppress(BrokenPipeError):  # the engine has died meanwhile: seen below
             os.write(sys.stdout.fileno(), READY)
         watcher.run()

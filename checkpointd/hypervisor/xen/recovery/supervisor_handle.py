@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.hypervisor.xen.recovery.supervisor import READY, TICK
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify
-from checkpointd.util.spawn import await_word, run_module
-from checkpointd.wire.messages import End, Retire
+from checkpointd.util.spawn import module_command, wait_until_ready
+from checkpointd.wire.messages import End, Invalidate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-PROGRAM: Final = run_module("checkpointd.hypervisor.xen.recovery.supervisor")
+PROGRAM: Final = module_command("checkpointd.hypervisor.xen.recovery.supervisor")
 
 # s; a Python with zmq and Xen's libraries starts in half a second, and in half a minute on a machine in trouble.
 START_TIMEOUT: Final = 120.0
@@ -82,7 +82,7 @@ class SupervisorHandle:
         self._lock = threading.Lock()  # guards the pipe and the process that reads it
         self._process: subprocess.Popen[bytes] | None = None
         self._contacts: list[PeerEndpoint] = []
-        self._last_word: Retire | End | None = None  # the engine's, which the secondary has not answered
+        self._last_word: Invalidate | End | None = None  # the engine's, which the secondary has not answered
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._beat, name=f"watcher-{domid}", daemon=True)
 
@@ -109,7 +109,7 @@ class SupervisorHandle:
         if self._thread.ident is not None:
             self._thread.join()
 
-    def hand_over(self, word: Retire | End) -> None:
+    def hand_over(self, word: Invalidate | End) -> None:
         """Keep the engine's last word, which the secondary has not answered, for bye() to pass on."""
         self._last_word = word
 
@@ -160,7 +160,7 @@ class SupervisorHandle:
             start_new_session=True,  # signals to our process group or terminal do not reach the watcher
         )
         assert process.stdin is not None, "it is a pipe"
-        if (code := await_word(process, READY, START_TIMEOUT)) is not None:
+        if (code := wait_until_ready(process, READY, START_TIMEOUT)) is not None:
             process.stdin.close()
             raise HypervisorError(
                 f"the watcher of the guest did not start (exit code {code}): what it said is above; without it "
@@ -212,10 +212,10 @@ class SupervisorHandle:
 _speaking: list[subprocess.Popen[bytes]] = []  # watchers that still speak to a secondary after their handle was closed
 
 
-def _spoken(word: Retire | End | None) -> dict[str, str]:
+def _spoken(word: Invalidate | End | None) -> dict[str, str]:
     """Describe the engine's last word for the "bye" line."""
     match word:
-        case Retire(reason):
+        case Invalidate(reason):
             return {"retire": reason[:REASON_MAX]}
         case End(reason):
             return {"end": str(reason)}

@@ -18,22 +18,22 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import lost, old_guest
-from checkpointd.ha.ownership import Phase
+from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.receiver import hangs, lives_here
 from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.fs import make_private
+from checkpointd.util.fs import make_private_directory
 from checkpointd.util.proc import HostIdentity, ProcessWatch, boot_id, identify, start_time
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from checkpointd.ha.failover_log import Activations
-    from checkpointd.ha.ownership import Activation
+    from checkpointd.ha.failover_log import FailoverLog
+    from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.xen.restore.receiver import DomainControl, DomainEntry, XlTimeouts
     from checkpointd.util.domain import DomainInfo
 
@@ -53,7 +53,7 @@ class IncomingFiles:
         """Note that this process takes the guest in. `builder`: the xl that does it, once started. `domid`: the domain
         that xl has made, once there is one.
         """
-        make_private(self._directory)
+        make_private_directory(self._directory)
         path = self._path(uuid)
         temporary = path.with_suffix(".new")
         note = {"uuid": uuid, "by": asdict(identify()), "builder": builder and asdict(builder), "domid": domid}
@@ -213,20 +213,20 @@ class FailoverResumer:
     """
 
     def __init__(
-        self, domains: DomainControl, notes: IncomingFiles, activations: Activations, limits: XlTimeouts
+        self, domains: DomainControl, notes: IncomingFiles, activations: FailoverLog, limits: XlTimeouts
     ) -> None:
         self._domains = domains
         self._notes = notes
         self._activations = activations
         self._limits = limits
 
-    def resume(self, left: Activation) -> int:
+    def resume(self, left: FailoverRecord) -> int:
         """Let the guest run, and return the domid. Raises HypervisorError, which says what is here and what to do. May
         be called again.
         """
         same_boot = left.boot_id == boot_id()
         builder = self._notes.builder(left.uuid)
-        if builder and same_boot and left.phase is not Phase.FINISHED:
+        if builder and same_boot and left.phase is not FailoverPhase.FINISHED:
             # Xl may have come further than the note says, so wait for its end. After that no domain is made any more.
             self._end(builder)
         # A domain that runs is the guest, whoever started it.
@@ -234,7 +234,9 @@ class FailoverResumer:
             self._domains.all_of(left.uuid), key=lambda one: (one.paused, one.domid != left.domid), default=None
         )
         if found is None:
-            if left.phase is Phase.FINISHED or (left.phase is Phase.SEALED and not self._notes.was_ours(left.uuid)):
+            if left.phase is FailoverPhase.FINISHED or (
+                left.phase is FailoverPhase.SEALED and not self._notes.was_ours(left.uuid)
+            ):
                 raise HypervisorError(_was_let_go(left))
             raise NoCompleteCheckpointError(lost(left))
         if not found.paused:
@@ -244,7 +246,7 @@ class FailoverResumer:
             return found.domid
         if not (same_boot and _is_whole(left, found)):
             raise NoCompleteCheckpointError(_uncertain(left, found))
-        if not (left.paused and left.phase is Phase.FINISHED):
+        if not (left.paused and left.phase is FailoverPhase.FINISHED):
             self._let_go(left, found)
         return found.domid
 
@@ -254,7 +256,7 @@ class FailoverResumer:
         except HypervisorError as error:
             log.error("%s", error)  # a killed xl that hangs in the kernel changes nothing any more
 
-    def _let_go(self, left: Activation, found: DomainEntry) -> None:
+    def _let_go(self, left: FailoverRecord, found: DomainEntry) -> None:
         """Note that the guest may run from now on, and unpause its domain, unless it is to stay paused."""
         log.warning(
             "%s: an earlier process died while it activated epoch %d (%s): domain %d has all of it, and is let go",
@@ -263,9 +265,9 @@ class FailoverResumer:
             left.phase,
             found.domid,
         )
-        if left.phase is Phase.SEALED:
+        if left.phase is FailoverPhase.SEALED:
             log.warning("%s: memory that the guest had given up since it was first copied stays taken here", left.uuid)
-        self._activations.advance(left.uuid, Phase.FINISHED)
+        self._activations.advance(left.uuid, FailoverPhase.FINISHED)
         failpoints.point("xl.before-release")
         self._notes.remove(left.uuid)
         failpoints.point("xl.unnoted")
@@ -280,15 +282,15 @@ class FailoverResumer:
                 )
 
 
-def _is_whole(left: Activation, found: DomainEntry) -> bool:
+def _is_whole(left: FailoverRecord, found: DomainEntry) -> bool:
     """Tell whether a paused domain certainly has the whole last acked epoch. See FailoverResumer."""
     if found.domid != left.domid:
         return False
-    finished = left.phase is Phase.SEALED and not found.name.endswith(INCOMING)
-    return finished or left.phase is Phase.FINISHED
+    finished = left.phase is FailoverPhase.SEALED and not found.name.endswith(INCOMING)
+    return finished or left.phase is FailoverPhase.FINISHED
 
 
-def _was_let_go(left: Activation) -> str:
+def _was_let_go(left: FailoverRecord) -> str:
     """Say that the guest has run here already, and what to do if it is to run again."""
     return (
         f"an earlier process finished domain {left.domid} of {left.name}, and it is not here any more: it has run, and "
@@ -297,7 +299,7 @@ def _was_let_go(left: Activation) -> str:
     )
 
 
-def _uncertain(left: Activation, found: DomainEntry) -> str:
+def _uncertain(left: FailoverRecord, found: DomainEntry) -> str:
     """Say that a paused domain may lack a part of the last acked epoch, and what an operator can do with it."""
     return (
         f"{old_guest(left)}, and nobody runs {left.name}: the process died that activated epoch {left.epoch}, and "

@@ -14,7 +14,7 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.ownership import Phase
+from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MOST_ROUNDS, Feed
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from checkpointd.ha.failover_log import Activations
-    from checkpointd.ha.ownership import Activation
+    from checkpointd.ha.failover_log import FailoverLog
+    from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, Replica
     from checkpointd.hypervisor.xen.restore.receiver import DomainControl
 
@@ -93,7 +93,7 @@ class XlRestorer:
         self,
         domains: DomainControl,
         notes: Path,
-        activations: Activations,
+        activations: FailoverLog,
         *,
         limits: XlTimeouts | None = None,
         clock: Callable[[], float] = time.monotonic,
@@ -148,7 +148,7 @@ class XlRestorer:
         """
         if not replica.is_complete:
             raise StateError("the replica is not one whole epoch: it is not started")
-        self._activations.advance(info.uuid, Phase.FEEDING, domid=None)
+        self._activations.advance(info.uuid, FailoverPhase.FEEDING, domid=None)
         memory = max(info.ram_pages, replica.populated.count()) * PAGE_SIZE
         warm = self._feed
         if warm is not None:
@@ -169,7 +169,7 @@ class XlRestorer:
                 self._begin_again()
                 raise
 
-    def resume(self, left: Activation) -> int:
+    def resume(self, left: FailoverRecord) -> int:
         return FailoverResumer(self._domains, self._notes, self._activations, self._limits).resume(left)
 
     def status(self) -> dict[str, object]:
@@ -228,7 +228,7 @@ class XlRestorer:
     def _begin_again(self) -> None:
         """Destroy the domain of a failed start, after noting that the activation begins anew."""
         if self._info is not None:
-            self._activations.advance(self._info.uuid, Phase.FEEDING, domid=None)
+            self._activations.advance(self._info.uuid, FailoverPhase.FEEDING, domid=None)
         self.discard()
 
     def _begin_feed(self, replica: Replica) -> Feed:
@@ -250,11 +250,11 @@ class XlRestorer:
         with the new domid.
         """
         feed.catch_up(limit)
-        self._activations.advance(info.uuid, Phase.SEALED, domid=feed.receive.domid, paused=paused)
+        self._activations.advance(info.uuid, FailoverPhase.SEALED, domid=feed.receive.domid, paused=paused)
         failpoints.point("xl.sealed")
         domid = feed.finish()
         failpoints.point("xl.finished")
-        self._activations.advance(info.uuid, Phase.FINISHED)
+        self._activations.advance(info.uuid, FailoverPhase.FINISHED)
         failpoints.point("xl.before-release")
         self._notes.remove(info.uuid)
         failpoints.point("xl.unnoted")

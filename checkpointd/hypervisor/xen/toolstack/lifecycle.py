@@ -26,8 +26,8 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.lib import ffi, lib
 from checkpointd.hypervisor.xen.toolstack import recreate, xl
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.fs import make_private
-from checkpointd.util.spawn import run_module
+from checkpointd.util.fs import make_private_directory
+from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -214,9 +214,9 @@ class XlToolstack:
         domain.
         """
         path = self._run_dir / "xen" / f"{uuid}.ended.json"
-        command = run_module("checkpointd.hypervisor.xen.toolstack.recreate")
+        command = module_command("checkpointd.hypervisor.xen.toolstack.recreate")
         try:
-            make_private(path.parent)
+            make_private_directory(path.parent)
             path.touch(mode=0o600)  # it may name secrets of the guest
             path.write_text(config, encoding="utf-8")
             said = run((*command, "--replace", str(domid)), config)

@@ -100,7 +100,7 @@ def test_an_activation_loads_nothing_that_may_be_gone_by_then(
     note = tmp_path / "late"
     program = TELLS_WHAT_IT_LOADS.format(path=str(note))
     monkeypatch.setattr(
-        "checkpointd.hypervisor.embedded.incoming.run_module",
+        "checkpointd.hypervisor.embedded.incoming.module_command",
         lambda name, order: (sys.executable, "-P", "-c", program, order),
     )
     info = primary.guest()
@@ -265,7 +265,7 @@ def test_the_operator_of_an_activated_guest_finds_it_and_gives_it_orders(
     transports.append(UdpTransport(str(info.config["address"])))
     transports[-1].send(b"c 1 reboot")
     until(lambda: [found.domid for found in secondary.hypervisor.domains()] == [5], "its next domain")
-    assert secondary.hypervisor.find(uuid=info.uuid).activated_in == 2, "it lives in the same term"
+    assert secondary.hypervisor.find(uuid=info.uuid).promoted_term == 2, "it lives in the same term"
     assert "checkpointd guest --domid 5 --namespace secondary" in command_line(started.host.pid)
     guest("destroy", "--domid", "5", code=UsageError.exit_code)  # which of the two?
     guest("destroy", "--domid", "5", "--namespace", "secondary")

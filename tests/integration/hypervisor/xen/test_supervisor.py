@@ -23,7 +23,16 @@ from checkpointd.net import state as notes
 from checkpointd.net.state import OutputState
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.proc import ProcessWatch, identify
-from checkpointd.wire.messages import End, EngineLost, EngineLostHeard, LeftGuest, Message, Refused, Retire, Retired
+from checkpointd.wire.messages import (
+    End,
+    EngineLost,
+    EngineLostAck,
+    GuestCondition,
+    Invalidate,
+    Invalidated,
+    Message,
+    Refused,
+)
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID
 from tests.support.processes import TIMEOUT, delayed_exit, until
 from tests.support.rigs.wire import SESSION, Rig, answer, said, wire_rig
@@ -115,7 +124,7 @@ def test_an_engine_that_ends_by_a_fault_is_told_of(rig: Rig, side: Side) -> None
     engine = side.engine(known_to=rig)
     side.order(engine, "fail")
     until(lambda: len(said(rig, EngineLost)) >= 2, "words of the watcher while the engine detaches")
-    assert said(rig, EngineLost)[-1] == EngineLost(UUID, LeftGuest.STRANDED, f"engine {engine.pid} died")
+    assert said(rig, EngineLost)[-1] == EngineLost(UUID, GuestCondition.STRANDED, f"engine {engine.pid} died")
     assert side.domain.has("suspended"), "nothing is undone before it is gone"
     side.order(engine, "end")
     assert engine.wait(TIMEOUT) in (0, -signal.SIGKILL)  # killed, if this took longer than it has
@@ -128,7 +137,7 @@ def test_an_engine_that_takes_its_time_to_go_is_told_of(rig: Rig, side: Side) ->
     engine = side.engine(known_to=rig)
     side.order(engine, "linger")
     until(lambda: len(said(rig, EngineLost)) >= 2, "words of the watcher")
-    assert said(rig, EngineLost)[0] == EngineLost(UUID, LeftGuest.STRANDED, f"engine {engine.pid} died")
+    assert said(rig, EngineLost)[0] == EngineLost(UUID, GuestCondition.STRANDED, f"engine {engine.pid} died")
     engine.kill()
     until(side.released, "release")
 
@@ -141,11 +150,11 @@ def test_a_last_word_is_said_until_it_is_answered(rig: Rig, side: Side) -> None:
     until(lambda: len(said(rig, End)) >= 2, "words of the watcher")
     assert said(rig, End)[-1] == End(EndReason.MOVED)
     assert side.domain.has("suspended"), "it is somebody else's"
-    answer(rig, End, Retired(SESSION))
+    answer(rig, End, Invalidated(SESSION))
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
 
 
-@pytest.mark.parametrize(("order", "word"), [("bye moved", End), ("bye retire", Retire)])
+@pytest.mark.parametrize(("order", "word"), [("bye moved", End), ("bye retire", Invalidate)])
 def test_a_last_word_that_is_refused_pauses_a_guest_that_is_here(
     rig: Rig, side: Side, order: str, word: type[Message]
 ) -> None:
@@ -154,7 +163,7 @@ def test_a_last_word_that_is_refused_pauses_a_guest_that_is_here(
     side.order(engine, order)
     assert side.says(engine) == "bye"
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
-    assert side.domain.has("paused") == (word is Retire)
+    assert side.domain.has("paused") == (word is Invalidate)
 
 
 def test_a_last_word_ends_once_the_guest_is_protected_anew(rig: Rig, side: Side) -> None:
@@ -182,12 +191,12 @@ def test_output_opens_once_the_engines_last_word_is_answered(rig: Rig, side: Sid
     note = hold_output(side, engine, may_open=False)
     side.order(engine, "bye retire")
     assert side.says(engine) == "bye"
-    until(lambda: len(said(rig, Retire)) >= 2, "words of the watcher")
+    until(lambda: len(said(rig, Invalidate)) >= 2, "words of the watcher")
     assert note.exists()
     with states.DomainLock(side.run_dir, DOMID):  # somebody else looks after the guest
-        answer(rig, Retire, Retired(SESSION))
-        heard = len(said(rig, Retire))
-        until(lambda: len(said(rig, Retire)) > heard, "an answer")
+        answer(rig, Invalidate, Invalidated(SESSION))
+        heard = len(said(rig, Invalidate))
+        until(lambda: len(said(rig, Invalidate)) > heard, "an answer")
         assert note.exists()
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
     assert not note.exists()
@@ -210,12 +219,12 @@ def test_a_watcher_that_dies_is_replaced(side: Side) -> None:
 
 
 def test_the_secondary_hears_of_it_until_a_new_engine_has_begun(rig: Rig, side: Side) -> None:
-    answer(rig, EngineLost, EngineLostHeard(SESSION))
+    answer(rig, EngineLost, EngineLostAck(SESSION))
     engine = side.engine(known_to=rig)
     engine.kill()
     until(lambda: len(said(rig, EngineLost)) >= 3, "words of the watcher")
     word = said(rig, EngineLost)[-1]
-    assert word == EngineLost(UUID, LeftGuest.RELEASED, word.detail)
+    assert word == EngineLost(UUID, GuestCondition.RELEASED, word.detail)
     assert f"engine {engine.pid} died, destroyed ioreq server {SERVER}" in word.detail
     assert "resumed the guest" in word.detail
 
@@ -278,8 +287,8 @@ def test_a_domain_that_has_the_number_of_a_guest_that_was_taken_over_is_not_paus
 
 
 def test_a_guest_that_ends_later_is_told_as_its_end(rig: Rig, side: Side) -> None:
-    answer(rig, EngineLost, EngineLostHeard(SESSION))
-    answer(rig, End, Retired(SESSION))
+    answer(rig, EngineLost, EngineLostAck(SESSION))
+    answer(rig, End, Invalidated(SESSION))
     engine = side.engine(known_to=rig)
     engine.kill()
     until(lambda: bool(said(rig, EngineLost)), "words of the watcher")
@@ -310,7 +319,7 @@ def test_a_guest_that_somebody_else_asks_later_is_his(side: Side) -> None:
 
 def test_a_guest_that_somebody_saves_is_left_to_him(rig: Rig, side: Side) -> None:
     """Only the ioreq server is released before it is known who asked the guest to suspend."""
-    answer(rig, EngineLost, EngineLostHeard(SESSION))
+    answer(rig, EngineLost, EngineLostAck(SESSION))
     engine = side.engine(known_to=rig)
     side.domain.set("saver")
     engine.kill()
@@ -318,7 +327,7 @@ def test_a_guest_that_somebody_saves_is_left_to_him(rig: Rig, side: Side) -> Non
     assert not side.domain.has(f"ioreq-{SERVER}")
     assert side.domain.has("suspended")
     assert side.domain.has("log")
-    assert said(rig, EngineLost)[-1].guest is LeftGuest.RELEASED, "its host must not be fenced meanwhile"
+    assert said(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "its host must not be fenced meanwhile"
     side.domain.set("asked")  # he waits for its answer, and has the guest with it
     until(lambda: states.load(side.run_dir, DOMID) is None, "removal of the state")
     assert not side.domain.has("asked")
@@ -339,12 +348,12 @@ def test_what_cannot_be_undone_at_once_is_tried_again_and_told(rig: Rig, side: S
     side.domain.set("fail-suspended")
     engine.kill()
     until(lambda: len(said(rig, EngineLost)) > 1, "words of the watcher")
-    assert {word.guest for word in said(rig, EngineLost)} == {LeftGuest.STRANDED}
+    assert {word.guest for word in said(rig, EngineLost)} == {GuestCondition.STRANDED}
     assert not side.domain.has("log")  # the other steps were done
     assert states.load(side.run_dir, DOMID) is not None
     (side.domain.place / "fail-suspended").unlink()
     until(side.released, "release")
-    until(lambda: said(rig, EngineLost)[-1].guest is LeftGuest.RELEASED, "the guest runs")
+    until(lambda: said(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "the guest runs")
 
 
 def test_a_guest_whose_ioreq_server_stays_is_stranded_though_it_may_run(rig: Rig, side: Side) -> None:
@@ -353,6 +362,6 @@ def test_a_guest_whose_ioreq_server_stays_is_stranded_though_it_may_run(rig: Rig
     side.domain.set(f"fail-ioreq-{SERVER}")
     engine.kill()
     until(lambda: not side.domain.has("suspended") and len(said(rig, EngineLost)) > 2, "words of the watcher")
-    assert {word.guest for word in said(rig, EngineLost)} == {LeftGuest.STRANDED}
+    assert {word.guest for word in said(rig, EngineLost)} == {GuestCondition.STRANDED}
     (side.domain.place / f"fail-ioreq-{SERVER}").unlink()
-    until(lambda: said(rig, EngineLost)[-1].guest is LeftGuest.RELEASED, "the guest runs")
+    until(lambda: said(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "the guest runs")

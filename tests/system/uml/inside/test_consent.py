@@ -12,7 +12,7 @@ import pytest
 
 from checkpointd.block import volume
 from checkpointd.cli.main import main
-from checkpointd.ha.ownership import Source
+from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
@@ -43,7 +43,7 @@ class Standby:
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), {"xl": config}, disks={"xvda": 1024})
         hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
         OverwriteCheck(OwnershipStore(self.folder / "state"), cast("Any", hypervisor), UUID).check(
-            info, Source(("a",)), ()
+            info, Lineage(("a",)), ()
         )
 
 

@@ -96,7 +96,7 @@ class Guest:
             finally:
                 writer.kill()
 
-    def is_served(self) -> bool:
+    def is_listening(self) -> bool:
         try:
             self.disks.recorder.begin()
         except NativeError:
@@ -277,7 +277,7 @@ def test_a_guest_whose_leg_is_dead_for_good_writes_on_and_is_copied_anew(
         assert dm.kind(DEVICE) == "linear"
         time.sleep(0.3)  # writes that nobody sees
         monkeypatch.undo()
-        until(guest.is_served, "there is a leg again")
+        until(guest.is_listening, "there is a leg again")
         assert guest.copy() >= SIZE
     guest.require_equal()
 
@@ -379,7 +379,7 @@ def test_an_engine_gets_another_leg_though_the_keeper_stands_still(
         for pid, number in zip(found, (signal.SIGSTOP, signal.SIGKILL), strict=True):
             os.kill(pid, number)
         until(lambda: guest.disks.recorder.lost, "the engine hears of it")
-        until(guest.is_served, "there is a leg again")
+        until(guest.is_listening, "there is a leg again")
         guest.copy()
     guest.require_equal()
 

@@ -19,7 +19,7 @@ from checkpointd.hypervisor.xen.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack import autostart
 from checkpointd.hypervisor.xen.toolstack import xl as commands
-from checkpointd.util.errors import HypervisorError, NoSuchDomainError, RefusedError, UnfitError
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, RefusedError, UnsupportedGuestError
 from checkpointd.util.proc import HostIdentity, boot_id
 from tests.support.lab.guests import DISK, Guest
 
@@ -149,7 +149,7 @@ def test_a_writable_disk_needs_leave_and_a_network_is_held(tmp_path: Path) -> No
     config = Guest(OTHER, pages=64, rate=0, network=True, disk=True).config()
     with running(OTHER, config.replace("access=ro", "access=rw"), tmp_path) as domid:
         code, items = check(tmp_path, domid)
-        assert (code, refused(items)) == (UnfitError.exit_code, {"disk"})
+        assert (code, refused(items)) == (UnsupportedGuestError.exit_code, {"disk"})
         assert f"held at vif{domid}.0 in dom0" in items["output"][0]["text"]
         code, items = check(tmp_path, domid, "--unsafe-disk")
         assert (code, refused(items)) == (0, set())
@@ -163,7 +163,7 @@ def test_a_read_only_disk_is_fine_without_persistent_grants(tmp_path: Path, pers
         connected(domid)
         code, items = check(tmp_path, domid, "--unsafe-disk")
     if persistent:
-        assert (code, refused(items)) == (UnfitError.exit_code, {"disk"})
+        assert (code, refused(items)) == (UnsupportedGuestError.exit_code, {"disk"})
         assert "persistent grants" in items["disk"][0]["text"]
     else:
         assert (code, refused(items)) == (0, set())
@@ -190,6 +190,9 @@ def test_a_pv_guest_is_refused_with_the_reason(tmp_path: Path) -> None:
         code, items = check(tmp_path, domid)
     # Debian's Xen 4.17 was built without shadow paging once, and is built with it by now.
     capable = xl("info", "virt_caps").split()
-    assert (code, refused(items)) == (UnfitError.exit_code, {"type"} if "shadow" in capable else {"type", "dirty log"})
+    assert (code, refused(items)) == (
+        UnsupportedGuestError.exit_code,
+        {"type"} if "shadow" in capable else {"type", "dirty log"},
+    )
     assert "shadow paging" in items["type"][0]["text"]
     assert "shadow" in capable or "shadow paging" in items["dirty log"][0]["text"]

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.ha.failover_log import Activations
-from checkpointd.ha.ownership import Activation, Phase
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.lib import open_libs
@@ -100,7 +100,7 @@ class Recorded:
         self.info = DomainInfo(uuid, 1, NAME, NR_PFNS, 24576, "xen", host, {"xl": self.config})
         self.domains = LocalXenDomains(open_libs())
         self.replica = Replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY))
-        self.activations = Activations(OwnershipStore(notes.parent))
+        self.activations = FailoverLog(OwnershipStore(notes.parent))
         self.restorer = XlRestorer(self.domains, notes, self.activations, limits=limits)
         self.restorer.set_guest(self.info, self.static)
         self._commit(first)
@@ -230,7 +230,7 @@ def test_our_death_leaves_the_guest_paused_and_the_next_life_goes_on(
 def test_an_activation_that_we_die_in_is_finished_by_the_next_life(recording: Path, tmp_path: Path, point: str) -> None:
     die(recording, tmp_path, point)
     before = said()
-    domains, activations = LocalXenDomains(open_libs()), Activations(OwnershipStore(tmp_path))
+    domains, activations = LocalXenDomains(open_libs()), FailoverLog(OwnershipStore(tmp_path))
     uuid = _uuid(recording)
     try:
         left = activations.load(uuid)
@@ -270,5 +270,7 @@ if __name__ == "__main__":
     life = Recorded(Path(sys.argv[1]), Path(sys.argv[2]))
     life.applied()
     life.next()
-    life.activations.begin(Activation(life.info.uuid, NAME, "", 2, life.replica.epoch or 0, Phase.FEEDING, boot_id()))
+    life.activations.begin(
+        FailoverRecord(life.info.uuid, NAME, "", 2, life.replica.epoch or 0, FailoverPhase.FEEDING, boot_id())
+    )
     life.restorer.start(life.info, life.replica, paused=False)

@@ -28,7 +28,7 @@ from checkpointd.hypervisor.xen.toolstack import migration_detect, xl
 from checkpointd.native import Mappings
 from checkpointd.secondary.admission import Admission
 from checkpointd.util.domain import CpuPolicy
-from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnfitError
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.proc import HostIdentity, identify
 from checkpointd.wire.messages import End
 from tests.support import ROOT
@@ -137,7 +137,7 @@ def test_what_cannot_be_protected_is_not_attached_to(
     """The engine refuses what `check` would have refused."""
     known = xl.XlConfig.of(config)
     monkeypatch.setattr(xl, "configuration", lambda domid: known)
-    with pytest.raises(UnfitError, match=why):
+    with pytest.raises(UnsupportedGuestError, match=why):
         hypervisor.attach(DOMID)
 
 
@@ -179,7 +179,7 @@ def test_a_domain_is_not_attached_to_as_it_was_once(attach: Callable[..., Attach
 
 def test_attach_with_page_at_high_frame_is_refused(dom0: Dom0, hypervisor: hypervisors.XenHypervisor) -> None:
     dom0.guest.nr_pfns = 1 << 29
-    with pytest.raises(UnfitError, match="address space extends to 2097152 MiB"):
+    with pytest.raises(UnsupportedGuestError, match="address space extends to 2097152 MiB"):
         hypervisor.attach(DOMID)
 
 

@@ -21,7 +21,7 @@ from checkpointd.hypervisor.xen import lib as xen
 from checkpointd.hypervisor.xen.recovery import cleanup as releases
 from checkpointd.hypervisor.xen.recovery import supervisor
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
-from checkpointd.util.errors import HypervisorError, UnfitError
+from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from tests.support.fakes.dom0 import SUSPEND, Attached, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.pause import Guest, compile_fake_pause
@@ -226,7 +226,7 @@ def test_a_device_that_cannot_be_saved_refuses_the_guest(
     """QEMU would crash as it tries to."""
     model = start(*device_model.WITHOUT_STATE)
     dom0.guest.emulated = True
-    with pytest.raises(UnfitError, match="nvme"):
+    with pytest.raises(UnsupportedGuestError, match="nvme"):
         Attached(dom0, tmp_path, info=HVM)
     assert model.runs
 

@@ -15,7 +15,7 @@ import pytest
 from cffi import FFI
 
 from checkpointd.native import TOO_MANY
-from checkpointd.util.errors import BlindError, HypervisorError
+from checkpointd.util.errors import DirtyLogLostError, HypervisorError
 from tests.support.fakes.hypervisor import PAGE, XTAB
 from tests.support.fakes.library import TABLE
 from tests.support.fakes.libxen import MAP, TYPES
@@ -419,7 +419,7 @@ def test_an_engine_that_sees_no_requests_any_more_is_no_use(guest: XenGuest) -> 
     guest.facts.fail_event = errno.EIO
     guest.out(5)
     for _ in range(2):
-        with pytest.raises(BlindError, match="failed for good"):
+        with pytest.raises(DirtyLogLostError, match="failed for good"):
             guest.mappings.refresh()
     guest.facts.fail_event = 0
 

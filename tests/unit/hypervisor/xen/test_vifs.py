@@ -19,7 +19,7 @@ from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.xen.devices import Device
 from checkpointd.hypervisor.xen.vifs import vifs_among
 from checkpointd.net import state, tc
-from checkpointd.util.errors import UnfitError
+from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.fakes.dom0 import UUID, Attached, Dom0
 from tests.support.fakes.libxen import DOMID
 from tests.support.processes import TIMEOUT, until
@@ -304,7 +304,7 @@ def test_a_vif_that_cannot_be_held_is_left_alone_if_the_user_wants_that(
     assert "--unsafe-output is not needed" in caplog.text
     caplog.clear()
     plug(dom0, 1, backend=3)
-    with pytest.raises(UnfitError, match=r"vif1 .*driver domain"):
+    with pytest.raises(UnsupportedGuestError, match=r"vif1 .*driver domain"):
         attach()
     domain = attach(allow=accepted).domain
     assert ["vif1" in risk for risk in domain.unsafe] == [True]

@@ -17,7 +17,7 @@ from checkpointd.native.write_log import REGION_BYTES, Synced, WriteLog, WriteLo
 from checkpointd.primary.disk import capture
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.resync import DiskResync
-from checkpointd.wire.frames import ALIKE_ENTRY, Kind
+from checkpointd.wire.frames import UNCHANGED_ENTRY, Kind
 from checkpointd.wire.messages import SyncedDisks
 from checkpointd.wire.resync_state import SPANS_MAX, ResumePoint, Span
 from tests.support.fakes.disks import FakeComparison, FakeDisks, records
@@ -138,9 +138,9 @@ def test_regions_that_the_standby_has_already_are_named_and_not_sent(guest: Fake
     assert guest.regions == [(0, 1)]
     taker.take(0, KEY)
     frame, _ = taker.frames(0)
-    assert frame.kind is Kind.ALIKE
+    assert frame.kind is Kind.UNCHANGED
     regions = [(0, 0, KEY.digest(there[0][:REGION_BYTES])), (1, 0, KEY.digest(there[1]))]
-    assert [*ALIKE_ENTRY.iter_unpack(frame.payload)] == regions
+    assert [*UNCHANGED_ENTRY.iter_unpack(frame.payload)] == regions
 
 
 def point_of(taker: DiskCapture, arena: int) -> ResumePoint | None:
@@ -163,7 +163,7 @@ def large() -> Iterator[FakeDisks]:
 
 
 def interrupted(guest: FakeDisks, there: SyncedDisks, parts: int) -> tuple[int, SyncedDisks]:
-    """Run a new engine for some parts of one region. Return how many regions it had to copy, and the next WELCOME."""
+    """Run a new engine for some parts of one region. Return how many regions it had to copy, and the next HELLO_ACK."""
     guest.detach()
     taker = DiskCapture(guest, 2, FakeComparison(guest, KEY), Mock())
     taker.meet(there)

@@ -11,7 +11,7 @@ from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.scrub import EVERY, LOOK_AGAIN, DurableEpoch, Region, Scrub
-from checkpointd.wire.messages import UNREADABLE, Regions
+from checkpointd.wire.messages import UNREADABLE, RegionsReply
 from tests.support.fakes.disks import FakeComparison, FakeDisks
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def test_a_region_that_cannot_be_read_is_no_difference(hosts: Hosts, monkeypatch
 
     with monkeypatch.context() as broken:
         broken.setattr(hosts.guest, "read", reads)
-        hosts.comparison.heard(Regions(hosts.comparison.asked.pop().number, 1, b"".join(digests)), KEY)
+        hosts.comparison.heard(RegionsReply(hosts.comparison.asked.pop().number, 1, b"".join(digests)), KEY)
         hosts.comparison.read_some()
     assert hosts.scrub.unreadable == {(0, 3), (0, 4)}
     assert hosts.look(3 * LOOK_AGAIN) == []

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.ha.fencing.windows import Contact, Turns
+from checkpointd.ha.fencing.windows import FenceWindows, LastContact
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
@@ -161,7 +161,7 @@ def test_it_counts_for_an_engine_that_has_never_met_the_standby() -> None:
 
 def standoff(now_ms: int) -> FenceSchedule:
     """The last contact was at 0. The standby listens for 1 s, and a command may take 5 s."""
-    return FenceSchedule(Contact(0, 0), Turns(1000 * MS, 5000 * MS), now_ms * MS)
+    return FenceSchedule(LastContact(0, 0), FenceWindows(1000 * MS, 5000 * MS), now_ms * MS)
 
 
 def test_a_silent_standbys_host_is_switched_off_before_output_opens() -> None:

@@ -15,7 +15,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from checkpointd.ha.fencing.windows import Contact, Turns
+from checkpointd.ha.fencing.windows import FenceWindows, LastContact
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.next_epoch import CapturePhase
@@ -26,7 +26,7 @@ from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES
 BLOCKS = 4  # of the guest's disk
 RECORDED = 2  # blocks of which there is a record at most
 # The shortest that there are, so that turns come within a run.
-TURNS = Turns(silence_ns=100 * MS, fence_ns=100 * MS)
+TURNS = FenceWindows(silence_ns=100 * MS, fence_ns=100 * MS)
 
 
 @dataclass
@@ -277,7 +277,7 @@ class Driver(RuleBasedStateMachine):
         self.now += ms * MS
         if heard and self.standby_alive:
             self.heard = self.now
-        standoff = FenceSchedule(Contact(self.heard, self.heard), TURNS, self.now) if self.run_without else None
+        standoff = FenceSchedule(LastContact(self.heard, self.heard), TURNS, self.now) if self.run_without else None
         self.feed(e.Tick(self.heard, waiting_ns=1, standoff=standoff))
 
     @rule(ms=st.sampled_from([1000, 6000]))

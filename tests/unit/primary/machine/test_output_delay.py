@@ -16,7 +16,7 @@ from checkpointd.primary.machine.output_delay import (
     RECURRENCE_NS,
 )
 from checkpointd.primary.machine.scheduler import Fixed
-from checkpointd.util.errors import UnfitError
+from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, ship_next
 
 LIMIT = BASE.max_output_delay_ns
@@ -175,7 +175,7 @@ def test_a_guest_whose_disk_is_on_the_network_shows_it_twice(between: int, is_pr
         (finish,) = [
             step for step in machine.handle(e.Invalidated(), second + 2 * PROMPT_SUSPEND_NS) if isinstance(step, e.Exit)
         ]
-        assert finish.exit_code == UnfitError.exit_code, "systemd does not start another engine"
+        assert finish.exit_code == UnsupportedGuestError.exit_code, "systemd does not start another engine"
         assert "dom0" in finish.text
 
 

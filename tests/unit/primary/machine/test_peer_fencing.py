@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from checkpointd.ha.fencing.windows import Contact, Turns
+from checkpointd.ha.fencing.windows import FenceWindows, LastContact
 from checkpointd.primary.machine.peer_fencing import FenceSchedule, PeerFenceTimer
 
 MS = 1_000_000
 S = 1000 * MS
-TURNS = Turns(silence_ns=1 * S, fence_ns=5 * S)
+TURNS = FenceWindows(silence_ns=1 * S, fence_ns=5 * S)
 TICK = 50 * MS
 
 
@@ -17,7 +17,7 @@ class Engine:
     def __init__(self) -> None:
         self.now = 0
         self.uptime = 3600 * S
-        self.contact = Contact(self.uptime, self.uptime)
+        self.contact = LastContact(self.uptime, self.uptime)
         self.heard = 0
         self.loss = PeerFenceTimer(0)
 
@@ -50,7 +50,9 @@ def test_an_engine_that_stood_still_for_a_minute_does_not_take_the_standby_for_s
     assert engine.due(engine.now + 7 * S) == []
     later = engine.due(engine.now + 15 * S)
     assert later, "it listens anew, and the standby is silent"
-    assert TURNS.primary_may(Contact(0, 0), later[0] * MS), "in the primary's turn, which the stall has not moved"
+    assert TURNS.primary_may_fence(LastContact(0, 0), later[0] * MS), (
+        "in the primary's turn, which the stall has not moved"
+    )
 
 
 def test_a_host_that_has_slept_listens_anew_and_knows_that_the_turns_went_on() -> None:
@@ -60,7 +62,7 @@ def test_a_host_that_has_slept_listens_anew_and_knows_that_the_turns_went_on() -
     assert engine.due(engine.now + 7 * S) == []
     later = engine.due(engine.now + 15 * S)
     assert later
-    assert TURNS.primary_may(Contact(0, 0), later[0] * MS + 3 * S)
+    assert TURNS.primary_may_fence(LastContact(0, 0), later[0] * MS + 3 * S)
 
 
 def test_what_the_standby_says_later_than_its_last_echo_counts_too() -> None:

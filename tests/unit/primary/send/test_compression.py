@@ -146,7 +146,7 @@ def test_pages_of_text_are_compressed(pair: Pair) -> None:
 def test_pages_that_became_zero_or_went_are_forgotten(pair: Pair) -> None:
     page = noise(1)
     pair.part(pages_frame({3: page, 4: page}))
-    pair.part(words_frame(Kind.ZERO, 3), words_frame(Kind.GONE, 0xF << 60 | 4))
+    pair.part(words_frame(Kind.ZERO, 3), words_frame(Kind.UNPOPULATED, 0xF << 60 | 4))
     pair.image[3 * PAGE : 5 * PAGE] = bytes(2 * PAGE)
     pair.part(pages_frame({3: poked(page, random.Random(1), 1), 4: page}))
 

@@ -9,8 +9,7 @@ import pytest
 
 from checkpointd.block.superblock import EpochId, journal_of
 from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
-from checkpointd.secondary.disk.scan import look
-from checkpointd.secondary.disk.store import REFRESH
+from checkpointd.secondary.disk.store import REFRESH, scan_journal
 from tests.support.chaos.power_cuts import MemoryLog
 
 if TYPE_CHECKING:
@@ -37,7 +36,7 @@ class Standby:
         return closing(DiskStore(journal, {"xvda": volume}, MemoryLog(), untouched=True, clock=lambda: self.now))
 
     def reported(self) -> tuple[int, float]:
-        left = look(journal_of(self.directory, UUID), {"xvda": str(self.directory / "xvda")})
+        left = scan_journal(journal_of(self.directory, UUID), {"xvda": str(self.directory / "xvda")})
         assert left is not None
         return left.epoch.number, left.time
 

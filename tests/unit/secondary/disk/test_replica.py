@@ -11,7 +11,7 @@ import pytest
 from checkpointd.block.superblock import EpochId
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError, records, replica
-from checkpointd.secondary.disk.records import Alike
+from checkpointd.secondary.disk.records import UnchangedRegion
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain import DomainInfo, EndReason, HostIdentity
@@ -103,11 +103,11 @@ def test_a_copy_may_leave_out_only_what_is_here(host: Host) -> None:
     host.disks.begin(INFO, 1, 1)
     assert host.disks.digests(KEY, 1, 0, 1) == (0, KEY.digest(b"?" * SIZE))
     with pytest.raises(DiskError, match="not alike here"):
-        host.disks.admit(1, [], [Alike(1, 0, KEY.digest(b"!" * SIZE))], final=False, alone=True)
+        host.disks.admit(1, [], [UnchangedRegion(1, 0, KEY.digest(b"!" * SIZE))], final=False, alone=True)
     with pytest.raises(CheckpointdError, match="not alike here"):
         host.disks.begin(INFO, 1, 2)
     host.disks.begin(INFO, 1, 2)
-    alike = Alike(1, 0, KEY.digest(b"?" * SIZE))
+    alike = UnchangedRegion(1, 0, KEY.digest(b"?" * SIZE))
     with pytest.raises(DiskError, match="not alike here"):
         host.disks.admit(2, [], [alike], final=False, alone=True)  # an answer of the session before does not count
     with pytest.raises(CheckpointdError, match="not alike here"):
@@ -203,7 +203,7 @@ def test_a_copy_does_not_go_on_without_a_part_that_is_lost_while_the_last_one_co
     host.disks.begin(INFO, 1, 1)
     host.disks.admit(1, ALL, final=False, alone=True)
 
-    def split(payload: bytes) -> Iterator[records.Record]:
+    def split(payload: bytes) -> Iterator[records.WriteRecord]:
         with monkeypatch.context() as broken:
             broken.setattr(DirectFile, "write", Mock(side_effect=OSError(5, "it is broken")))
             host.disks.sync()  # by its thread

@@ -25,11 +25,11 @@ from checkpointd.secondary.disk import (
     journal,
     make_journal,
 )
-from checkpointd.secondary.disk.fingerprint import PACKED, Samples
+from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 from checkpointd.secondary.disk.undo import UndoLog
 from checkpointd.secondary.disk.writes import RUN, Extent, WriteSet
 from checkpointd.util.errors import StateError
-from checkpointd.wire.domains import DISKS_MAX
+from checkpointd.wire.messages import DISKS_MAX
 from checkpointd.wire.resync_state import PACKED_MAX
 from tests.support.chaos.power_cuts import (
     DISKS,
@@ -132,7 +132,7 @@ def test_resume_point_stored_before_its_data_is_found(monkeypatch: pytest.Monkey
 
 
 def test_a_journal_that_takes_any_volume_for_its_own_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Samples, "stranger", lambda *_: "")
+    monkeypatch.setattr(VolumeFingerprint, "stranger", lambda *_: "")
     assert any(is_found(seed, exchanges=0.3) for seed in range(PLANTED))
 
 

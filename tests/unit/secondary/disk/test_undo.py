@@ -16,7 +16,7 @@ from checkpointd.cli.status import of_disks
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk import DirectFile, JournalFullError, files, regions, replica, undo
 from checkpointd.secondary.disk.recovery import Recovered, recover
-from checkpointd.secondary.disk.regions import Regions
+from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util import failpoints
@@ -317,7 +317,7 @@ def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: 
 
 def test_regions_with_writes_scattered_by_the_guest_take_bounded_memory_and_complete() -> None:
     count = 10 * regions.PARTIAL
-    copy = Regions({"xvda": count * REGION_BYTES})
+    copy = ResyncTracker({"xvda": count * REGION_BYTES})
     tracemalloc.start()
     try:
         for region in range(count):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from checkpointd.ha.fencing.base import HostView
+from checkpointd.ha.fencing.base import HostStatus
 from checkpointd.ha.ownership import Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
@@ -25,7 +25,7 @@ from tests.support.rigs.secondary_machine import (
     tell,
 )
 
-UNSEEN = HostView(None, None, "it cannot be looked at")
+UNSEEN = HostStatus(None, None, "it cannot be looked at")
 HEARD = ev.SendEngineLostAck()
 
 
@@ -259,7 +259,7 @@ def test_a_look_that_ends_after_the_limit_does_not_make_the_guest_go_on() -> Non
     tell(standby, final(2), word())
     assert tell(standby, silence(RESTART - 1)) == [ev.ProbePeer(1)]
     assert tell(standby, silence(RESTART)) == []
-    gone = HostView(True, False, "no engine is attached")
+    gone = HostStatus(True, False, "no engine is attached")
     assert tell(standby, ev.ProbeDone(1, gone, 3 * RESTART)) == []
     assert tell(standby, committed(2)) == [ev.SendCommitted(2, 1000, 16), ev.FencePeer(2)]
 
@@ -340,11 +340,11 @@ def host_dies(standby: SecondaryMachine, now: int) -> ev.FencePeer:
 def test_a_host_on_which_others_are_heard_is_not_fenced_for_one_guest() -> None:
     """The guest's engine and its watcher were killed, and nobody starts an engine again."""
     standby = standing_by()
-    tell(standby, silence(SECOND), ev.ProbeDone(1, HostView(True, False, "others are heard"), SECOND))
+    tell(standby, silence(SECOND), ev.ProbeDone(1, HostStatus(True, False, "others are heard"), SECOND))
     late = 5 * RESTART
     for now in range(SECOND, late, SECOND):
         tell(standby, others(now))
-        tell(standby, ev.ProbeDone(standby.takeover.attempt, HostView(True, False, "so"), now))
+        tell(standby, ev.ProbeDone(standby.takeover.attempt, HostStatus(True, False, "so"), now))
         assert state(standby) is SecondaryState.ENGINE_LOST
     assert host_dies(standby, late).outrun_ns > RESTART, "it may have gone on: only an operator has it set back"
 
@@ -362,7 +362,7 @@ def test_nor_is_it_once_a_fence_has_failed_and_others_are_heard_again() -> None:
     assert state(standby) is SecondaryState.ENGINE_LOST
     tell(standby, ev.EndReceived(1, EndReason.DESTROYED))
     assert standby.committed == 1
-    tell(standby, ev.ProbeDone(standby.takeover.attempt, HostView(True, False, "so"), late))
+    tell(standby, ev.ProbeDone(standby.takeover.attempt, HostStatus(True, False, "so"), late))
     assert host_dies(standby, late + SECOND).outrun_ns == late, "since it was heard last"
 
 
@@ -390,7 +390,7 @@ def test_failed_fence_for_stalled_guest_is_not_retried_with_live_neighbours() ->
 
 def test_an_engine_that_was_unheard_for_long_is_back_with_its_next_epoch() -> None:
     standby = standing_by()
-    tell(standby, silence(SECOND), ev.ProbeDone(1, HostView(True, False, "others are heard"), SECOND))
+    tell(standby, silence(SECOND), ev.ProbeDone(1, HostStatus(True, False, "others are heard"), SECOND))
     late = 5 * RESTART
     tell(standby, others(late), ev.MessageReceived(1))
     assert state(standby) is SecondaryState.STANDBY
@@ -406,7 +406,7 @@ def test_a_guest_that_has_another_engine_is_left_to_it() -> None:
     """A new one attached after the session's had died, and its Hello has not come: it may be on its way, or the engine
     may speak to another standby.
     """
-    another = HostView(True, True, "another engine is attached", another_engine=True)
+    another = HostStatus(True, True, "another engine is attached", another_engine=True)
     standby = standing_by()
     tell(standby, silence(SECOND), ev.ProbeDone(1, another, SECOND))
     late = 5 * RESTART

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.ha.failover_log import Activations
-from checkpointd.ha.fencing.base import FenceResult, HostView
-from checkpointd.ha.ownership import Activation, Ownership, Phase, Side
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.fencing.base import FenceResult, HostStatus
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest.fencer import Fencer
@@ -58,8 +58,8 @@ def test_silence_alone_leads_to_activation_step_by_step() -> None:
     assert state(standby) is SecondaryState.ACTIVE
 
 
-@pytest.mark.parametrize("view", [DEAD, STUCK, HostView(None, None, ""), HostView(True, None, "")])
-def test_whatever_else_the_probe_sees_it_fences(view: HostView) -> None:
+@pytest.mark.parametrize("view", [DEAD, STUCK, HostStatus(None, None, ""), HostStatus(True, None, "")])
+def test_whatever_else_the_probe_sees_it_fences(view: HostStatus) -> None:
     standby = standing_by()
     tell(standby, silence())
     assert tell(standby, ev.ProbeDone(1, view, 0)) == [ev.FencePeer(2)]
@@ -318,7 +318,7 @@ def test_every_crash_during_activation_leaves_at_most_one_runner(tmp_path: Path)
     crashes = 0
     for crash_at in range(1, 100):
         store = OwnershipStore(tmp_path / str(crash_at))
-        notes = Activations(store)
+        notes = FailoverLog(store)
         done = perform_story(store, notes, crash_at)
         record, note = store.load(UUID), notes.load(UUID)
         if len(done) < crash_at:
@@ -344,7 +344,7 @@ def test_every_crash_during_activation_leaves_at_most_one_runner(tmp_path: Path)
     assert crashes == 14  # each instruction of the story below
 
 
-def perform_story(store: OwnershipStore, notes: Activations, crash_at: int) -> list[ev.Instruction]:
+def perform_story(store: OwnershipStore, notes: FailoverLog, crash_at: int) -> list[ev.Instruction]:
     """Play it with a real term store; gives the instructions performed until the crash."""
     standby = SecondaryMachine(POLICY, store.load(UUID))
     done: list[ev.Instruction] = []
@@ -361,7 +361,7 @@ def perform_story(store: OwnershipStore, notes: Activations, crash_at: int) -> l
     return done
 
 
-def perform(step: ev.Instruction, notes: Activations) -> ev.SecondaryEvent | None:
+def perform(step: ev.Instruction, notes: FailoverLog) -> ev.SecondaryEvent | None:
     match step:
         case ev.StoreTerm():
             return Fencer(UUID, notes, Mock(), 1.0, int).store_term(step)
@@ -370,7 +370,7 @@ def perform(step: ev.Instruction, notes: Activations) -> ev.SecondaryEvent | Non
         case ev.ProbePeer(attempt):
             return ev.ProbeDone(attempt, DEAD, 0)
         case ev.FencePeer(attempt):
-            notes.begin(Activation(UUID, "g", "192.0.2.1", 2, 2, Phase.FEEDING, "boot"))
+            notes.begin(FailoverRecord(UUID, "g", "192.0.2.1", 2, 2, FailoverPhase.FEEDING, "boot"))
             return ev.FenceDone(attempt, FENCED, 0)
         case ev.StartGuest():
             return ev.GuestStarted(7)

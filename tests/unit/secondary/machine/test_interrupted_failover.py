@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from checkpointd.ha.ownership import Activation, Ownership, Phase, Side
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.secondary.guest.shutdown import at_end
 from checkpointd.secondary.machine import RESUME_RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -14,11 +14,11 @@ OURS = Ownership(UUID, 2, next_epoch=9, promoted=True)
 BEFORE = Ownership(UUID, 1, next_epoch=9)
 
 
-def note(phase: Phase = Phase.SEALED) -> Activation:
-    return Activation(UUID, "web", "192.0.2.1", 2, 8, phase, "boot")
+def note(phase: FailoverPhase = FailoverPhase.SEALED) -> FailoverRecord:
+    return FailoverRecord(UUID, "web", "192.0.2.1", 2, 8, phase, "boot")
 
 
-def life(record: Ownership, left: Activation) -> SecondaryMachine:
+def life(record: Ownership, left: FailoverRecord) -> SecondaryMachine:
     return SecondaryMachine(POLICY, record, left)
 
 
@@ -26,7 +26,7 @@ def hello(term: int, *, guest_here: bool = False) -> ev.HelloReceived:
     return ev.HelloReceived(5, term, False, guest_here)
 
 
-def resuming(phase: Phase = Phase.SEALED) -> SecondaryMachine:
+def resuming(phase: FailoverPhase = FailoverPhase.SEALED) -> SecondaryMachine:
     standby = life(OURS, note(phase))
     assert state(standby) is SecondaryState.PROMOTING
     alarm, resume = standby.handle(ev.Tick(0, 0))
@@ -36,8 +36,8 @@ def resuming(phase: Phase = Phase.SEALED) -> SecondaryMachine:
     return standby
 
 
-@pytest.mark.parametrize("phase", list(Phase))
-def test_an_activation_whose_term_is_ours_is_resumed_at_once(phase: Phase) -> None:
+@pytest.mark.parametrize("phase", list(FailoverPhase))
+def test_an_activation_whose_term_is_ours_is_resumed_at_once(phase: FailoverPhase) -> None:
     """FENCING, too: its note was late, and the term tells more."""
     standby = resuming(phase)
     assert standby.handle(ev.Tick(SECOND, 0)) == []
@@ -95,11 +95,11 @@ def test_a_primary_of_a_later_term_makes_it_history_but_not_while_it_is_resumed(
 @pytest.mark.parametrize(
     ("phase", "says"),
     [
-        (Phase.FENCING, "was being stopped; whether it is stopped is not known. Epoch 8"),
-        (Phase.FEEDING, "the old guest at 192.0.2.1 counts as stopped (). Epoch 8"),
+        (FailoverPhase.FENCING, "was being stopped; whether it is stopped is not known. Epoch 8"),
+        (FailoverPhase.FEEDING, "the old guest at 192.0.2.1 counts as stopped (). Epoch 8"),
     ],
 )
-def test_a_fence_without_a_term_is_told_and_nothing_is_ever_started(phase: Phase, says: str) -> None:
+def test_a_fence_without_a_term_is_told_and_nothing_is_ever_started(phase: FailoverPhase, says: str) -> None:
     standby = life(BEFORE, note(phase))
     assert state(standby) is SecondaryState.FAILOVER_INTERRUPTED
     assert says in standby.reason
@@ -112,7 +112,7 @@ def test_a_fence_without_a_term_is_told_and_nothing_is_ever_started(phase: Phase
 
 
 def test_a_primary_that_is_back_begins_anew() -> None:
-    standby = life(BEFORE, note(Phase.FEEDING))
+    standby = life(BEFORE, note(FailoverPhase.FEEDING))
     out = standby.handle(hello(1))
     assert out == [ev.BeginSession(5), ev.SendHelloAck(5, 0, None)]
     assert state(standby) is SecondaryState.SYNCING

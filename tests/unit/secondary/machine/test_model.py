@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from checkpointd.ha.fencing.base import FenceResult, HostView
-from checkpointd.ha.ownership import Activation, Ownership, Phase, Side
+from checkpointd.ha.fencing.base import FenceResult, HostStatus
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -90,7 +90,7 @@ class World(RuleBasedStateMachine):
     @initialize()
     def begin(self) -> None:
         self.stored = Ownership(UUID)  # on stable storage
-        self.note: Activation | None = None  # so, too
+        self.note: FailoverRecord | None = None  # so, too
         self.now = 0
         self.epoch = 0
         self.next_session = 1
@@ -323,9 +323,9 @@ class World(RuleBasedStateMachine):
                 another = another and view == (True, True)
                 if another and life.silent and attempt == life.probe:
                     life.went_on = life.lost_since = self.now
-                self.tell(ev.ProbeDone(attempt, HostView(*view, "seen", another_engine=another), self.now))
+                self.tell(ev.ProbeDone(attempt, HostStatus(*view, "seen", another_engine=another), self.now))
             case ev.FencePeer(attempt, outrun_ns):
-                self.note = self.noted(Phase.FEEDING) if good else None
+                self.note = self.noted(FailoverPhase.FEEDING) if good else None
                 life.fencing = False
                 if not good and not outrun_ns:  # else nobody was touched
                     life.strikes_until = self.now + POLICY.fence_timeout_ns
@@ -359,13 +359,13 @@ class World(RuleBasedStateMachine):
             case ev.StartGuest():
                 self.tell(ev.StartFailed("address in use", self.now))
 
-    def noted(self, phase: Phase) -> Activation:
-        return Activation(UUID, "g", "192.0.2.1", self.life.machine.term + 1, self.epoch, phase, "")
+    def noted(self, phase: FailoverPhase) -> FailoverRecord:
+        return FailoverRecord(UUID, "g", "192.0.2.1", self.life.machine.term + 1, self.epoch, phase, "")
 
     def crash(self, term_written: bool) -> None:
         """The process dies; a term that was being written is there or not."""
         if self.life.fencing:
-            self.note = self.noted(Phase.FENCING)
+            self.note = self.noted(FailoverPhase.FENCING)
         for job in self.life.jobs:
             if isinstance(job, ev.StoreTerm) and term_written:
                 self.stored = after(job)

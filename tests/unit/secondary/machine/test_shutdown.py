@@ -30,7 +30,7 @@ from tests.support.rigs.secondary_machine import (
     tell,
 )
 
-RETIRE = ev.InvalidateReceived(1, "stopped by its operator")
+INVALIDATE = ev.InvalidateReceived(1, "stopped by its operator")
 REBOOT = ev.EndReceived(1, EndReason.REBOOT)
 HEARD = ev.Tick(FENCE_TIMEOUT, 0)  # once no fence that failed at 0 strikes any more
 
@@ -38,7 +38,7 @@ HEARD = ev.Tick(FENCE_TIMEOUT, 0)  # once no fence that failed at 0 strikes any 
 def test_the_note_of_a_failed_fence_goes_when_the_replica_does() -> None:
     standby = fencing()
     tell(standby, ev.FenceDone(2, NOT_FENCED, 0))
-    out = tell(standby, HEARD, RETIRE)
+    out = tell(standby, HEARD, INVALIDATE)
     assert ev.ClearFailoverRecord() in out
 
 
@@ -54,7 +54,7 @@ def test_a_destroyed_guest_is_our_doing_only_soon_after_a_fence_that_failed() ->
         assert bool(of_kind(ev.SendInvalidated, out)) is not ours
 
 
-@pytest.mark.parametrize("word", [RETIRE, REBOOT])
+@pytest.mark.parametrize("word", [INVALIDATE, REBOOT])
 def test_a_guest_that_is_to_go_on_over_there_is_not_let_go_while_a_fence_may_end_it(word: ev.SecondaryEvent) -> None:
     """An engine retires its replica because its machine shuts down, which may be our own doing, or its guest reboots.
     Then the host is off, and the replica is all there is.
@@ -74,7 +74,7 @@ def test_a_guest_that_is_to_go_on_over_there_is_not_let_go_while_a_fence_may_end
     assert tell(standby, word) == [ev.SendInvalidated()]
 
 
-@pytest.mark.parametrize("word", [RETIRE, REBOOT])
+@pytest.mark.parametrize("word", [INVALIDATE, REBOOT])
 def test_a_fence_that_was_called_off_keeps_nobody_waiting(word: ev.SecondaryEvent) -> None:
     standby = fencing()
     out = tell(standby, word, replace(ev.FenceDone(2, NOT_FENCED, 0), called_off=True))

@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.assembler import FRAME_OVERHEAD, MAX_DEFERRALS, PART_END_ONLY, EpochAssembler
 from checkpointd.secondary.receive.budget import Budget, Reservation
-from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, REDUCED, WRITES, ZERO, Part
+from checkpointd.secondary.receive.content import AUDIT, COMPRESSED, CONTEXT, DEVICES, GONE, PAGES, WRITES, ZERO, Part
 from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
 from checkpointd.util.domain import DomainInfo, HostIdentity
-from checkpointd.wire.compression import CHANGES, Codec, Reduced
+from checkpointd.wire.compression import DELTA, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, U32_MAX, FrameError, Header, Kind, PartEnd, seal
 from checkpointd.wire.messages import Ack, Missing
 from tests.support.fakes.disk_writes import written, zeroed
@@ -43,7 +43,7 @@ LATER = Missing(1, 0, ())
 ALL_OF_8 = Missing(1, 0, ((0, 14),))  # a_part(kinds=8), whose end is here already
 TAIL = record(RecordType.HVM_CONTEXT, b"registers" * 9)
 MODEL = record(LibxlType.EMULATOR_CONTEXT, Emulator(EmulatorId.QEMU_UPSTREAM, 0, b"QEVM" * 9).pack())
-PACKED = Codec().compress(MODEL)
+PACKED = ZstdCodec().compress(MODEL)
 
 
 def words(*pfns: int) -> bytes:
@@ -63,7 +63,7 @@ def frame(kind: Kind, payload: bytes, epoch: int = 1, part: int = 0, sequence: i
 def a_part(epoch: int = 1, part: int = 0, *, final: bool = True, kinds: int = 3, start: int = 0) -> list[Frame]:
     """Frames of a part with PART_END last."""
     content = [(Kind.PAGES, pages(start + i)) for i in range(kinds)]
-    content += [(Kind.ZERO, words(500, 501)), (Kind.GONE, words(0xF << 60 | 600))]
+    content += [(Kind.ZERO, words(500, 501)), (Kind.UNPOPULATED, words(0xF << 60 | 600))]
     if final:
         content += [(Kind.CONTEXT, TAIL[:16]), (Kind.CONTEXT, TAIL[16:])]
         content += [(Kind.DEVICES, PACKED[:16]), (Kind.DEVICES, PACKED[16:])]
@@ -118,7 +118,7 @@ def check(part: Part, frames: list[Frame]) -> None:
 
     assert part[PAGES] == of(Kind.PAGES)
     assert part[ZERO] == of(Kind.ZERO)
-    assert part[GONE] == of(Kind.GONE)
+    assert part[GONE] == of(Kind.UNPOPULATED)
     assert part[CONTEXT] == b"".join(of(Kind.CONTEXT))
     assert part[DEVICES] == (MODEL if part.final else b"")
     assert part[AUDIT] == b"".join(of(Kind.AUDIT))
@@ -249,9 +249,9 @@ BAD: dict[str, Callable[[], Frame]] = {
     "cut record": lambda: frame(Kind.PAGES, pages(1)[:-8]),
     "zero beyond the guest": lambda: frame(Kind.ZERO, words(INFO.nr_pfns)),
     "zero that has gone": lambda: frame(Kind.ZERO, words(0xF << 60)),
-    "gone that is here": lambda: frame(Kind.GONE, words(1)),
+    "gone that is here": lambda: frame(Kind.UNPOPULATED, words(1)),
     "audit beyond the guest": lambda: frame(Kind.AUDIT, words(INFO.nr_pfns, 0, 0)),
-    "a kind of no part": lambda: frame(Kind.DIGESTS_WANTED, b""),
+    "a kind of no part": lambda: frame(Kind.DIGESTS_REQUEST, b""),
 }
 
 
@@ -285,7 +285,7 @@ def final_of(*frames: Frame) -> list[Frame]:
 
 
 def devices(state: bytes) -> Frame:
-    return frame(Kind.DEVICES, Codec().compress(state), sequence=1)
+    return frame(Kind.DEVICES, ZstdCodec().compress(state), sequence=1)
 
 
 BAD_ENDS: dict[str, Callable[[], list[Frame]]] = {
@@ -554,9 +554,9 @@ def test_whatever_a_trusted_peer_sends_ends_in_an_answer_or_a_frame_error(
 
 
 def reduced(record: bytes, nbytes: int = 100, sequence: int = 0) -> Frame:
-    """A REDUCED frame that stands for a record. Its body has so many bytes, which mean nothing."""
-    body = Reduced(KEY.digest(record), len(record), nbytes, CHANGES, bytes(nbytes))
-    return frame(Kind.REDUCED, body.pack(), sequence=sequence)
+    """A COMPRESSED frame that stands for a record. Its body has so many bytes, which mean nothing."""
+    body = CompressedPayload(KEY.digest(record), len(record), nbytes, DELTA, bytes(nbytes))
+    return frame(Kind.COMPRESSED, body.pack(), sequence=sequence)
 
 
 def reduced_part(nbytes: int = 100, *, final: bool = True) -> list[Frame]:
@@ -575,14 +575,14 @@ def test_a_reduced_frame_counts_as_what_it_stands_for(bench: Bench) -> None:
     frames = reduced_part()
     (whole,) = bench.feed(*frames)
     assert isinstance(whole, Part)
-    assert [len(frame) for frame in whole[REDUCED]] == [len(pages(1, 2))]
+    assert [len(frame) for frame in whole[COMPRESSED]] == [len(pages(1, 2))]
     assert whole[PAGES] == [frames[1][1]]
     assert bench.budget.used == len(pages(1, 2)) + len(pages(3)) + len(TAIL) + 3 * FRAME_OVERHEAD
 
 
 def test_a_malformed_reduced_frame_is_named(bench: Bench) -> None:
-    with pytest.raises(FrameError, match="REDUCED has a body of 0"):
-        bench.feed(frame(Kind.REDUCED, reduced(pages(1), 0)[1] + b"?"))
+    with pytest.raises(FrameError, match="COMPRESSED has a body of 0"):
+        bench.feed(frame(Kind.COMPRESSED, reduced(pages(1), 0)[1] + b"?"))
 
 
 def test_a_part_that_fits_as_it_is_fits_reduced() -> None:

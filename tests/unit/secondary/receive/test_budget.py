@@ -24,7 +24,7 @@ from checkpointd.secondary.receive.receiver import EpochReceiver
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
-from checkpointd.wire.compression import ZSTD, Codec, Reduced
+from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd, seal
 from checkpointd.wire.messages import Hello
 from tests.support.fakes.disk_writes import no_disks, no_record
@@ -194,8 +194,8 @@ class Engine:
         if self.dice.random() < 0.5:
             return Kind.PAGES, page_data, len(page_data)
         digest = KEY.digest(page_data) if self.dice.random() < 0.9 else bytes([1] * 16)  # not what was staged
-        reduced = Reduced(digest, len(page_data), len(page_data), ZSTD, Codec().compress(page_data))
-        return Kind.REDUCED, reduced.pack(), len(page_data)
+        reduced = CompressedPayload(digest, len(page_data), len(page_data), ZSTD, ZstdCodec().compress(page_data))
+        return Kind.COMPRESSED, reduced.pack(), len(page_data)
 
     def sealed(self, kind: Kind, payload: bytes, epoch: int, part: int, sequence: int) -> tuple[Header, bytes]:
         return seal(Header(kind, self.session, 1, epoch, part, sequence), payload, KEY), payload

@@ -9,8 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from checkpointd.ha.failover_log import Activations
-from checkpointd.ha.ownership import Activation, Phase
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, NoCompleteCheckpointError
 from checkpointd.native import Bitmap, DigestKey
@@ -68,7 +68,7 @@ class Restorer:
     def begin(self, info: DomainInfo, static_records: bytes) -> None:
         self.static = static_records
 
-    def resume(self, left: Activation) -> int:
+    def resume(self, left: FailoverRecord) -> int:
         raise NoCompleteCheckpointError("nothing is here")
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
@@ -84,7 +84,7 @@ def worker(folder: Path, restorer: Restorer) -> ReplicaWorker:
     return ReplicaWorker(
         Budget(1 << 20),
         cast("Any", restorer),
-        Activations(OwnershipStore(folder)),
+        FailoverLog(OwnershipStore(folder)),
         UUID,
         no_disks(),
         no_record(),
@@ -108,7 +108,9 @@ def manifest_of(replica: Replica) -> Path:
 
 
 def unfinished(folder: Path, epoch: int = 8) -> None:
-    Activations(OwnershipStore(folder)).begin(Activation(UUID, "web", "192.0.2.1", 2, epoch, Phase.FEEDING, boot_id()))
+    FailoverLog(OwnershipStore(folder)).begin(
+        FailoverRecord(UUID, "web", "192.0.2.1", 2, epoch, FailoverPhase.FEEDING, boot_id())
+    )
 
 
 def test_the_image_is_the_epoch_once_more(tmp_path: Path) -> None:

@@ -17,13 +17,13 @@ from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget, Reservation
-from checkpointd.secondary.receive.content import CONTEXT, PAGES, REDUCED, CompressedPages, Part
+from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, PAGES, CompressedPages, Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
 from checkpointd.secondary.replica import NoSpaceError
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
-from checkpointd.wire.compression import ZSTD, Codec, Reduced
+from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.messages import Hello
 from tests.support.fakes.disk_writes import no_disks, no_record
 
@@ -47,9 +47,9 @@ def page_data_of(count: int, first: int = 0) -> bytes:
 
 def reduced_pages(page_data: bytes, *, length: int | None = None, digest: bytes = b"") -> CompressedPages:
     """Pages reduced by the codec. `length` and `digest` are true unless they are given."""
-    body = Codec().compress(page_data)
+    body = ZstdCodec().compress(page_data)
     length = len(page_data) if length is None else length
-    return CompressedPages(Reduced(digest or KEY.digest(page_data), length, length, ZSTD, body).pack())
+    return CompressedPages(CompressedPayload(digest or KEY.digest(page_data), length, length, ZSTD, body).pack())
 
 
 class Bench:
@@ -84,7 +84,7 @@ class Bench:
         records = [page_data_of(min(FRAME, first + count - at), at) for at in range(first, first + count, FRAME)]
         part = Part(epoch, number, final, Reservation(self.budget), {CONTEXT: TAIL if final else b""})
         if reduced:
-            part[REDUCED].extend(map(reduced_pages, records))
+            part[COMPRESSED].extend(map(reduced_pages, records))
         else:
             part[PAGES].extend(records)
         assert part.memory.resize(sum(map(len, records)))
@@ -147,7 +147,7 @@ def test_a_part_that_did_not_fit_may_come_again(bench: Bench) -> None:
     live = bench.part(2, 0, 0, 500, final=False, reduced=True)
     with pytest.raises(NoSpaceError):
         bench.worker.admit(live)
-    assert (len(live[REDUCED]), len(live[PAGES])) == (0, 500 // FRAME)
+    assert (len(live[COMPRESSED]), len(live[PAGES])) == (0, 500 // FRAME)
     others.release()
     bench.worker.admit(live)
     live.memory.release()
@@ -158,7 +158,7 @@ def test_a_part_that_is_not_what_was_staged_leaves_no_trace(bench: Bench) -> Non
     """The second frame is wrong. The pages that the first one was expanded to go with the part."""
     committed(bench)
     part = bench.part(2, 0, 0, 8, final=False, reduced=True)
-    part[REDUCED].append(reduced_pages(page_data_of(3), digest=bytes([1] * 16)))
+    part[COMPRESSED].append(reduced_pages(page_data_of(3), digest=bytes([1] * 16)))
     before = bench.worker.digests(0, 64)
     with pytest.raises(DeltaBaseError, match="differ from what the primary staged"):
         bench.worker.admit(part)
@@ -168,7 +168,7 @@ def test_a_part_that_is_not_what_was_staged_leaves_no_trace(bench: Bench) -> Non
 def test_what_was_prefetched_is_not_made_twice(bench: Bench) -> None:
     committed(bench)
     part = bench.part(2, 0, 0, 8, final=True, reduced=True)
-    (arrived,) = part[REDUCED]
+    (arrived,) = part[COMPRESSED]
     bench.worker.prefetch(8, 2, arrived)  # of another session
     assert arrived.record is None
     bench.worker.prefetch(7, 2, arrived)
@@ -194,7 +194,7 @@ def test_an_image_that_cannot_be_looked_at_is_not_said_to_be_empty(
 def test_prefetching_what_will_fail_fails_when_it_is_due(bench: Bench) -> None:
     committed(bench)
     part = bench.part(2, 0, 0, 8, final=True, reduced=True)
-    part[REDUCED][0] = bad = reduced_pages(page_data_of(3), length=8)
+    part[COMPRESSED][0] = bad = reduced_pages(page_data_of(3), length=8)
     bench.worker.prefetch(7, 2, bad)
     assert bad.record is None
     with pytest.raises(DeltaBaseError, match="octets, not 8"):

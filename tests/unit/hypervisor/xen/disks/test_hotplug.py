@@ -19,7 +19,7 @@ from checkpointd.block.superblock import DiskState, EpochId, Superblock, journal
 from checkpointd.block.tracking import dm_era
 from checkpointd.block.volume import identity, user_of
 from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import Activation, Content, Ownership, Phase, Source, Volume
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.hypervisor.xen.disks import hotplug
 from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
@@ -88,8 +88,8 @@ class Dom0:
 
     def stand_by(self) -> None:
         """Make this host the guest's standby, with its replica in the image."""
-        replica = Volume(str(self.image), identity(self.image), Content.REPLICA, "xvda")
-        record = Ownership(WEB, 1, name="web").standing_by("192.0.2.1", Source(("first",)), [replica])
+        replica = VolumeRecord(str(self.image), identity(self.image), VolumeContent.REPLICA, "xvda")
+        record = Ownership(WEB, 1, name="web").standing_by("192.0.2.1", Lineage(("first",)), [replica])
         self.records.update(WEB, lambda _: record)
 
     def add(self) -> None:
@@ -126,7 +126,7 @@ def test_a_guest_gets_its_raw_file_by_a_device_that_goes_with_it(dom0: Dom0) -> 
     (record,) = dom0.records.records()
     assert (record.name, record.volumes) == (
         "web",
-        (Volume(str(dom0.image), identity(dom0.image), Content.GUEST, "xvda"),),
+        (VolumeRecord(str(dom0.image), identity(dom0.image), VolumeContent.GUEST, "xvda"),),
     )
     dom0.remove()
     assert not dom0.mapper.devices
@@ -201,7 +201,7 @@ def test_a_guest_that_comes_from_another_host_comes_by_a_failover(dom0: Dom0) ->
     with pytest.raises(OwnershipError, match="protect it to this host"):
         dom0.add()
     dom0.stand_by()
-    activation = Activation(WEB, "web", "192.0.2.1", 2, 1, Phase.FEEDING, "boot")
+    activation = FailoverRecord(WEB, "web", "192.0.2.1", 2, 1, FailoverPhase.FEEDING, "boot")
     dom0.records.update(WEB, lambda old: replace(old, activation=activation))
     with pytest.raises(OwnershipError):
         dom0.add()  # the term is not stored yet

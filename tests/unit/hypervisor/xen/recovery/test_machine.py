@@ -11,7 +11,7 @@ import pytest
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import machine as m
 from checkpointd.hypervisor.xen.recovery.machine import SupervisorState
-from checkpointd.wire.messages import End, EngineLost, EngineLostHeard, LeftGuest, Refused, Retire, Retired
+from checkpointd.wire.messages import End, EngineLost, EngineLostAck, GuestCondition, Invalidate, Invalidated, Refused
 
 PID, UUID = 4711, "12345678-1234-4234-8234-123456789abc"
 TICK = 1.0
@@ -31,7 +31,7 @@ def releasing(*, met: bool = True) -> m.SupervisorMachine:
     """The engine has just died."""
     machine = watching(met=met)
     steps = machine.handle(m.EngineOver(), 0)
-    assert m.Say(EngineLost(UUID, LeftGuest.STRANDED, DIED)) in steps, "told before anything is undone"
+    assert m.Say(EngineLost(UUID, GuestCondition.STRANDED, DIED)) in steps, "told before anything is undone"
     assert machine.state is SupervisorState.RELEASING
     return machine
 
@@ -81,7 +81,7 @@ def test_an_engine_that_works_without_a_beat_is_left_alone_for_longer() -> None:
 def test_an_engine_that_is_dying_is_told_of_and_killed_if_that_takes_long() -> None:
     machine = watching()
     machine.handle(m.PipeClosed(), 0)
-    assert said(machine.handle(m.Round(), 1)) == [EngineLost(UUID, LeftGuest.STRANDED, DIED)]
+    assert said(machine.handle(m.Round(), 1)) == [EngineLost(UUID, GuestCondition.STRANDED, DIED)]
     for last in (1, 2):
         assert kinds(machine.handle(m.Round(), last * m.GONE - 0.1)) == [m.Say]
         assert kinds(machine.handle(m.Round(), last * m.GONE)) == [m.Say, m.Kill]
@@ -92,13 +92,13 @@ def test_an_engine_that_is_dying_is_told_of_and_killed_if_that_takes_long() -> N
 # -------------------------------------------------------------------- its last word
 
 
-@pytest.mark.parametrize("word", [End(EndReason.MOVED), Retire("stopped")])
-def test_a_last_word_is_said_until_it_is_answered(word: End | Retire) -> None:
+@pytest.mark.parametrize("word", [End(EndReason.MOVED), Invalidate("stopped")])
+def test_a_last_word_is_said_until_it_is_answered(word: End | Invalidate) -> None:
     machine = watching()
     assert machine.handle(m.Bye(word), 0) == []
     for now in (0, 1, 2):
         assert said(machine.handle(m.Round(), now)) == [word]
-    machine.handle(m.Answer(Retired(1)), 2)
+    machine.handle(m.Answer(Invalidated(1)), 2)
     machine.handle(m.OutputSettled(), 2)
     assert machine.state is SupervisorState.OVER
 
@@ -106,7 +106,7 @@ def test_a_last_word_is_said_until_it_is_answered(word: End | Retire) -> None:
 @pytest.mark.parametrize(("end", "now"), [(m.Round(), m.LAST_WORD_FOR), (m.Round(replaced=True), 1), (m.Stopped(), 1)])
 def test_a_last_word_that_nobody_answers_ends_all_the_same(end: m.Event, now: float) -> None:
     machine = watching()
-    machine.handle(m.Bye(Retire("stopped")), 0)
+    machine.handle(m.Bye(Invalidate("stopped")), 0)
     assert machine.handle(end, now)[1:] == [m.SettleOutput()], "what lets the output go on is said, and it stays shut"
     assert machine.state is SupervisorState.OVER
 
@@ -119,7 +119,7 @@ def test_an_engine_whose_last_word_is_answered_leaves_nothing_to_do() -> None:
 
 def test_a_guest_that_was_given_up_here_and_runs_there_is_paused() -> None:
     machine = watching()
-    machine.handle(m.Bye(Retire("stopped")), 0)
+    machine.handle(m.Bye(Invalidate("stopped")), 0)
     for now in (1, 2):  # the first try fails
         assert machine.handle(m.Answer(TAKEN), now) == [m.PauseGuest(TAKEN.text)]
     machine.handle(m.Yielded(), 2)
@@ -136,25 +136,25 @@ def test_a_guest_that_has_ended_here_and_runs_there_is_not_looked_for() -> None:
 # -------------------------------------------------------------------- the guest's output
 
 
-@pytest.mark.parametrize("word", [End(EndReason.MOVED), Retire("stopped")])
-def test_output_opens_once_the_secondary_has_retired_its_replica_and_not_before(word: End | Retire) -> None:
+@pytest.mark.parametrize("word", [End(EndReason.MOVED), Invalidate("stopped")])
+def test_output_opens_once_the_secondary_has_retired_its_replica_and_not_before(word: End | Invalidate) -> None:
     machine = watching()
     machine.handle(m.Bye(word), 0)
     assert m.SettleOutput not in kinds(machine.handle(m.Round(), 1))
-    assert kinds(machine.handle(m.Answer(EngineLostHeard(1)), 1)) == []
-    assert kinds(machine.handle(m.Answer(Retired(1)), 1)) == [m.SettleOutput]
+    assert kinds(machine.handle(m.Answer(EngineLostAck(1)), 1)) == []
+    assert kinds(machine.handle(m.Answer(Invalidated(1)), 1)) == [m.SettleOutput]
     for now in (2, 3):  # it fails, or somebody has the lock
         assert machine.handle(m.Round(), now) == [m.SettleOutput(retired=True)]
     machine.handle(m.OutputSettled(), 3)
     assert machine.state is SupervisorState.OVER
 
 
-@pytest.mark.parametrize("word", [None, Retire("stopped")])
-def test_output_is_left_to_the_next_engine(word: Retire | None) -> None:
+@pytest.mark.parametrize("word", [None, Invalidate("stopped")])
+def test_output_is_left_to_the_next_engine(word: Invalidate | None) -> None:
     machine = watching()
     if word:
         machine.handle(m.Bye(word), 0)
-        machine.handle(m.Answer(Retired(1)), 0)
+        machine.handle(m.Answer(Invalidated(1)), 0)
     else:
         machine.handle(m.EngineOver(), 0)
         machine.handle(m.Round(), 0)
@@ -168,10 +168,10 @@ def test_output_is_left_to_the_next_engine(word: Retire | None) -> None:
 
 def test_what_was_undone_is_told_until_nobody_answers_and_a_new_engine_has_begun() -> None:
     machine = releasing()
-    assert released(machine, 0) == [EngineLost(UUID, LeftGuest.RELEASED, f"{DIED}, resumed the guest")]
+    assert released(machine, 0) == [EngineLost(UUID, GuestCondition.RELEASED, f"{DIED}, resumed the guest")]
     for now in range(1, 1000, 10):
         assert kinds(machine.handle(m.Round(), now)) == [m.Look]
-        machine.handle(m.Answer(EngineLostHeard(1)), now)
+        machine.handle(m.Answer(EngineLostAck(1)), now)
     assert kinds(machine.handle(m.Round(replaced=True), now + 1)) == [m.Look]
     machine.handle(m.Round(replaced=True), now + m.UNANSWERED)
     assert machine.state is SupervisorState.OVER
@@ -190,15 +190,19 @@ def test_with_nobody_to_tell_it_ends_once_all_is_undone() -> None:
 
 @pytest.mark.parametrize(
     ("frozen", "stands", "guest"),
-    [(True, False, LeftGuest.STRANDED), (False, True, LeftGuest.STRANDED), (False, False, LeftGuest.RELEASED)],
+    [
+        (True, False, GuestCondition.STRANDED),
+        (False, True, GuestCondition.STRANDED),
+        (False, False, GuestCondition.RELEASED),
+    ],
 )
-def test_what_cannot_be_undone_is_tried_again_and_told(frozen: bool, stands: bool, guest: LeftGuest) -> None:
+def test_what_cannot_be_undone_is_tried_again_and_told(frozen: bool, stands: bool, guest: GuestCondition) -> None:
     machine = releasing()
     for now in (0, 1):
         assert kinds(machine.handle(m.Round(), now)) == [m.Release, m.Look]
         machine.handle(m.NotReleased(frozen), now)
         assert said(machine.handle(m.Looked(None, stands=stands), now)) == [EngineLost(UUID, guest, DIED)]
-    assert released(machine, 2)[0].guest is LeftGuest.RELEASED
+    assert released(machine, 2)[0].guest is GuestCondition.RELEASED
 
 
 @pytest.mark.parametrize("late", [0.0, 5.0])
@@ -210,7 +214,7 @@ def test_watcher_with_self_suspended_guest_does_not_report_it_stranded(late: flo
     for now in range(1, 60):
         machine.handle(m.Round(), now)
         (message,) = said(machine.handle(m.Looked(None, stands=True), now))
-        assert message.guest is (LeftGuest.STRANDED if now < late else LeftGuest.RELEASED)
+        assert message.guest is (GuestCondition.STRANDED if now < late else GuestCondition.RELEASED)
     assert m.SELF_SUSPENDED in message.detail
 
 
@@ -242,7 +246,7 @@ def test_a_guest_that_has_ended_is_told_as_its_end(answered: bool) -> None:
     assert said(machine.handle(m.Looked(EndReason.DESTROYED, stands=False), 2)) == [End(EndReason.POWEROFF)], (
         "the first"
     )
-    machine.handle(m.Answer(Retired(1)) if answered else m.Round(), 2 if answered else 1 + m.END_FOR)
+    machine.handle(m.Answer(Invalidated(1)) if answered else m.Round(), 2 if answered else 1 + m.END_FOR)
     assert machine.state is SupervisorState.OVER
 
 
@@ -264,11 +268,11 @@ def test_whatever_happens_a_guest_is_touched_only_for_a_dead_engine_that_has_no_
         worked += dice.choice([0.0, 1.0])
         before, replaced = machine.state, dice.random() < 0.1
         events: list[m.Event] = [m.Beat(), m.Silent(worked), m.PipeClosed(), m.Stopped()]
-        events += [m.Answer(TAKEN), m.Answer(Retired(1)), *[m.Round(replaced)] * 6]
+        events += [m.Answer(TAKEN), m.Answer(Invalidated(1)), *[m.Round(replaced)] * 6]
         events += [m.EngineOver()] * (before is not SupervisorState.RELEASING)
         event = dice.choice(events)
         if dice.random() < 0.01:
-            event = m.Bye(Retire("stopped"))
+            event = m.Bye(Invalidate("stopped"))
         dead |= isinstance(event, m.EngineOver)
         ordered = machine.handle(event, now)
         steps = kinds(ordered)
@@ -279,7 +283,7 @@ def test_whatever_happens_a_guest_is_touched_only_for_a_dead_engine_that_has_no_
         if m.SettleOutput(retired=True) in ordered:
             assert before is SupervisorState.OPENING or (before, event) == (
                 SupervisorState.LAST_WORD,
-                m.Answer(Retired(1)),
+                m.Answer(Invalidated(1)),
             )
         if {m.Release, m.LookForLate, m.Forget} & set(steps):
             assert dead

@@ -99,7 +99,7 @@ def test_nothing_is_said_of_a_guest_without_a_network(tmp_path: Path, domain: Fi
 def test_a_replica_that_was_retired_for_one_engine_opens_nothing_of_the_next(
     tmp_path: Path, domain: FileDomain, opened: list[int]
 ) -> None:
-    """The answer to the first engine's RETIRE comes late. Meanwhile another engine had a replica made, and died."""
+    """The answer to the first engine's INVALIDATE comes late. Meanwhile another engine had a replica made, and died."""
     leave(tmp_path)
     first = replace(DEAD, start_time=2)
     assert unplug.unplug_if_allowed(tmp_path, DOMID, domain, retired=first) == unplug.LEFT_SHUT

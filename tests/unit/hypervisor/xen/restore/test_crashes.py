@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.ha.ownership import Activation, Phase
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.xen.restore import orphans
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
@@ -64,7 +64,7 @@ def what_it_was() -> Pages:
     return guest.memory
 
 
-def left(xen: FakeDomains) -> Activation:
+def left(xen: FakeDomains) -> FailoverRecord:
     found = activations_in(xen.folder).load(UUID)
     assert found is not None
     return found
@@ -181,7 +181,7 @@ def test_what_may_not_be_the_last_acked_epoch_is_left_paused_and_told(
     until(lambda: (xen.get(UUID) or {}).get("name") == "guest", "xl has not finished it")
     number = xen.the(UUID)["domid"]
     restorer = make()
-    assert left(xen).phase is Phase.FEEDING
+    assert left(xen).phase is FailoverPhase.FEEDING
     for _ in range(2):
         with pytest.raises(
             HypervisorError,
@@ -197,15 +197,15 @@ def test_what_may_not_be_the_last_acked_epoch_is_left_paused_and_told(
 @pytest.mark.parametrize(
     ("point", "phase"),
     [
-        ("xl.sealed", Phase.SEALED),
-        ("xl.finished", Phase.SEALED),
-        ("xl.before-release", Phase.FINISHED),
-        ("xl.unnoted", Phase.FINISHED),
-        ("xl.after-release", Phase.FINISHED),
+        ("xl.sealed", FailoverPhase.SEALED),
+        ("xl.finished", FailoverPhase.SEALED),
+        ("xl.before-release", FailoverPhase.FINISHED),
+        ("xl.unnoted", FailoverPhase.FINISHED),
+        ("xl.after-release", FailoverPhase.FINISHED),
     ],
 )
 def test_the_whole_last_acked_epoch_is_let_go_by_the_next_life(
-    xen: FakeDomains, make: Callable[..., XlRestorer], point: str, phase: Phase
+    xen: FakeDomains, make: Callable[..., XlRestorer], point: str, phase: FailoverPhase
 ) -> None:
     die(xen, point)
     assert left(xen).phase is phase
@@ -273,14 +273,14 @@ def test_a_domain_that_is_gone_is_told_with_what_to_do(xen: FakeDomains, make: C
 @pytest.mark.parametrize(
     "note",
     [
-        replace(fenced(EPOCH, phase=Phase.SEALED), domid=4),
-        replace(fenced(EPOCH, phase=Phase.FINISHED), domid=4),
-        replace(fenced(EPOCH, phase=Phase.FINISHED), domid=3, boot_id="before"),
-        replace(fenced(EPOCH, phase=Phase.SEALED), domid=3, boot_id="before"),
+        replace(fenced(EPOCH, phase=FailoverPhase.SEALED), domid=4),
+        replace(fenced(EPOCH, phase=FailoverPhase.FINISHED), domid=4),
+        replace(fenced(EPOCH, phase=FailoverPhase.FINISHED), domid=3, boot_id="before"),
+        replace(fenced(EPOCH, phase=FailoverPhase.SEALED), domid=3, boot_id="before"),
     ],
 )
 def test_a_paused_domain_that_is_not_the_notes_is_not_let_go(
-    xen: FakeDomains, make: Callable[..., XlRestorer], note: Activation
+    xen: FakeDomains, make: Callable[..., XlRestorer], note: FailoverRecord
 ) -> None:
     xen.put(UUID, domid=3, name="guest", pauses=1)
     with pytest.raises(HypervisorError, match="nothing starts it by itself"):

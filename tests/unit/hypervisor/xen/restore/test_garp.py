@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.ha.ownership import Phase
+from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.net import garp as announce
@@ -120,7 +120,7 @@ def test_a_guest_that_a_later_process_lets_go_is_announced_too(
     xen.put(UUID, domid=3, name="guest", pauses=pauses)
     activations = activations_in(xen.folder)
     activations.begin(fenced(1))
-    activations.advance(UUID, Phase.SEALED, domid=3, paused=False)
+    activations.advance(UUID, FailoverPhase.SEALED, domid=3, paused=False)
     left = activations.load(UUID)
     assert left is not None
     assert make().resume(left) == 3
