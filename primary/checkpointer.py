@@ -75,9 +75,9 @@ class Checkpointer:
         self._memory.dirty.mark_all()
         self._memory.known = None
         if bare:
-            self._memory.mappings.replica_has(None)
+            self._memory.mappings.set_replica_pages(None)
         else:
-            self._memory.mappings.replica_unknown()
+            self._memory.mappings.reset_replica_pages()
         self._stats.copied = 0
 
     def learn(self, known: ReplicaDigests) -> None:
@@ -86,7 +86,7 @@ class Checkpointer:
         """
         self._memory.known = known.digests
         if known.digests is not None:
-            self._memory.mappings.replica_has(known.digests)
+            self._memory.mappings.set_replica_pages(known.digests)
 
     def pause(self, step: e.Checkpoint) -> e.PrimaryEvent:
         """Stop the guest, take an epoch, and let the guest run on. Returns the event that tells how it went."""
@@ -100,7 +100,7 @@ class Checkpointer:
         # Also if `step.held`: that may be only an assumption (HeldOutput.distrust()), and the note on disk not say so.
         if tables:
             try:
-                output.hold()
+                output.plug()
             except CheckpointdError as error:
                 return e.StageFailed(f"the guest's output cannot be held: {error}")
         self.pauses += 1
@@ -111,24 +111,24 @@ class Checkpointer:
         self._stats.paused(outcome)
         if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
             # The death of this process makes the host resume the guest, with its output shut: invariant 5.
-            raise HypervisorError(f"ending, since the guest could not be resumed: {outcome.fault}")
+            raise HypervisorError(f"ending, since the guest could not be resumed: {outcome.problem}")
         closed = next(iter(outcome.closed[len(disks) :]), None)
         if outcome.status:
             failure = self._failed(outcome, shut=closed is not None)
             if begins and closed is None and not isinstance(failure, e.GuestEnded):
-                output.open()  # as before: no epoch was taken from which a standby could run the guest
+                output.unplug()  # as before: no epoch was taken from which a standby could run the guest
             return failure
         writes = self._take_writes(step.arena, outcome.closed[0] if disks else None, step.epoch)
         if isinstance(writes, e.PrimaryEvent):
             if begins:
-                output.open()
+                output.unplug()
             return writes
         failpoints.point("primary.after-pause")
         self._stats.staged(step.epoch)
         if closed is not None:
             self._stats.closed(closed)
         pages = outcome.pages + outcome.zeros + outcome.gone
-        return e.Staged(step.arena, pages, outcome.remaining, closed, outcome.still_ns, writes=writes)
+        return e.Staged(step.arena, pages, outcome.remaining, closed, outcome.downtime_ns, writes=writes)
 
     def live_round(self, step: e.Precopy) -> e.PrimaryEvent:
         """Copy dirty pages into an arena while the guest runs. Returns the event that tells how it went."""
@@ -273,15 +273,17 @@ class Checkpointer:
         if outcome.status == -errno.ENOTRECOVERABLE:
             raise DirtyLogLostError(
                 "ending: the dirty log or the memory map can no longer be trusted; a new engine will send a full copy "
-                f"({outcome.fault})"
+                f"({outcome.problem})"
             )
         self._metrics.failed()
-        waits = outcome.trying_ns > 0 and self._holds_output()
-        return e.StageFailed(outcome.fault, outcome.still_ns, outcome.trying_ns, shut=shut, waits=waits)
+        waits = outcome.suspend_pending_ns > 0 and self._holds_output()
+        return e.StageFailed(
+            str(outcome.problem), outcome.downtime_ns, outcome.suspend_pending_ns, shut=shut, waits=waits
+        )
 
     def _holds_output(self) -> bool:
         try:
-            return self._domain.output.stats().held_packets > 0
+            return self._domain.output.stats().buffered_packets > 0
         except CheckpointdError as error:
             log.debug("output buffer not read: %s", error)
             return False

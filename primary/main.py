@@ -238,7 +238,7 @@ def _protect(
         if left and before.domain != identity_of(info):
             # This domain has bypassed the start gate, and a standby may still start an earlier one.
             # So nothing leaves until the standby reports that it has no replica.
-            domain.output.hold()
+            domain.output.plug()
         for risk in domain.unsafe:
             log.warning("%s", risk)
         standby = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
@@ -254,7 +254,7 @@ def _protect(
             lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(standby, domain.info.disks),
         )
         if alone:
-            domain.output.open()
+            domain.output.unplug()
         epochs = EpochAllocator(records, info.uuid)
         metrics = PrimaryMetrics(info.name, info.uuid, list(PrimaryState))
         metrics.follow_logs(lambda: writer.lost)

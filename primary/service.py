@@ -138,7 +138,7 @@ class PrimaryService:
             primary_policy(options, info, domain.output.depth, arena_pages, disks=disks is not None),
             first_epoch,
             time.monotonic_ns(),
-            output_shut=domain.output.stats().shut,
+            output_shut=domain.output.stats().buffering,
             replicated=replicated,
             alone=alone,
             term=term,
@@ -489,7 +489,7 @@ class PrimaryService:
     def _open_output(self, why: str) -> None:
         ended = self._domain.ended() is not None
         log.log(logging.INFO if ended else logging.WARNING, "the guest's output is open: %s", why)
-        self._let_out(self._domain.output.open)
+        self._let_out(self._domain.output.unplug)
         self._stats.opened()
 
     def _let_out(self, output: Callable[[], None]) -> None:
@@ -548,7 +548,7 @@ class PrimaryService:
             log.debug("output buffer not read: %s", error)
             return
         self._stats.output(stats, dropped)
-        if stats.held_bytes > stats.limit_bytes // 2:
+        if stats.buffered_bytes > stats.limit_bytes // 2:
             self._handle(e.CheckpointRequested(Trigger.OUTPUT_FULL))
 
     def _close(self) -> None:

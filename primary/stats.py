@@ -175,8 +175,8 @@ class PrimaryStats:
     def _held(self) -> dict[str, Any]:
         held, at = self._output, self._dropped_at
         return {
-            "output_buffered_packets": held and held.held_packets,
-            "output_buffered_bytes": held and held.held_bytes,
+            "output_buffered_packets": held and held.buffered_packets,
+            "output_buffered_bytes": held and held.buffered_bytes,
             "output_limit_bytes": held and held.limit_bytes,
             "output_repairs": held.repairs if held else 0,
             "output_dropped": sum(self._dropped.values()),
@@ -262,7 +262,7 @@ class PrimaryStats:
         """
         now = time.monotonic_ns()
         self._metrics.output(stats, dropped)
-        self._hold.seen(stats.held_packets, now)
+        self._hold.seen(stats.buffered_packets, now)
         more = {name: packets - self._dropped.get(name, 0) for name, packets in dropped.items()}
         more = {name: packets for name, packets in more.items() if packets > 0}
         if stats.repairs > (self._output.repairs if self._output else 0):

@@ -54,15 +54,15 @@ class Engine(Closing):
             suspend_timeout_ns=SUSPEND_TIMEOUT_NS,
             audit_cursor=self._audit_cursor,
             outputs=outputs,
-            helpers=self._helpers,
+            copy_threads=self._helpers,
         )
         self._audit_cursor = outcome.cursor
         self._settle(outcome)
         return outcome
 
     def _settle(self, outcome: CaptureResult) -> None:
-        if outcome.fault:
-            raise BenchError(f"an epoch failed: {outcome.fault}")
+        if outcome.problem:
+            raise BenchError(f"an epoch failed: {outcome.problem}")
         self.carried.clear()
 
     def close(self) -> None:

@@ -168,7 +168,7 @@ class MirroredDisks:
         os.dup2(leg.wanted, self._wanted, inheritable=False)
         if not leg.shares(self._legs[0]):  # somebody has removed the file, and this engine sees no write any more
             self._blind = True
-            self.recorder.give_up()
+            self.recorder.mark_lost()
             self._on_trouble(BLIND)
 
     def _rest(self) -> None:
@@ -217,7 +217,7 @@ class MirroredDisks:
     def _count(self) -> None:
         for number, disk in enumerate(self._disks):
             if disk.left:
-                self.recorder.copying(number, disk.first_left)
+                self.recorder.set_copy_position(number, disk.first_left)
                 break
         self.recorder.copy_left = sum(disk.left for disk in self._disks)
 
@@ -289,8 +289,8 @@ class _Disk:
             copying = mirror.regions - mirror.in_sync if mirror else 0
             self.left = (len(self._lacking) + copying) * REGION_BYTES
             room = self._recorder.used <= self._recorder.ring_bytes // SHARE
-            may = room and not wait and self._recorder.may_copy >= REGION_BYTES
-            steps = self.plan.look(mirror, lacking=bool(self._lacking), may_copy=may)
+            may = room and not wait and self._recorder.copy_allowance >= REGION_BYTES
+            steps = self.plan.look(mirror, lacking=bool(self._lacking), copy_allowance=may)
             if mirror and MirrorStep.TO_LINEAR in steps:
                 log.error("disk %s: the kernel reports %s for volume and leg", self.name, mirror.devices)
             self.perform(steps)
@@ -343,7 +343,7 @@ class _Disk:
         for step in steps:
             match step:
                 case MirrorStep.GIVE_UP:
-                    self._recorder.give_up()
+                    self._recorder.mark_lost()
                 case MirrorStep.MARK_ALL:
                     self._recorder.mark_all(self._number)
                 case MirrorStep.TO_LINEAR:
@@ -351,7 +351,7 @@ class _Disk:
                 case MirrorStep.TO_MIRROR:
                     self._mirror(None)
                 case MirrorStep.COPY_SOME:
-                    some = min(self._recorder.ring_bytes // SHARE, self._recorder.may_copy)
+                    some = min(self._recorder.ring_bytes // SHARE, self._recorder.copy_allowance)
                     self._copy_some(max(1, some // REGION_BYTES))
             self.plan.done(step)
 

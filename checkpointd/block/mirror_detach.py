@@ -93,7 +93,7 @@ def _give_up(directory: Path) -> None:
         memory = os.open(directory / MEMORY, os.O_RDWR | os.O_CLOEXEC)
         try:
             recorder = WriteLog(memory)
-            recorder.give_up()
+            recorder.mark_lost()
             recorder.close()
         finally:
             os.close(memory)

@@ -77,10 +77,10 @@ class MirrorMachine:
             return []
         return [*[MirrorStep.MARK_ALL] * (mirror is None), MirrorStep.TO_MIRROR]
 
-    def look(self, mirror: MirrorStatus | None, *, lacking: bool, may_copy: bool) -> list[MirrorStep]:
+    def look(self, mirror: MirrorStatus | None, *, lacking: bool, copy_allowance: bool) -> list[MirrorStep]:
         """Return the steps that the state of the mirror calls for. `mirror`: what the kernel says of it; None: the
-        table is no mirror. `lacking`: the standby lacks regions of which the kernel still does not know. `may_copy`:
-        the next of them may be copied now.
+        table is no mirror. `lacking`: the standby lacks regions of which the kernel still does not know.
+        `copy_allowance`: the next of them may be copied now.
         """
         if self.state in (MirrorState.LINEAR, MirrorState.FAILED):
             return []
@@ -93,7 +93,7 @@ class MirrorMachine:
         if mirror.in_sync != mirror.regions:
             return []
         if lacking:
-            return [MirrorStep.COPY_SOME] if may_copy else []
+            return [MirrorStep.COPY_SOME] if copy_allowance else []
         return [MirrorStep.TO_MIRROR] if self.state is MirrorState.COPYING else []
 
     def done(self, step: MirrorStep) -> None:

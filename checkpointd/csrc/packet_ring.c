@@ -68,13 +68,13 @@ void ck_packet_ring_init_state(struct ck_packet_ring_state *state, uint64_t limi
 
 uint64_t ck_packet_ring_close_epoch(struct ck_packet_ring_state *state)
 {
-    STORE(state->shut, 1);
+    STORE(state->plugged, 1);
     return ADD(state->open_epoch, 1);
 }
 
 void ck_packet_ring_plug(struct ck_packet_ring_state *state)
 {
-    STORE(state->shut, 1);
+    STORE(state->plugged, 1);
 }
 
 void ck_packet_ring_release(struct ck_packet_ring_state *state, uint64_t closed)
@@ -93,7 +93,7 @@ void ck_packet_ring_release(struct ck_packet_ring_state *state, uint64_t closed)
  * output open, and one that finds it shut has an epoch that is released here. */
 void ck_packet_ring_unplug(struct ck_packet_ring_state *state)
 {
-    STORE(state->shut, 0);
+    STORE(state->plugged, 0);
     ck_packet_ring_release(state, ADD(state->open_epoch, 1));
 }
 
@@ -175,17 +175,17 @@ bool ck_packet_ring_put(struct ck_packet_ring *hold, uint32_t bytes, uint32_t so
     uint64_t size = size_of(bytes);
     uint64_t epoch = LOAD(state->open_epoch);   /* before `shut`, see ck_packet_ring_unplug() */
 
-    if (!LOAD(state->shut))
+    if (!LOAD(state->plugged))
         epoch = 0;
-    if (LOAD(state->held_bytes) + size > hold->limit) {
+    if (LOAD(state->buffered_bytes) + size > hold->limit) {
         ADD(state->dropped_frames, 1);
         return false;
     }
     frame->epoch = epoch;
     frame->bytes = bytes;
     frame->source = source;
-    ADD(state->held_frames, 1);
-    ADD(state->held_bytes, size);
+    ADD(state->buffered_frames, 1);
+    ADD(state->buffered_bytes, size);
     if (hold->place != hold->head)
         STORE(hold->left, hold->head);
     STORE(hold->head, hold->place + size);
@@ -225,8 +225,8 @@ void ck_packet_ring_pop(struct ck_packet_ring *hold, bool sent)
 
     STORE(hold->tail, at + size);
     /* After `tail`: the writer relies on the room that this gives back. */
-    ADD(state->held_bytes, -size);
-    ADD(state->held_frames, -1ull);
+    ADD(state->buffered_bytes, -size);
+    ADD(state->buffered_frames, -1ull);
     ADD(*(sent ? &state->released_frames : &state->dropped_frames), 1);
 }
 

@@ -18,11 +18,11 @@
 
 /* All words are accessed with __atomic builtins. */
 struct ck_packet_ring_state {
-    uint64_t shut;          /* 1: frames are held until released. 0: they leave at once */
+    uint64_t plugged;       /* 1: frames are held until released. 0: they leave at once */
     uint64_t open_epoch;    /* the epoch to which frames that are sent now belong; from 1 on */
     uint64_t released;      /* the frames of every epoch up to this one may leave */
-    uint64_t held_frames;
-    uint64_t held_bytes;    /* memory that held frames take in the ring, each with its struct ck_frame */
+    uint64_t buffered_frames;
+    uint64_t buffered_bytes;    /* memory that held frames take in the ring, each with its struct ck_frame */
     uint64_t limit_bytes;
     uint64_t dropped_frames, released_frames;   /* in total */
 };

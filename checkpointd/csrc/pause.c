@@ -170,9 +170,9 @@ static void checkpoint(const struct ck_capture_request *q, struct ck_capture_res
         return;
     }
     if (out->dirty >= HELPED)
-        ck_copy_threads_wake(q->helpers);
+        ck_copy_threads_wake(q->copy_threads);
     ok = ck_stage_range(q, out, 0, q->mappings->nr_pfns, false, &end);
-    ck_copy_threads_sleep(q->helpers);
+    ck_copy_threads_sleep(q->copy_threads);
     if (ok)
         seal(q, out);
     out->stage_ns = lap(&mark);
@@ -225,7 +225,7 @@ void ck_pause(const struct ck_capture_request *q, struct ck_capture_result *out)
         checkpoint(q, out, mark);
 
     resuming = ck_now_ns();
-    if (!q->stay || out->status) {
+    if (!q->keep_suspended || out->status) {
         out->resume_status = hypervisor->resume(hypervisor->domain);
         if (out->resume_status > 0)
             out->resume_status = 0; /* it had stopped late */

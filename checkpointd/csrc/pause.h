@@ -49,13 +49,13 @@ struct ck_capture_request {
     const struct ck_bitmap *audit; /* pause: what to audit; NULL: all that was ever staged */
     uint8_t *known;        /* live: digests of the secondary's pages, CK_DIGEST_SIZE bytes a pfn, zero if unknown;
                             * becomes zero where another version is staged. NULL: none is known */
-    struct ck_copy_threads *helpers; /* pause: threads that help with copying; NULL: none */
+    struct ck_copy_threads *copy_threads; /* pause: threads that help with copying; NULL: none */
     uint64_t cursor;       /* pfn at which the audit (pause) or the staging (live) begins */
-    uint64_t looks;        /* live: stop soon after so many pages were looked at; 0: look at all */
+    uint64_t scan_limit;        /* live: stop soon after so many pages were looked at; 0: look at all */
     const struct ck_output *const *outputs; /* pause: closed in this order (output.h) */
     uint32_t nr_outputs;   /* CK_OUTPUTS_MAX at most */
     int64_t suspend_timeout_ns;
-    bool stay;             /* pause: if all goes well the guest is left suspended */
+    bool keep_suspended;             /* pause: if all goes well the guest is left suspended */
     bool detect_zero;
 };
 
@@ -78,7 +78,7 @@ struct ck_capture_result {
 };
 
 /* One epoch: suspend, harvest FINAL, stage everything, context, audit, devices, close the outputs, resume.
- * The guest is resumed on every path on which suspend() was called, but for a success with `stay`. */
+ * The guest is resumed on every path on which suspend() was called, but for a success with `keep_suspended`. */
 void ck_pause(const struct ck_capture_request *request, struct ck_capture_result *outcome);
 
 /* One round with the guest running: harvest CLEAN, then stage from the cursor upwards and round to

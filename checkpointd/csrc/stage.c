@@ -117,7 +117,7 @@ static void flush(struct group *group, struct ck_capture_result *out)
     const struct ck_capture_request *q = group->request;
     struct ck_arena *arena = q->arena;
 
-    ck_copy_threads_run(q->helpers, look_at, group, group->n, GRAIN);
+    ck_copy_threads_run(q->copy_threads, look_at, group, group->n, GRAIN);
     for (uint32_t i = 0; i < group->n; i++) {
         uint64_t word = group->entries[i].word;
 
@@ -128,7 +128,7 @@ static void flush(struct group *group, struct ck_capture_result *out)
         }
         forget_known(q, word & CK_PFN_MASK);
     }
-    ck_copy_threads_run(q->helpers, copy, group, group->n, GRAIN);
+    ck_copy_threads_run(q->copy_threads, copy, group, group->n, GRAIN);
     group->n = 0;
 }
 
@@ -253,7 +253,7 @@ bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result
                         uint64_t end, bool live, uint64_t *next)
 {
     uint64_t pfns[CK_BATCH];
-    uint64_t looks = 0;
+    uint64_t scan_limit = 0;
 
     for (*next = first; *next < end && room(q) > 0;) {
         uint32_t n = ck_bitmap_list(q->pending, *next, end, pfns, room(q)), done;
@@ -265,8 +265,8 @@ bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result
         if (!stage_batch(q, out, pfns, n, live, &done))
             return false;
         *next = done < n ? pfns[done] : pfns[n - 1] + 1;
-        looks += done;
-        if (live && (done < n || (q->looks && looks >= q->looks)))
+        scan_limit += done;
+        if (live && (done < n || (q->scan_limit && scan_limit >= q->scan_limit)))
             break;
     }
     return true;

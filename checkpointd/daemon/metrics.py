@@ -410,10 +410,10 @@ class PrimaryMetrics(GuestMetrics):
 
     def output(self, stats: OutputStats, dropped: Mapping[str, int]) -> None:
         """Note what the output buffer holds, and how many packets of each interface it has dropped ever."""
-        self._held_packets.set(stats.held_packets)
-        self._held_bytes.set(stats.held_bytes)
+        self._held_packets.set(stats.buffered_packets)
+        self._held_bytes.set(stats.buffered_bytes)
         self._held_limit.set(stats.limit_bytes)
-        self._shut.set(stats.shut)
+        self._shut.set(stats.buffering)
         for interface, packets in dropped.items():
             if interface not in self._dropped_of:
                 self._dropped_of[interface] = CounterMirror(self._dropped.labels(interface))

@@ -17,8 +17,16 @@ from __future__ import annotations
 
 from checkpointd.native.arena import Arena
 from checkpointd.native.bitmap import Bitmap
-from checkpointd.native.checkpoint import TOO_MANY, CaptureResult, LateSuspendState, pause, precopy, resume_late
-from checkpointd.native.copy_threads import CopyThreads, default_copy_threads
+from checkpointd.native.checkpoint import (
+    TOO_MANY,
+    CaptureResult,
+    CopyThreads,
+    LateSuspendState,
+    default_copy_threads,
+    pause,
+    precopy,
+    resume_late,
+)
 from checkpointd.native.delta import DeltaResult, PageCache, body_size, decode_delta
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
 from checkpointd.native.image import (

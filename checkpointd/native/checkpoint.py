@@ -1,4 +1,4 @@
-"""Copies the dirty pages of a guest into an arena: in a pause, or in a live round while the guest runs."""
+"""Captures a guest's dirty pages into an arena: in a pause, or in a pre-copy iteration while the guest runs."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from checkpointd.native.bitmap import handle_of
 from checkpointd.native.digest import DIGEST_SIZE
 from checkpointd.native.library import ffi, lib
 from checkpointd.util.errors import HypervisorError, NativeError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,26 +22,47 @@ if TYPE_CHECKING:
     from checkpointd._native import CData
     from checkpointd.native.arena import Arena
     from checkpointd.native.bitmap import Bitmap
-    from checkpointd.native.copy_threads import CopyThreads
     from checkpointd.native.digest import DigestKey
     from checkpointd.native.mappings import Mappings
 
-TOO_MANY = lib.CK_TOO_MANY  # Outcome.status: the dirty set does not fit the arena
-# Pages that a live round looks at, at most. A page that the secondary has already takes no room in the arena, so a full
-# arena may never end the round. To look at 1 GiB takes 0.2 s, and the engine answers nobody meanwhile.
-LOOKS = 1 << 18
+
+MAX_COPY_THREADS = 3  # for the default; memory bandwidth limits the gain from more threads
+TOO_MANY = lib.CK_TOO_MANY  # CaptureResult.status: the dirty set does not fit the arena
+# Maximum pages scanned by one pre-copy iteration. Pages that the secondary already has use no arena space, so the arena
+# alone does not bound an iteration. Scanning 1 GiB takes 0.2 s, during which the primary serves no requests.
+SCAN_LIMIT = 1 << 18
+
+
+def default_copy_threads() -> int:
+    """Return one thread for each CPU besides the one that runs the pause, up to MAX_COPY_THREADS."""
+    return min(MAX_COPY_THREADS, len(os.sched_getaffinity(0)) - 1)
+
+
+class CopyThreads:
+    """Worker threads that copy pages during one pause at a time, and sleep otherwise (csrc/copy_threads.h)."""
+
+    def __init__(self, count: int) -> None:
+        """Start `count` threads, or as many as the system allows. Raises MemoryError."""
+        out = ffi.new("struct ck_copy_threads **")
+        if lib.ck_copy_threads_new(count, out):
+            raise MemoryError
+        self.handle: CData = ffi.gc(out[0], lib.ck_copy_threads_free)
+
+    def close(self) -> None:
+        """Stop the threads. Idempotent."""
+        ffi.release(self.handle)
 
 
 @dataclass(frozen=True, slots=True)
 class CaptureResult:
-    """Tells how a pause or a live round went. If it failed (`status` is not 0), the arena is empty, and every dirty
-    page is in `pending`, so that the next one takes it. Times are nanoseconds of CLOCK_MONOTONIC.
+    """The result of a pause or a pre-copy iteration. After a failure (`status` is not 0) the arena is empty and all
+    dirty pages are in `pending`. Times are nanoseconds of CLOCK_MONOTONIC.
     """
 
     status: int  # 0, TOO_MANY, or a negative errno
-    step: str  # the step that failed, such as "suspend"; "": none; "resume" with status 0: the epoch is still whole
-    resume_status: int  # 0, or a negative errno from resume(), which is called also after a failure
-    suspend_ns: int  # from the request until the guest had stopped
+    step: str  # the failed step, such as "suspend", or "". With "resume" and status 0 the epoch is complete
+    resume_status: int  # 0, or a negative errno from resume(), which is also called after a failure
+    suspend_ns: int  # from the request until the guest was suspended
     harvest_ns: int  # includes the invalidation of mappings
     stage_ns: int
     context_ns: int
@@ -48,49 +70,59 @@ class CaptureResult:
     devices_ns: int  # waiting for the state of the device model
     output_ns: int
     resume_ns: int
-    pause_ns: int  # from the guest stopped to the guest running; 0 for a live round
+    pause_ns: int  # from suspended to running; 0 for a pre-copy iteration
     pages: int  # pages staged with data
     zeros: int  # pages staged as all zero
-    gone: int  # pfns staged as having no memory any more
-    known: int  # pages left out because the secondary has them already
+    gone: int  # pfns staged as unpopulated
+    known: int  # pages skipped because the secondary already has them
     dirty: int  # bits in `pending` after the harvest
     remaining: int  # bits in `pending` at the end
     audited: int  # clean pages whose digests were taken
-    cursor: int  # where the next audit (pause) or the next live round should begin
-    # For each output that was closed, the number that the output gave to its epoch. Also after a pause that failed.
+    cursor: int  # start pfn for the next audit (pause) or pre-copy iteration
+    # The epoch number of each output that was closed, also after a failed pause.
     closed: tuple[int, ...]
 
     @property
-    def fault(self) -> str:
-        """What has failed, in words for people. "": nothing has."""
+    def problem(self) -> Problem | None:
+        """The failure, if any."""
         status = self.status or self.resume_status
+        if not status:
+            return None
         if status == TOO_MANY:
-            return f"{self.dirty} dirty pages do not fit the arena"
-        if self.step == "suspend" and status in _NOT_STOPPED:
-            return f"suspend: within {self.suspend_ns / 1e9:.1f} s the guest {_NOT_STOPPED[status]}"
+            return Problem("checkpoint-buffer-full", f"{self.dirty} dirty pages do not fit the checkpoint buffer.")
+        seconds = f"{self.suspend_ns / 1e9:.1f} s"
+        if self.step == "suspend" and status == -errno.ETIMEDOUT:
+            return Problem(
+                "suspend-not-acknowledged",
+                f"The guest did not acknowledge the suspend request within {seconds}.",
+                "Check whether the guest is paused, still booting, or short of CPU time.",
+            )
+        if self.step == "suspend" and status == -errno.EINPROGRESS:
+            return Problem(
+                "suspend-incomplete",
+                f"The guest did not finish suspending within {seconds}.",
+                "Check whether the guest is still booting or short of CPU time, and check its console for tasks that "
+                "cannot be frozen.",
+            )
         if self.step == "devices" and status == -errno.ENOSPC:
-            room = f"{lib.CK_DEVICES_SIZE >> 10} KiB"
-            return f"the guest's device model has more than {room} of state: give the guest fewer emulated devices"
-        return f"{self.step}: {os.strerror(-status)}" if status else ""
+            return Problem(
+                "device-state-too-large",
+                f"The guest's device model has more than {lib.CK_DEVICES_SIZE >> 10} KiB of state.",
+                "Give the guest fewer emulated devices.",
+            )
+        return Problem(f"{self.step}-failed", f"Checkpoint step {self.step} failed: {os.strerror(-status)}.")
 
     @property
-    def still_ns(self) -> int:
-        """The longest time, in ns, for which the guest's tasks can have stood still. It includes the time for
-        suspending, because tasks may stop as soon as the guest is asked to suspend.
+    def downtime_ns(self) -> int:
+        """The upper bound of the guest's downtime. It includes the time to suspend, because the guest may freeze its
+        tasks as soon as it receives the request.
         """
         return self.pause_ns + (0 if self.step == "suspend" else self.suspend_ns)
 
     @property
-    def trying_ns(self) -> int:
-        """For how many ns the guest has been trying to stop, in vain so far. 0: it is not trying."""
+    def suspend_pending_ns(self) -> int:
+        """The age of a suspend request that the guest has acknowledged but not completed; 0 if there is none."""
         return self.suspend_ns if self.step == "suspend" and self.status == -errno.EINPROGRESS else 0
-
-
-_NOT_STOPPED = {
-    -errno.ETIMEDOUT: "has not taken the request: it is paused, still booting, or short of processor time",
-    -errno.EINPROGRESS: "has not come to rest: it is still booting or short of processor time, or a task cannot be "
-    "frozen, as its console may say",
-}
 
 
 _STEPS = {
@@ -123,23 +155,22 @@ def pause(
     audit_cursor: int = 0,
     suspend_timeout_ns: int,
     outputs: Sequence[int] = (),
-    stay: bool = False,
+    keep_suspended: bool = False,
     detect_zero: bool = True,
-    helpers: CopyThreads | None = None,
+    copy_threads: CopyThreads | None = None,
 ) -> CaptureResult:
     """Take one epoch in one native call: suspend the guest, harvest the dirty log, stage the dirty pages and the
     context in `arena`, audit clean pages, take the state of the device model, close the outputs, resume the guest.
 
-    Dirty pages are added to `pending`, and move to `carried` once they are staged. `carried` must be empty before. The
-    caller clears it at the epoch's ack, or adds it to `pending` again if no ack will come.
+    Dirty pages are added to `pending`, and move to `carried` when staged. `carried` must be empty. The caller clears it
+    when the epoch is acknowledged, or merges it back into `pending` if the epoch is aborted.
 
-    `audit` says which pages may be audited; None: all that were ever staged through `mappings`. Those that are not
-    dirty now are audited in turn, from pfn `audit_cursor` on. `outputs` are addresses of `struct ck_output`
-    (csrc/output.h), closed in this order. With `stay` the guest is left suspended if all went well; closing the domain
-    resumes it.
+    `audit` selects the pages to audit; None: all that were ever staged through `mappings`. Clean pages are audited
+    round-robin from pfn `audit_cursor`. `outputs` are addresses of `struct ck_output` (csrc/output.h), closed in this
+    order. With `keep_suspended` a successful pause leaves the guest suspended until the domain is closed.
 
-    Raises ValueError, and NativeError if `carried` is not empty. What fails in the hypervisor or the guest is told by
-    the outcome, and not raised.
+    Raises ValueError, and NativeError if `carried` is not empty. Failures of the hypervisor or the guest are returned
+    in the result.
     """
     request = _request(table, mappings, pending, carried, arena, audit_cursor, detect_zero)
     request.key = key.key
@@ -150,12 +181,12 @@ def pause(
         raise ValueError(f"{len(outputs)} outputs to close: at most {lib.CK_OUTPUTS_MAX}")
     listed = ffi.new("struct ck_output *[]", [ffi.cast("struct ck_output *", address) for address in outputs])
     request.outputs, request.nr_outputs = listed, len(outputs)
-    request.stay = stay
-    if helpers is not None:
-        request.helpers = helpers.handle
+    request.keep_suspended = keep_suspended
+    if copy_threads is not None:
+        request.copy_threads = copy_threads.handle
     result = ffi.new("struct ck_capture_result *")
     lib.ck_pause(request, result)
-    return _outcome(result)
+    return _result(result)
 
 
 def precopy(
@@ -169,27 +200,26 @@ def precopy(
     detect_zero: bool = True,
     key: DigestKey | None = None,
     known: WriteableBuffer | None = None,
-    looks: int = LOOKS,
+    scan_limit: int = SCAN_LIMIT,
 ) -> CaptureResult:
     """Stage dirty pages while the guest runs, in one native call. The dirty log is harvested into `pending`. Then the
     pages in `pending` are staged from pfn `cursor` upwards, and from pfn 0 up to `cursor`.
 
-    The round ends early when the arena is full, when `looks` pages were looked at, or when the guest's memory map has
-    changed. The rest then stays in `pending`. `carried` is used as by pause().
+    The iteration ends early when the arena is full, when `scan_limit` pages were scanned, or when the guest's p2m has
+    changed. The remainder stays in `pending`. `carried` is used as in pause().
 
-    `known` spares pages that the secondary has already. It has the secondary's digest of each page, 16 bytes for each
-    pfn, all zero where there is none. A page that has this digest now (computed with `key`) is not staged, but gets
-    into `carried` like the others. If the guest changes it later, the dirty log shows that. The digest of each page
-    that is staged is set to zero in `known`, because the secondary will have another version of the page. A pause does
-    not do so: once one has succeeded, `known` must not be used any more.
+    `known` holds the secondary's digest of each page: 16 bytes per pfn, zero if there is none. A page whose digest
+    (under `key`) matches is not staged, but still moves to `carried`; the dirty log covers later changes. The entry of
+    each staged page is zeroed, because the secondary will hold another version. pause() does not update `known`, so
+    `known` is invalid after the first successful pause.
 
     Raises as pause() does.
     """
     request = _request(table, mappings, pending, carried, arena, cursor, detect_zero)
-    request.looks = looks
+    request.scan_limit = scan_limit
     if known is not None:
         if key is None:
-            raise ValueError("known digests need the key they were made with")
+            raise ValueError("known digests require their key")
         request.key = key.key
         digests = ffi.from_buffer("uint8_t[]", known, require_writable=True)
         if len(digests) != mappings.nr_pfns * DIGEST_SIZE:
@@ -197,27 +227,25 @@ def precopy(
         request.known = digests
     result = ffi.new("struct ck_capture_result *")
     lib.ck_precopy(request, result)
-    return _outcome(result)
+    return _result(result)
 
 
 class LateSuspendState(Enum):
-    """What has become of a guest that did not stop in time when a pause asked it to."""
+    """The state of a guest after its suspend request has timed out."""
 
-    PENDING = "it may stop yet"
-    CAME = "it has stopped, and was let go"
-    OVER = "it has ended, or is somebody else's"
+    PENDING = "pending"  # it may still suspend
+    RESUMED = "resumed"  # it suspended late, and was resumed
+    GONE = "gone"  # it has shut down, or another process controls it
 
 
 def resume_late(table: int) -> LateSuspendState:
-    """Resume the guest if it has stopped too late, after the pause that asked for it had failed in suspend. Returns
-    what has become of the guest. Raises HypervisorError.
-    """
+    """Resume the guest if it has suspended after the request timed out. Raises HypervisorError."""
     status = lib.ck_resume_late(ffi.cast("void *", table))
     if status < 0 and status != -errno.ESHUTDOWN:
-        raise HypervisorError(f"letting the guest go on failed: {os.strerror(-status)}")
+        raise HypervisorError(f"Cannot resume the guest after a late suspend: {os.strerror(-status)}.")
     if status < 0:
-        return LateSuspendState.OVER
-    return LateSuspendState.CAME if status else LateSuspendState.PENDING
+        return LateSuspendState.GONE
+    return LateSuspendState.RESUMED if status else LateSuspendState.PENDING
 
 
 def _request(
@@ -236,11 +264,8 @@ def _request(
     return request
 
 
-def _outcome(result: CData) -> CaptureResult:
+def _result(result: CData) -> CaptureResult:
     if result.step == lib.CK_STEP_ARENA:
-        raise NativeError(
-            "an arena was to be staged into before the epoch it carries was acknowledged or given "
-            "back (its `carried` bitmap is not empty)"
-        )
+        raise NativeError("Internal error: the arena still holds an unacknowledged epoch (`carried` is not empty).")
     numbers = {name: int(getattr(result, name)) for name in _NUMBERS}
     return CaptureResult(step=_STEPS[result.step], closed=tuple(result.closed[0 : result.nr_closed]), **numbers)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DeltaResult:
-    """How much shorter History.reduce() has made a record, or could have made it."""
+    """How much shorter History.encode() has made a record, or could have made it."""
 
     seen: int  # pages with data that were looked at
     changes: int  # how many of these pages travel as their changes
@@ -64,7 +64,7 @@ class PageCache:
             raise ValueError("this History is closed")
         return self._history
 
-    def reduce(self, record: ReadableBuffer, out: WriteableBuffer | None = None, *, every: int = 1) -> DeltaResult:
+    def encode(self, record: ReadableBuffer, out: WriteableBuffer | None = None, *, every: int = 1) -> DeltaResult:
         """Write the body of a record to `out`, and remember the record's pages. `record` is one of Arena.records; `out`
         must have room for body_size() bytes.
 
@@ -85,7 +85,7 @@ class PageCache:
         result = self._result
         return DeltaResult(result.seen, result.changes, result.nbytes, body)
 
-    def forget(self, words: ReadableBuffer) -> None:
+    def invalidate(self, words: ReadableBuffer) -> None:
         """Forget the pages of these pfn words, because the standby will hold another content of them."""
         view = ffi.from_buffer("uint8_t[]", words)
         lib.ck_page_cache_invalidate_words(self._handle, view, len(view) // 8)

@@ -1,4 +1,4 @@
-"""Loads the compiled hot path, refuses it if it was compiled from other sources, and chooses the kernel."""
+"""Loads the compiled module, checks it against its sources, selects the SIMD implementation, and reserves memory."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from checkpointd.util.errors import REINSTALL_HINT, CheckpointdError, NativeErro
 try:
     from checkpointd._native import ffi, lib
 except ImportError as error:
-    raise NativeError(f"the compiled hot path cannot be loaded ({error}): {REINSTALL_HINT}") from error
+    raise NativeError(f"Cannot load the compiled module checkpointd._native: {error}. {REINSTALL_HINT}") from error
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -25,19 +25,20 @@ __all__ = [
     "check_up_to_date",
     "ffi",
     "lib",
+    "reserve",
     "select_simd",
     "simd_implementations",
     "simd_name",
 ]
 
 PAGE_SIZE = 4096  # bytes, CK_PAGE_SIZE
-MAX_PFNS = 1 << 40  # in 2^52 bytes, the most physical memory that x86 can address; more is a mistake
+MAX_PFNS = 1 << 40  # 2^52 bytes, the physical address limit of x86
 SIMD_ENVIRONMENT = "CHECKPOINTD_SIMD"
 SOURCES = Path(__file__).parent.with_name("csrc")  # absent from an installed wheel
 
 
 def check_up_to_date(module: str, compiled: str, *paths: Path) -> None:
-    """Raise NativeError if `module` was compiled from other sources than those in `paths` now.
+    """Raise NativeError if the sources in `paths` have changed since `module` was compiled.
 
     `compiled` is the hash of `paths` that the module carries (csrc/source_hash.py). An installed wheel has no sources,
     so nothing is compared there.
@@ -46,42 +47,42 @@ def check_up_to_date(module: str, compiled: str, *paths: Path) -> None:
     if not helper.exists() or not any(paths[0].glob("*.c")):
         return
     if runpy.run_path(str(helper))["source_hash"](*paths) != compiled:
-        raise NativeError(f"{module} was compiled from other C sources than those in {paths[0]}: {REINSTALL_HINT}")
+        raise NativeError(f"{module} is out of date: the C sources in {paths[0]} have changed. {REINSTALL_HINT}")
 
 
 def simd_implementations() -> dict[str, int]:
-    """Return the names of all kernels of this build with their indices, the one in plain C first."""
+    """Return the index of each SIMD implementation in this build by name, the scalar one first."""
     names: dict[str, int] = {}
     while name := lib.ck_simd_name(len(names)):
         names[ffi.string(name).decode()] = len(names)
     return names
 
 
-def select_simd(demanded: str | None) -> str:
-    """Use the kernel `demanded`, or with None the best that this CPU runs, and return its name.
+def select_simd(requested: str | None) -> str:
+    """Select the `requested` SIMD implementation, or the fastest supported one if None. Returns its name.
 
-    Raises NativeError if this CPU does not run the kernel. If another one were taken silently, measurements and tests
-    would be of a kernel that nobody has asked for.
+    Raises NativeError if it is unsupported. A fallback would invalidate measurements and tests.
     """
     known = simd_implementations()
-    running = [name for name, index in known.items() if lib.ck_simd_supported(index)]
-    chosen = running[-1] if demanded is None else demanded
-    if chosen not in running:
-        why = "this CPU does not run it" if chosen in known else "there is none of that name"
+    supported = [name for name, index in known.items() if lib.ck_simd_supported(index)]
+    selected = supported[-1] if requested is None else requested
+    if selected not in supported:
+        cause = "this CPU does not support it" if selected in known else "no such SIMD implementation"
         raise NativeError(
-            f"{SIMD_ENVIRONMENT}={demanded}: {why}; here run: {', '.join(running)}. Unset it to use the best."
+            f"Cannot use {SIMD_ENVIRONMENT}={requested}: {cause}. Supported: {', '.join(supported)}. "
+            f"Unset {SIMD_ENVIRONMENT} to use the fastest."
         )
-    lib.ck_simd_select(known[chosen])
-    return chosen
+    lib.ck_simd_select(known[selected])
+    return selected
 
 
 check_up_to_date("checkpointd._native", ffi.string(lib.CK_SOURCE_HASH).decode(), SOURCES)
-_kernel = select_simd(os.environ.get(SIMD_ENVIRONMENT))
+_simd = select_simd(os.environ.get(SIMD_ENVIRONMENT))
 
 
 def simd_name() -> str:
-    """Return the name of the kernel in use: "avx2" or "scalar"."""
-    return _kernel
+    """Return the name of the SIMD implementation in use: "avx2" or "scalar"."""
+    return _simd
 
 
 def address_of(buffer: ReadableBuffer) -> int:
@@ -89,18 +90,12 @@ def address_of(buffer: ReadableBuffer) -> int:
     return int(ffi.cast("uintptr_t", ffi.from_buffer(buffer)))
 
 
-# -------------------------------------------------------------------- memory
-# Reserves private memory for this process. The kernel provides each page only when it is first touched.
-
-
 def reserve(nbytes: int, option: str) -> mmap.mmap:
-    """Reserve `nbytes` bytes of memory. Raises CheckpointdError if the kernel refuses; the message tells the user to
-    make `option` smaller.
-    """
+    """Reserve private memory, populated on first use. Raises CheckpointdError, which names `option` as the remedy."""
     try:
         return mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     except OSError as error:
         raise CheckpointdError(
-            f"no {nbytes >> 20} MiB of memory to be had ({error.strerror}): make {option} smaller, or end what else "
-            "takes memory here"
+            f"Cannot allocate {nbytes >> 20} MiB of memory: {error.strerror}. "
+            f"Reduce {option}, or free memory on this host."
         ) from error

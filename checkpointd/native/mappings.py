@@ -75,7 +75,7 @@ class Mappings:
         _raise_failure("asking which frames changed, or unmapping them,", changes)
         return changes
 
-    def replica_has(self, digests: ReadableBuffer | None) -> None:
+    def set_replica_pages(self, digests: ReadableBuffer | None) -> None:
         """Note which pages the replica has: those whose digest in `digests` (16 bytes for each pfn) is not zero. None:
         it has no page. An epoch tells the secondary that a page is gone only if the replica may have that page. Until
         the first call it may have any.
@@ -88,7 +88,7 @@ class Mappings:
             raise ValueError(f"{len(view)} bytes of digests for {self.nr_pfns} pfns")
         lib.ck_mappings_set_replica(self.handle, view)
 
-    def replica_unknown(self) -> None:
+    def reset_replica_pages(self) -> None:
         """Note that another replica has begun, which may have any page."""
         lib.ck_mappings_reset_replica(self.handle)
 

@@ -55,7 +55,7 @@ class NetBuffer:
         """Close the tap of an interface. Frames of it that are still held are dropped. Raises KeyError."""
         lib.ck_netbuf_remove(self._gate, self._numbers.pop(name))
 
-    def hold(self) -> None:
+    def plug(self) -> None:
         """Hold every frame from now on."""
         lib.ck_packet_ring_plug(self.state)
 
@@ -63,7 +63,7 @@ class NetBuffer:
         """Let out the frames of all epochs up to `closed`, a number that a pause has given."""
         lib.ck_netbuf_release(self._gate, closed)
 
-    def open(self) -> None:
+    def unplug(self) -> None:
         """Let out all that is held, and hold nothing from now on."""
         lib.ck_netbuf_unplug(self._gate)
 

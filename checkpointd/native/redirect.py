@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _LOG_SIZE: Final = 4096  # bytes; the kernel says some 50 about each instruction, and our programs have a dozen
 
 
-def hold_program(tap: int) -> int:
+def to_tap_program(tap: int) -> int:
     """Load the program that sends a guest's frames to the interface with the index `tap`. 0: it drops them all."""
     return _load(lib.ck_redirect_to_tap, tap)
 
@@ -32,12 +32,12 @@ def return_program(guest: int) -> int:
     return _load(lib.ck_redirect_return, guest)
 
 
-def only_held_program() -> int:
+def tap_egress_program() -> int:
     """Load the program that keeps the host's own frames out of a tap."""
     return _load(lib.ck_redirect_tap_egress)
 
 
-def earlier_programs(guest: int) -> int:
+def count_tcx_programs(guest: int) -> int:
     """Return how many eBPF programs of others get a guest's frames before any filter does. `guest`: index of the
     guest's interface. Raises OSError.
     """

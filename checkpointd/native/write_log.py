@@ -27,7 +27,7 @@ class WriteLogOverflowError(NativeError):
     """Some writes of the guest are not recorded. The regions that it wrote to are known, and have to be copied."""
 
 
-class Synced(NamedTuple):
+class SyncedEpoch(NamedTuple):
     """The last epoch that a standby has said to have on stable storage."""
 
     session: bytes  # 16 bytes: the identifier that the standby gave to the session
@@ -66,16 +66,16 @@ class WriteLog:
 
     @property
     def used(self) -> int:
-        """How many bytes of records there are, taken or not, that settle() has not freed."""
+        """How many bytes of records there are, taken or not, that reclaim() has not freed."""
         return int(self._state.head - self._state.tail)
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Take what the guest writes from now on, and forget all earlier records. Raises NativeError if whoever serves
         the disks stands still.
         """
         _check(lib.ck_write_log_start(self._recorder, round(WRITER_TIMEOUT * 1e9)))
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Take nothing any more."""
         lib.ck_write_log_stop(self._recorder)
 
@@ -88,7 +88,7 @@ class WriteLog:
 
     def take(self, closed: int) -> tuple[list[memoryview], int]:
         """Return the records of all epochs up to `closed` that were not taken before, in pieces of FRAME_BYTES at most,
-        and the mark for settle(). The pieces are views of the shared memory, valid until then.
+        and the mark for reclaim(). The pieces are views of the shared memory, valid until then.
 
         Raises WriteLogOverflowError, and NativeError if whoever serves the disks stands still.
         """
@@ -101,13 +101,13 @@ class WriteLog:
         pieces = [memoryview(ffi.buffer(run.records, run.bytes)) for run in runs[0:count]]
         return pieces, int(lib.ck_write_log_taken(self._recorder))
 
-    def settle(self, mark: int) -> None:
+    def reclaim(self, mark: int) -> None:
         """Free the memory of all records that take() had returned by this mark. Nobody may read them after that."""
         lib.ck_write_log_reclaim(self._recorder, mark)
 
     @property
     def lost(self) -> bool:
-        """Whether records are missing, because the ring was full for too long. begin() makes a new beginning."""
+        """Whether records are missing, because the ring was full for too long. start() makes a new beginning."""
         return bool(self._state.lost)
 
     @property
@@ -127,7 +127,7 @@ class WriteLog:
         """
         return int(self._state.copy_from if self._state.copy_left else self._state.nr_regions)
 
-    def copying(self, disk: int, region: int) -> None:
+    def set_copy_position(self, disk: int, region: int) -> None:
         """Set `copy_from`. Only the process that serves the disks may do this, before it sets `copy_left`."""
         self._state.copy_from = self._state.first_region[disk] + region
 
@@ -142,15 +142,15 @@ class WriteLog:
         self._state.sessions = [*sessions, *[0] * lib.CK_SESSIONS][: lib.CK_SESSIONS]
 
     @property
-    def may_copy(self) -> int:
+    def copy_allowance(self) -> int:
         """How many bytes of the copy may be recorded now."""
         return max(0, self._state.copy_left - self._state.copy_stop)
 
-    def rest_at(self, left: int) -> None:
+    def pause_copy_at(self, left: int) -> None:
         """Have the copy rest while no more than `left` bytes of it are left. 0: it never rests."""
         self._state.copy_stop = left
 
-    def give_up(self) -> None:
+    def mark_lost(self) -> None:
         """Say that writes pass unseen from now on, so that the engine trusts no epoch until it has begun anew."""
         self._state.lost = 1
 
@@ -191,14 +191,14 @@ class WriteLog:
         return [number for number, epoch in enumerate(regions, first) if epoch > closed]
 
     @property
-    def synced(self) -> Synced | None:
+    def synced(self) -> SyncedEpoch | None:
         """The epoch that this engine, or one before it, has noted last; None: none was noted."""
         noted = self._state.synced
         session = bytes(ffi.buffer(noted.session))
-        return Synced(session, noted.epoch, noted.closed) if any(session) else None
+        return SyncedEpoch(session, noted.epoch, noted.closed) if any(session) else None
 
     @synced.setter
-    def synced(self, synced: Synced | None) -> None:
+    def synced(self, synced: SyncedEpoch | None) -> None:
         noted = self._state.synced
         noted.session = bytes(16)  # first: an engine that dies here has noted nothing
         if synced is not None:

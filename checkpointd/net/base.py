@@ -1,7 +1,7 @@
-"""The output port: how an engine holds what a guest sends, until the epoch that sent it is acknowledged.
+"""The output buffer interface (output commit): a guest's packets are buffered until their epoch is acknowledged.
 
-Packets are held outside the guest, in the engine or beside it, and an engine that dies opens nothing. Each pause ends
-the buffer's open epoch through a native table (csrc/output.h). All other calls are methods of OutputBuffer.
+Packets are buffered outside the guest, and the death of the primary releases none. Each pause closes the buffer's open
+epoch through a native function table (csrc/output.h). All other operations are methods of OutputBuffer.
 """
 
 from __future__ import annotations
@@ -18,98 +18,83 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class OutputStats:
-    """The state of an output buffer at one moment."""
+    """A snapshot of an output buffer's counters."""
 
-    held_packets: int
-    held_bytes: int
-    limit_bytes: int  # how much the buffer can hold
-    dropped_packets: int  # total since the buffer began; a packet over the limit is dropped, and never leaves early
-    released_packets: int  # total since the buffer began
-    shut: bool  # True: packets are held until released. False: they leave at once
-    repairs: int = 0  # how often another program has damaged the output path, and the buffer has restored it
+    buffered_packets: int
+    buffered_bytes: int
+    limit_bytes: int  # capacity
+    dropped_packets: int  # total; a packet that exceeds the limit is dropped, never released early
+    released_packets: int  # total
+    buffering: bool  # True: plugged. False: packets pass immediately
+    repairs: int = 0  # times the output path was restored after another program changed it
 
     @classmethod
     def of(cls, state: Any) -> Self:
-        """Read a `struct ck_packet_ring_state` (csrc/packet_ring.h). Each number is of this moment, not all
-        together.
-        """
+        """Read a `struct ck_packet_ring_state` (csrc/packet_ring.h). The fields are not read atomically as a set."""
         return cls(
-            held_packets=state.held_frames,
-            held_bytes=state.held_bytes,
+            buffered_packets=state.buffered_frames,
+            buffered_bytes=state.buffered_bytes,
             limit_bytes=state.limit_bytes,
             dropped_packets=state.dropped_frames,
             released_packets=state.released_frames,
-            shut=bool(state.shut),
+            buffering=bool(state.plugged),
         )
 
 
 class OutputBuffer(Protocol):
-    """Holds a guest's output (invariant 1). After hold() or a pause a packet leaves only by release() of its epoch, or
-    by open().
+    """Buffers a guest's output (invariant 1). After plug() or a pause, only release() and unplug() transmit packets.
 
-    Epochs are numbered by the buffer, upwards and across engines. A number stands for everything up to it.
+    The buffer numbers its own epochs. The numbers are cumulative, and keep increasing across restarts of the primary.
     """
 
     @property
     def table(self) -> int | None:
-        """Address of the buffer's `struct ck_output`, valid until the domain is closed. None: this buffer never holds
-        anything, so a pause has no epoch to end.
-        """
+        """Address of the buffer's `struct ck_output`, valid until the domain is closed. None: it never buffers."""
         ...
 
     @property
     def depth(self) -> int:
-        """How many closed epochs the buffer can keep apart, to release one before the next (embedded: any number;
-        sch_plug: one).
-        """
+        """The number of closed epochs that can be released separately (embedded: unlimited; sch_plug: one)."""
         ...
 
-    def hold(self) -> None:
-        """Hold every packet from now on. Call this before the first pause that closes the output, while the guest may
-        still run. Does nothing if the output is held already.
+    def plug(self) -> None:
+        """Start buffering. Call this before the first pause that closes an epoch; the guest may be running.
+        Idempotent.
         """
         ...
 
     def release(self, closed: int) -> None:
-        """Let out all packets of the epochs up to `closed`, which must be acknowledged."""
+        """Transmit the packets of all epochs up to `closed`, which must be acknowledged."""
         ...
 
-    def open(self) -> None:
-        """Let out all that is held, and hold nothing from now on. Call this only once the secondary has retired its
-        replica or was fenced, or for a guest that was never protected.
+    def unplug(self) -> None:
+        """Transmit all buffered packets and stop buffering. Allowed only after the secondary has invalidated its
+        replica or was fenced, or if the guest was never protected.
         """
         ...
 
     def fileno(self) -> int:
-        """Return a descriptor that becomes readable when a packet waits in the open epoch, which only one more pause
-        can close. The first packet of each epoch does this, others do not.
+        """Return an eventfd, owned by the buffer, that is signalled by the first packet of each open epoch.
 
-        Read 8 bytes to make it unreadable again. Do so before the next pause: the epoch after it may have a packet at
-        once. The buffer owns the descriptor.
+        Read 8 bytes to reset it. Do so before the next pause, because the following epoch may signal it immediately.
         """
         ...
 
     def stats(self) -> OutputStats: ...
 
     def dropped(self) -> dict[str, int]:
-        """Return how many packets were dropped in total, by the name of the guest's network interface."""
+        """Return the total number of dropped packets, by interface name."""
         ...
-
-
-# -------------------------------------------------------------------- null
-# The output buffer for an engine that leaves the guest's output as it is, because it only saves or records the guest.
-#
-# See OutputBuffer in net/base.py.
 
 
 @functools.cache
 def _never() -> int:
-    """A descriptor that never becomes readable. All guests share it."""
+    """Return a shared descriptor that never becomes readable."""
     return os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
 
 
 class NullOutput:
-    """An output buffer that holds nothing and opens nothing."""
+    """An OutputBuffer that leaves the guest's output unchanged, for `save`."""
 
     @property
     def table(self) -> None:
@@ -119,14 +104,14 @@ class NullOutput:
     def depth(self) -> int:
         return sys.maxsize
 
-    def hold(self) -> None:
-        """Do nothing, because nobody will release it."""
+    def plug(self) -> None:
+        pass
 
     def release(self, closed: int) -> None:
-        """Do nothing, because nothing is held."""
+        pass
 
-    def open(self) -> None:
-        """Do nothing: who shut the output opens it."""
+    def unplug(self) -> None:
+        pass
 
     def fileno(self) -> int:
         return _never()
@@ -136,5 +121,5 @@ class NullOutput:
 
     def stats(self) -> OutputStats:
         return OutputStats(
-            held_packets=0, held_bytes=0, limit_bytes=0, dropped_packets=0, released_packets=0, shut=False
+            buffered_packets=0, buffered_bytes=0, limit_bytes=0, dropped_packets=0, released_packets=0, buffering=False
         )

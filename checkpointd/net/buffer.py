@@ -7,8 +7,8 @@ others whether they may open it:
     a step                              what a process that dies after it leaves behind
     note: may open, with interfaces     open
     frames are redirected to the tap    shut, may open
-    hold(): note: may not open          shut, may not open, until open()
-    open(): note: may open              shut, may open
+    plug(): note: may not open          shut, may not open, until unplug()
+    unplug(): note: may open              shut, may open
     close(): frames pass                open, may open; whoever finds the note removes what is left
     close(): no filter, tap, note       as it was
 
@@ -29,7 +29,7 @@ from checkpointd.native.netbuf import NetBuffer
 from checkpointd.net import state as notes
 from checkpointd.net import tc
 from checkpointd.net.base import OutputStats
-from checkpointd.net.checks import Obstacle, obstacle_of
+from checkpointd.net.checks import check_interface
 from checkpointd.net.state import OutputState, PluggedInterface
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
@@ -38,6 +38,8 @@ from checkpointd.util.proc import identify, is_this_boot
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from pathlib import Path
+
+    from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
 
@@ -48,9 +50,9 @@ class NetworkOutput:
     """Holds what one guest sends by its interfaces. Whoever makes one has the domain's lock.
 
     If a dead engine has left the output shut, and a standby may have a replica, the output stays shut until release()
-    or open(). Otherwise frames pass at once.
+    or unplug(). Otherwise frames pass at once.
 
-    The engine's thread calls the methods. Another thread may call follow() meanwhile.
+    The engine's thread calls the methods. Another thread may call sync_interfaces() meanwhile.
     """
 
     def __init__(self, names: Iterable[str], path: Path, limit_bytes: int, *, uuid: str, domid: int, name: str) -> None:
@@ -67,20 +69,20 @@ class NetworkOutput:
         # Those that were held stay so, even if somebody has renamed them since.
         held = [link.index for link in left.links.values() if tc.name_of(link.index)] if left else []
         found = list(dict.fromkeys([*_indices(names), *held]))
-        self._open = left.may_open if left else not any(tc.is_held(index) for index in found)
+        self._open = left.may_unplug if left else not any(tc.is_redirected(index) for index in found)
         # By the index of each interface that is led here: whether we have made its qdisc `clsact`.
-        self._clsact = {link.index: link.clsact_ours for link in left.links.values()} if left else {}
-        self._note = OutputState(identify(), uuid, name, domid, may_open=self._open)  # as it is on disk
+        self._clsact = {link.index: link.owns_clsact for link in left.links.values()} if left else {}
+        self._note = OutputState(identify(), uuid, name, domid, may_unplug=self._open)  # as it is on disk
         self._path = path
         self._lock = threading.Lock()  # for _clsact, _note, _taps; never held while the kernel may take its time
         self._following = threading.Lock()  # for changes of the filters
         self._taps: dict[int, int] = {}  # the index of the tap that the gate has for each interface
-        self._repairs = 0  # see OutputStats; incremented by follow()
+        self._repairs = 0  # see OutputStats; incremented by sync_interfaces()
         self._gate: NetBuffer | None = NetBuffer(limit_bytes)
         try:
             if not self._open:
-                self._gate.hold()
-            self._write(may_open=self._open)
+                self._gate.plug()
+            self._write(may_unplug=self._open)
             for index in found:
                 self._take(index, shut=not self._open)
         except BaseException:
@@ -97,25 +99,25 @@ class NetworkOutput:
     def depth(self) -> int:
         return sys.maxsize  # each frame carries the number of its epoch
 
-    def hold(self) -> None:
+    def plug(self) -> None:
         with self._lock:
-            if self._note.may_open:
-                self._write(may_open=False)
-                failpoints.point("output.hold-noted")
-            self._attached().hold()
+            if self._note.may_unplug:
+                self._write(may_unplug=False)
+                failpoints.point("output.plug-recorded")
+            self._attached().plug()
             self._open = False
 
     def release(self, closed: int) -> None:
         self._attached().release(closed)
 
-    def open(self) -> None:
+    def unplug(self) -> None:
         with self._lock:
             try:
-                self._write(may_open=True)
+                self._write(may_unplug=True)
             except HypervisorError as error:
                 log.warning("the guest's output is open, but will be shut if this process is killed: %s", error)
-            failpoints.point("output.open-noted")
-            self._attached().open()
+            failpoints.point("output.unplug-recorded")
+            self._attached().unplug()
             self._open = True
 
     def fileno(self) -> int:
@@ -136,7 +138,7 @@ class NetworkOutput:
 
     # ---- interfaces ----
 
-    def follow(self, names: Iterable[str]) -> None:
+    def sync_interfaces(self, names: Iterable[str]) -> None:
         """Take in those of the guest's interfaces `names` that are new, each shut at once. Forget interfaces that are
         gone from this host; one that is not named any more stays held until then. Put back filters and taps of ours
         that another program has removed or changed.
@@ -164,21 +166,21 @@ class NetworkOutput:
                 if index not in self._taps:
                     self._take(index, shut=True)
 
-    def bypasses(self) -> list[Obstacle]:
+    def check_bypasses(self) -> list[Problem]:
         """Return what another program has attached in front of our filters. It can forward packets that are not
         acknowledged, and it is not ours to remove.
         """
         with self._lock:
             indices = list(self._taps)
-        found = {index: obstacle_of(name) for index in indices if (name := tc.name_of(index))}
+        found = {index: check_interface(name) for index in indices if (name := tc.name_of(index))}
         # Check again: an interface that was renamed or removed during the check is not an obstacle.
-        return [each for index, each in found.items() if each and (name := tc.name_of(index)) and obstacle_of(name)]
+        return [each for index, each in found.items() if each and (name := tc.name_of(index)) and check_interface(name)]
 
     def _lead_again(self, index: int, tap: int) -> None:
         """Put our filter back if somebody else has removed it."""
         with _unless_gone(index):
-            if not tc.leads_to(index, tap):
-                tc.lead(index, tap)
+            if not tc.redirects_to(index, tap):
+                tc.set_redirect(index, tap)
                 self._repairs += 1
                 log.error(
                     "somebody has removed the filter that holds what the guest sends by %s. It is back, but what the "
@@ -195,16 +197,16 @@ class NetworkOutput:
             try:
                 with self._lock:
                     self._clsact.setdefault(index, ours)
-                    self._write(may_open=self._note.may_open)
+                    self._write(may_unplug=self._note.may_unplug)
             except HypervisorError:
                 if shut:  # nothing may leave, even if nobody could open it after a crash
-                    tc.lead(index, None)
+                    tc.set_redirect(index, None)
                 raise
-            failpoints.point("output.noted")
+            failpoints.point("output.recorded")
             if shut:
-                tc.lead(index, None)
-                failpoints.point("output.shut")
-            tap = tc.make_tap(index)
+                tc.set_redirect(index, None)
+                failpoints.point("output.blocked")
+            tap = tc.create_tap(index)
             failpoints.point("output.tap")
             try:
                 with self._lock:
@@ -213,8 +215,8 @@ class NetworkOutput:
             except BaseException:
                 os.close(tap.fd)
                 raise
-            tc.lead(index, tap.index)
-            failpoints.point("output.led")
+            tc.set_redirect(index, tap.index)
+            failpoints.point("output.redirected")
 
     def _untap(self, index: int) -> None:
         """Close the tap of an interface. `_clsact` and the note may still name one that is gone, whose index no other
@@ -224,14 +226,14 @@ class NetworkOutput:
             self._taps.pop(index)
             self._attached().remove(str(index))
 
-    def _write(self, *, may_open: bool) -> None:
+    def _write(self, *, may_unplug: bool) -> None:
         """Bring the note on disk up to date. Needs the lock. Raises HypervisorError."""
         held = {
-            name: PluggedInterface(index, clsact_ours=ours)
+            name: PluggedInterface(index, owns_clsact=ours)
             for index, ours in self._clsact.items()
             if (name := tc.name_of(index)) is not None
         }
-        note = replace(self._note, may_open=may_open, links=held)
+        note = replace(self._note, may_unplug=may_unplug, links=held)
         notes.store(self._path, note)
         self._note = note
 
@@ -260,7 +262,7 @@ class NetworkOutput:
     def _let_go(self, gate: NetBuffer) -> None:
         for index in self._clsact:
             with _unless_gone(index):
-                tc.let_pass(index)
+                tc.set_passthrough(index)
         failpoints.point("output.passing")
         if not gate.flush(FLUSH):
             log.warning("some of what the guest has sent is lost, because this host was too slow to pass it on")
@@ -293,13 +295,13 @@ def unplug_orphaned(path: Path) -> list[str]:
     left = notes.load(path)
     if left is None:
         return []
-    if not left.may_open:
-        notes.store(path, replace(left, may_open=True))  # so that anybody may finish this
+    if not left.may_unplug:
+        notes.store(path, replace(left, may_unplug=True))  # so that anybody may finish this
     found = {link: name for link in left.links.values() if (name := tc.name_of(link.index)) is not None}
     for link in found:
         with _unless_gone(link.index):
-            tc.clear(link.index, clsact=link.clsact_ours)
-        failpoints.point("output.left-cleared")
+            tc.clear(link.index, clsact=link.owns_clsact)
+        failpoints.point("output.orphan-cleared")
     path.unlink(missing_ok=True)
     return list(found.values())
 

@@ -1,99 +1,97 @@
-"""Finds out whether the output of a network interface can be held, and what this machine lacks for that."""
+"""Preflight checks for output buffering: kernel support, and filters or programs that would bypass the buffer."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 from checkpointd.native import redirect
 from checkpointd.net import tc
+from checkpointd.util.problem import Problem
+
+InterfaceProblems = Mapping[str, Problem]  # by interface name; interfaces without a problem are omitted
+
+_LOOPBACK: Final = 1  # interface index for the trial tap; nothing is written to that tap
 
 
-class Obstacle(NamedTuple):
-    """Why the output of an interface cannot be held, and what to do about it."""
-
-    why: str
-    remedy: str
-
-
-Obstacles = Mapping[str, Obstacle]  # by the interface's name; one that is missing here can be held
-
-_LOOPBACK: Final = 1  # index of the interface for which a tap is tried; nothing is written to that tap
-
-
-def lacking() -> Obstacle | None:
-    """Say what this machine lacks to hold output, or to send packets in a guest's name. None: nothing. To find out,
-    make a tap and remove it.
-    """
+def check_host() -> Problem | None:
+    """Check that the kernel can redirect and inject a guest's packets. Creates and removes a tap."""
     try:
-        os.close(tc.make_tap(_LOOPBACK).fd)
+        os.close(tc.create_tap(_LOOPBACK).fd)
     except OSError as error:
-        return Obstacle(
-            f"this host's kernel cannot redirect packets ({error.strerror})",
-            "load its modules: `modprobe -a tun sch_ingress cls_bpf` says which one is missing",
+        return Problem(
+            "redirect-unsupported",
+            f"This host's kernel cannot redirect packets: {error.strerror}.",
+            "Run `modprobe -a tun sch_ingress cls_bpf` to load the modules or find the missing one.",
         )
     return None
 
 
-def obstacles_of(interfaces: Iterable[str]) -> Obstacles:
-    """Find out which of these interfaces cannot be held, and why."""
+def check_interfaces(interfaces: Iterable[str]) -> InterfaceProblems:
+    """Check that the output of each interface can be buffered."""
     names = list(interfaces)
-    if names and (missing := lacking()):
+    if names and (missing := check_host()):
         return dict.fromkeys(names, missing)
-    return {name: found for name in names if (found := obstacle_of(name))}
+    return {name: found for name in names if (found := check_interface(name))}
 
 
-def policers_of(interfaces: Iterable[str]) -> dict[str, int]:
+def policer_bursts(interfaces: Iterable[str]) -> dict[str, int]:
     """Return the smallest burst of the ingress policers on each interface that has one, as a time (ns) at its rate.
 
-    A policer comes after our filter, so it receives an epoch's packets all at once, and drops what exceeds its burst.
+    A policer runs after the redirect filter. It receives an epoch's packets in one burst, and drops the excess.
     """
     found = {}
     for name in interfaces:
-        with suppress(OSError):  # obstacles_of() reports an interface that cannot be read
+        with suppress(OSError):  # check_interfaces() reports an interface that cannot be read
             if (index := tc.index_of(name)) and (bursts := tc.policer_bursts(index)):
                 found[name] = min(bursts)
     return found
 
 
-def obstacle_of(name: str) -> Obstacle | None:
-    """Look for somebody else's filter that would have the guest's packets before ours."""
+def check_interface(name: str) -> Problem | None:
+    """Check that the interface exists, and that no other filter or program precedes the redirect filter."""
     index = tc.index_of(name)
     if index is None:
-        return Obstacle(
-            f"this host has no interface {name}, so the guest's packets go by one that is not known",
-            f"if it was renamed, give it its name back: `ip link set dev NAME name {name}`",
+        return Problem(
+            "interface-missing",
+            f"Interface {name} does not exist on this host, so the path of the guest's packets is unknown.",
+            f"If the interface was renamed, run `ip link set dev NAME name {name}`.",
         )
     try:
         found = tc.filters(index)
-        if redirect.earlier_programs(index):
-            return Obstacle(
-                f"somebody else's eBPF program comes before all filters on {name} (tcx)",
-                f"detach that program (`bpftool net show dev {name}` names it)",
+        if redirect.count_tcx_programs(index):
+            return Problem(
+                "tcx-program",
+                f"A third-party eBPF program (tcx) receives the guest's packets before all filters on {name}.",
+                f"Detach the program. `bpftool net show dev {name}` lists it.",
             )
         if tc.has_xdp(index):
-            return Obstacle(
-                f"an XDP program receives the guest's packets before all filters on {name}",
-                f"detach that program (`ip link set dev {name} xdp off`, or `xdpgeneric off`)",
+            return Problem(
+                "xdp-program",
+                f"An XDP program receives the guest's packets before all filters on {name}.",
+                f"Detach the program with `ip link set dev {name} xdp off` (or `xdpgeneric off`).",
             )
-        if tc.open_vswitch_filters(index):
-            return Obstacle(
-                f"Open vSwitch filters what comes by {name}, too, and would now and then remove our filter",
-                f"end its rate limit, if there is one (`ovs-vsctl set interface {name} ingress_policing_rate=0`), and "
-                "exchange the qdisc for one that Open vSwitch leaves alone "
-                f"(`tc qdisc del dev {name} ingress; tc qdisc add dev {name} clsact`)",
+        if tc.has_ovs_ingress_qdisc(index):
+            return Problem(
+                "ovs-ingress-qdisc",
+                f"Open vSwitch owns the ingress qdisc of {name}, and would remove the redirect filter.",
+                f"Remove any rate limit with `ovs-vsctl set interface {name} ingress_policing_rate=0`. "
+                f"Then replace the qdisc with `tc qdisc del dev {name} ingress; tc qdisc add dev {name} clsact`.",
             )
     except OSError as error:
-        return Obstacle(
-            f"the kernel does not say which filters are on {name} ({error.strerror})",
-            f"see what `tc filter show dev {name} ingress` says",
+        return Problem(
+            "filters-unreadable",
+            f"Cannot list the filters on {name}: {error.strerror}.",
+            f"Check the output of `tc filter show dev {name} ingress`.",
         )
     for each in found:
         if each.pref <= tc.FIRST and not each.ours:
-            return Obstacle(
-                f"somebody else's filter comes first on {name} ({each.kind} {each.name}".rstrip() + ")",
-                f"give that filter a `pref` above {tc.FIRST} (`tc filter show dev {name} ingress` shows it)",
+            label = f"{each.kind} {each.name}".rstrip()
+            return Problem(
+                "foreign-filter",
+                f"A third-party filter ({label}) precedes the redirect filter on {name}.",
+                f"Give the filter a `pref` above {tc.FIRST}. `tc filter show dev {name} ingress` lists it.",
             )
     return None

@@ -76,7 +76,7 @@ def _announce(name: str, mac: str) -> bool:
             if not aware or vlan in port.vlans:
                 _send(other, request(mac, vlan if aware and port.vlans[vlan] else None))
     # As if the guest had sent it: the bridge learns, too.
-    tap = tc.make_tap(index)
+    tap = tc.create_tap(index)
     try:
         for tag in tags.values():
             os.write(tap.fd, bytes(tc.HEADER) + request(mac, tag))

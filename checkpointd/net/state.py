@@ -25,7 +25,7 @@ class PluggedInterface:
     """One interface whose output was held."""
 
     index: int  # of the interface: a later one may have its name
-    clsact_ours: bool  # the engine has made the qdisc `clsact` on it, and so removes it
+    owns_clsact: bool  # the engine has made the qdisc `clsact` on it, and so removes it
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class OutputState:
     domid: int
     # True only while no standby can have a replica: before output is held for the first time, and again before it opens
     # for good.
-    may_open: bool
+    may_unplug: bool
     links: dict[str, PluggedInterface] = field(default_factory=dict)  # by the interface's name
 
 

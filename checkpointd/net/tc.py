@@ -76,9 +76,9 @@ def name_of(index: int) -> str | None:
         return None
 
 
-def make_tap(guest: int) -> Tap:
-    """Make a tap for the interface with the index `guest`. What lead() redirects to the tap can be read from it, and
-    the interface receives whatever is written to it. The host itself sends nothing through it.
+def create_tap(guest: int) -> Tap:
+    """Make a tap for the interface with the index `guest`. What set_redirect() redirects to the tap can be read from
+    it, and the interface receives whatever is written to it. The host itself sends nothing through it.
     """
     fd = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
     try:
@@ -97,7 +97,7 @@ def make_tap(guest: int) -> Tap:
             Path(f"/proc/sys/net/ipv6/conf/{name}/disable_ipv6").write_text("1", encoding="ascii")
         with Netlink() as netlink:
             netlink.add_clsact(index)
-            _set_filter(netlink, index, EGRESS, redirect.only_held_program(), NAME)
+            _set_filter(netlink, index, EGRESS, redirect.tap_egress_program(), NAME)
             _set_filter(netlink, index, INGRESS, redirect.return_program(guest), NAME)
             netlink.set_up(index, queue=_QUEUE, alias=f"what {name_of(guest)} sends, held by checkpointd")
     except BaseException:
@@ -123,15 +123,15 @@ def _take_large_frames(fd: int) -> None:
         fcntl.ioctl(fd, _TUNSETOFFLOAD, offload)
 
 
-def lead(index: int, tap: int | None) -> None:
+def set_redirect(index: int, tap: int | None) -> None:
     """Redirect all that an interface receives from its guest to the tap with the index `tap`. None: drop it.
 
     The new filter replaces our earlier one in one step. Once the tap is gone, everything is dropped.
     """
-    _put(index, redirect.hold_program(tap or 0), str(tap) if tap else _SHUT)
+    _put(index, redirect.to_tap_program(tap or 0), str(tap) if tap else _SHUT)
 
 
-def let_pass(index: int) -> None:
+def set_passthrough(index: int) -> None:
     """Let frames of the guest pass from now on, also those that still come back from the tap."""
     _put(index, redirect.pass_program(), _OPEN)
 
@@ -162,7 +162,7 @@ def has_qdisc(index: int) -> bool:
         return netlink.qdisc(index) is not None
 
 
-def open_vswitch_filters(index: int) -> bool:
+def has_ovs_ingress_qdisc(index: int) -> bool:
     """Return whether Open vSwitch has put its own qdisc `ingress` on an interface, which is a port of it. The switch
     removes that one, and all filters in it, whenever it sets up the port anew. It leaves a `clsact` alone.
     """
@@ -176,23 +176,23 @@ def filters(index: int) -> list[Filter]:
         return [Filter(*each) for each in netlink.filters(index, INGRESS)]
 
 
-def is_held(index: int) -> bool:
+def is_redirected(index: int) -> bool:
     """Return whether a filter of ours keeps the guest's frames from going their way, be there a tap or not."""
     return any(each.ours and each.name != f"{NAME}:{_OPEN}" for each in filters(index))
 
 
-def leads_to(index: int, tap: int) -> bool:
-    """Return whether an interface still has the filter that lead() has set for this tap."""
+def redirects_to(index: int, tap: int) -> bool:
+    """Return whether an interface still has the filter that set_redirect() has set for this tap."""
     return Filter(FIRST, "bpf", f"{NAME}:{tap}") in filters(index)
 
 
 def is_intact(tap: int) -> bool:
-    """Return whether a tap is still as make_tap() has made it: present, up, and with our two filters first."""
+    """Return whether a tap is still as create_tap() has made it: present, up, and with our two filters first."""
     ours = [(FIRST, "bpf", NAME)]
     try:
         with Netlink() as netlink:
             first = [[each for each in netlink.filters(tap, side) if each[0] <= FIRST] for side in (INGRESS, EGRESS)]
-            bypassed = netlink.has_xdp(tap) or redirect.earlier_programs(tap)
+            bypassed = netlink.has_xdp(tap) or redirect.count_tcx_programs(tap)
             return netlink.is_up(tap) and first == [ours, ours] and not bypassed
     except OSError as error:
         if error.errno != errno.ENODEV:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.capacity import Capacity
     from checkpointd.hypervisor.xen.devices import Device
     from checkpointd.hypervisor.xen.eligibility import BuildInfo
-    from checkpointd.net.checks import Obstacles
+    from checkpointd.net.checks import InterfaceProblems
     from checkpointd.util.errors import CheckpointdError
     from checkpointd.wire.messages import CheckReply
 
@@ -49,7 +49,7 @@ class DomainFacts:
     vcpus: int = 1
     cpu: CpuPolicy = field(default_factory=CpuPolicy)  # what the guest sees of its CPU
     # Why the output of a vif in dom0 cannot be held, by the vif's name there. One that is missing here can be held.
-    obstacles: Obstacles = field(default_factory=dict)
+    obstacles: InterfaceProblems = field(default_factory=dict)
     boot_file: str = ""  # the file by which this host starts the guest when it boots; "": there is none
     missing_modules: tuple[str, ...] = ()  # that dom0's kernel would need to replicate the guest's disks
     # By a vif's name in dom0: the smallest burst of its ingress policers, as a time (ns) at the policer's rate.

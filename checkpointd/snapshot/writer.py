@@ -105,7 +105,7 @@ class SnapshotWriter:
         self._domain.enable_dirty_log()
         self._stream.begin(self._config.text, self._domain.static_records())
         self._memory.dirty.mark_all()
-        self._memory.mappings.replica_has(None)
+        self._memory.mappings.set_replica_pages(None)
         self._copy_live()
         ram_pages = self._domain.info.ram_pages
         self._progress(ram_pages, ram_pages)
@@ -125,7 +125,7 @@ class SnapshotWriter:
             self._copy_live()
         if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
             # Our death makes the host resume it: invariant 5.
-            raise HypervisorError(f"ending, since the guest could not be resumed: {outcome.fault}")
+            raise HypervisorError(f"ending, since the guest could not be resumed: {outcome.problem}")
         self._check(outcome)
         self._rounds = self._new_rounds()
         self._write()
@@ -214,10 +214,10 @@ class SnapshotWriter:
         ended = self._domain.ended()
         if ended is not None or outcome.status in (-errno.ESHUTDOWN, -errno.EHOSTDOWN):
             raise GuestEndedError(f"the guest has ended ({ended or 'its host is gone'})")
-        text = f"the guest's memory could not be taken: {outcome.fault}"
+        text = f"the guest's memory could not be taken: {outcome.problem}"
         if outcome.status == -errno.ENOTRECOVERABLE:
             raise DirtyLogLostError(text)
-        raise CaptureFailedError(text, outcome.trying_ns)
+        raise CaptureFailedError(text, outcome.suspend_pending_ns)
 
     def _write(self) -> None:
         for frame in self._memory.frames(0):

@@ -6,7 +6,7 @@ import secrets
 import time
 from typing import TYPE_CHECKING
 
-from checkpointd.native.write_log import FRAME_BYTES, Synced
+from checkpointd.native.write_log import FRAME_BYTES, SyncedEpoch
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.rate_limit import ResyncRateLimit
 from checkpointd.primary.disk.resync import DiskResync
@@ -107,15 +107,15 @@ class DiskCapture:
         """Record anew, and have all copied that the standby lacks. Call this while no part is in flight: its records
         are lost. Raises NativeError or HypervisorError; the next call tries again.
         """
-        self._recorder.begin()
+        self._recorder.start()
         self._scrub.forget()
         self._copy.begin(self._since)
         self._changed = True  # so that the epoch after the copy is remembered, also if nothing differs
         self._rate.begin(self.to_copy, time.monotonic_ns())
 
     def pace(self, *, hurry: bool) -> None:
-        """Let the copy go on as far as it may by now. `hurry`: see ResyncRateLimit.rest_at()."""
-        self._copy.rest_at(self._rate.rest_at(self.to_copy, time.monotonic_ns(), hurry=hurry))
+        """Let the copy go on as far as it may by now. `hurry`: see ResyncRateLimit.pause_copy_at()."""
+        self._copy.pause_copy_at(self._rate.pause_copy_at(self.to_copy, time.monotonic_ns(), hurry=hurry))
 
     def take(self, arena: int, key: DigestKey, closed: int | None = None, epoch: int | None = None) -> int:
         """Make frames of all writes up to now for the part in `arena`, and return their bytes.
@@ -166,11 +166,11 @@ class DiskCapture:
         """Free the records of the part in `arena`, because the standby has it."""
         _, mark = self._parts[arena]
         self._parts[arena] = ([], 0)
-        self._recorder.settle(mark)
+        self._recorder.reclaim(mark)
 
     def drop(self) -> None:
         """Record nothing any more, because all parts in flight are given up. Call copy() before the next part."""
-        self._recorder.end()
+        self._recorder.stop()
         self._parts = [([], 0)] * len(self._parts)
         self._unsynced.clear()
         self._changed = False
@@ -181,7 +181,7 @@ class DiskCapture:
         self._tracking.synced(epoch)
         if done and self._session:
             self._unsynced = self._unsynced[len(done) :]
-            self._recorder.synced = Synced(self._session, *done[-1])
+            self._recorder.synced = SyncedEpoch(self._session, *done[-1])
             self._has = scrub.DurableEpoch(*done[-1])
 
     def scrub(self, now: float) -> tuple[list[scrub.Region], int]:
@@ -200,7 +200,7 @@ class DiskCapture:
         return self._scrub.status()
 
 
-def _descends(there: SyncedDisks, noted: Synced, disks: int) -> bool:
+def _descends(there: SyncedDisks, noted: SyncedEpoch, disks: int) -> bool:
     """Return whether all `disks` volumes of the standby are the epoch `noted`, or a later one of the same session."""
     return len(there.baselines) == disks and all(
         1 not in baseline.dirty

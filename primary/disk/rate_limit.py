@@ -25,7 +25,7 @@ class ResyncRateLimit:
         """Begin a copy of `left` bytes."""
         self._rest_at, self._since = left, now
 
-    def rest_at(self, left: int, now: int, *, hurry: bool) -> int:
+    def pause_copy_at(self, left: int, now: int, *, hurry: bool) -> int:
         """Return how many bytes of the copy have to be left for now; 0: none. `left`: how many are. `hurry`: the rate
         does not count now.
         """

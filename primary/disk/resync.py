@@ -140,12 +140,12 @@ class DiskResync:
                 known = end
         return written, known
 
-    def rest_at(self, left: int) -> None:
+    def pause_copy_at(self, left: int) -> None:
         """Let the copy rest while no more than `left` bytes of it are left, because of the user's rate. 0: it never
         rests.
         """
         self._rest_at = left
-        self._recorder.rest_at(max(0, left - REGION_BYTES * self._unsettled))
+        self._recorder.pause_copy_at(max(0, left - REGION_BYTES * self._unsettled))
 
     def go_on(self) -> None:
         """Have the next regions compared, unless enough are under way."""

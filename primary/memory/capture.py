@@ -114,8 +114,8 @@ class MemoryCapture:
             audit_cursor=self._audit_cursor,
             suspend_timeout_ns=min(self._suspend_timeout_ns, timeout_ns or self._suspend_timeout_ns),
             outputs=outputs,
-            stay=stay,
-            helpers=self._helpers,
+            keep_suspended=stay,
+            copy_threads=self._helpers,
         )
         self._may_stop_yet = outcome.step == "suspend"
         if outcome.status == 0:
@@ -159,9 +159,9 @@ class MemoryCapture:
 
         Returns True if the guest has stopped too late and runs again. Raises HypervisorError; nothing is lost then.
         """
-        late = native.resume_late(self._table) if self._may_stop_yet else native.LateSuspendState.OVER
+        late = native.resume_late(self._table) if self._may_stop_yet else native.LateSuspendState.GONE
         self._may_stop_yet = late is native.LateSuspendState.PENDING
-        self._came |= late is native.LateSuspendState.CAME
+        self._came |= late is native.LateSuspendState.RESUMED
         self.mappings.refresh()
         came, self._came = self._came, False
         return came

@@ -68,7 +68,7 @@ class Compressor:
         elif frame.kind is Kind.PAGES:
             reduced = self._pages(frame)
         elif frame.kind in (Kind.ZERO, Kind.UNPOPULATED):
-            self._history.forget(frame.payload)
+            self._history.invalidate(frame.payload)
         self._spent += self._clock() - started
         self._left += frame.payload.nbytes if reduced is None else len(reduced)
         return reduced
@@ -102,7 +102,7 @@ class Compressor:
 
     def _changes(self, record: memoryview) -> tuple[int, BytesLike]:
         every, started = self.policy.every, self._clock()
-        result = self._history.reduce(record, self._out if every == 1 else None, every=every)
+        result = self._history.encode(record, self._out if every == 1 else None, every=every)
         self.policy.changed(result.seen * PAGE_SIZE, result.nbytes, self._clock() - started)
         if not result.changes or not result.body:
             return 0, record

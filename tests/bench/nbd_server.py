@@ -89,7 +89,7 @@ def _copy(plain: mmap.mmap, writes: int, size: int) -> float:
 def _settle(recorder: WriteLog) -> None:
     """Take all records, and free the ring."""
     _, mark = recorder.take(recorder.close_epoch())
-    recorder.settle(mark)
+    recorder.reclaim(mark)
 
 
 def _used(pid: int) -> int:
@@ -106,7 +106,7 @@ def _memory() -> Iterator[tuple[CData, WriteLog]]:
     assert lib.ck_write_log_map(memory, -1, out) == 0
     recorder = WriteLog(memory)
     os.close(memory)
-    recorder.begin()
+    recorder.start()
     try:
         yield out[0], recorder
     finally:

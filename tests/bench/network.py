@@ -191,14 +191,14 @@ def _held(net: Network, pace: IntervalPolicy | None) -> Iterator[None]:
     with tempfile.TemporaryDirectory() as directory, net.dom0.entered():
         output = NetworkOutput(["vif1.0"], Path(directory) / "note", LIMIT, uuid="bench", domid=1, name="bench")
         try:
-            output.hold()
+            output.plug()
             epochs = _Epochs(output, pace)
             epochs.start()
             try:
                 yield
             finally:
                 epochs.stop()
-                output.open()
+                output.unplug()
         finally:
             output.close()
 

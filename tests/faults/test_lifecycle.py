@@ -66,7 +66,7 @@ def test_dropped_output_is_an_alarm_once_for_each_burst(
     before, raised = alarms(), []
     with caplog.at_level("ERROR", "checkpointd"):
         for dropped in (3, 5, 5, 6):  # a burst of two looks, a quiet one, another burst
-            engine.service._stats.output(OutputStats(9, 900, 1000, dropped, 0, shut=True), {"vif4.0": dropped})
+            engine.service._stats.output(OutputStats(9, 900, 1000, dropped, 0, buffering=True), {"vif4.0": dropped})
             raised.append(alarms() - before)
     assert raised == [1, 1, 1, 2]
     assert "dropped 3 packets of vif4.0" in caplog.text
@@ -77,7 +77,7 @@ def test_dropped_output_is_an_alarm_once_for_each_burst(
 
 def test_a_full_buffer_of_output_does_not_wait_for_the_interval(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     _, _, engine = pair.protected(interval=10_000 * MS)
-    monkeypatch.setattr(EmbeddedOutput, "stats", lambda self: OutputStats(9, 600, 1000, 0, 0, shut=True))
+    monkeypatch.setattr(EmbeddedOutput, "stats", lambda self: OutputStats(9, 600, 1000, 0, 0, buffering=True))
     until(lambda: engine.service.status()["early_epochs"].get("output-full", 0) >= 2, "two early epochs")
 
 
@@ -166,12 +166,12 @@ def test_a_first_epoch_that_fails_holds_no_output(pair: Pair, monkeypatch: pytes
 
         monkeypatch.setattr(EmbeddedOutput, name, noted)
 
-    note("hold")
-    note("open")
+    note("plug")
+    note("unplug")
     failpoints.arm("hv.context@1=fail")
     _, _, engine = pair.protected()
     assert _failed(engine) == 1
-    assert calls[:3] == ["hold", "open", "hold"]
+    assert calls[:3] == ["plug", "unplug", "plug"]
     assert "open" not in calls[3:]
 
 
@@ -319,13 +319,13 @@ def test_a_guest_that_always_rewrites_everything_is_given_up(pair: Pair) -> None
         "dirty:64@20", memory=4 * MIB, checkpoint_buffer=MIB, max_precopy_iterations=2, tap=dirty_all
     )
     opened_when: list[str] = []
-    open_ = engine.domain.output.open
+    open_ = engine.domain.output.unplug
 
     def noted() -> None:
         opened_when.append(standby.state(guest))
         open_()
 
-    engine.domain.output.open = noted  # type: ignore[method-assign]  # the tap
+    engine.domain.output.unplug = noted  # type: ignore[method-assign]  # the tap
     everything.append(True)
     until(lambda: engine.thread.over, "the engine's end")
     assert engine.thread.ending is not None, engine.thread.error

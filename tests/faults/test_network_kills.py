@@ -32,7 +32,7 @@ for step in sys.argv[2:]:
     if step == "engine":
         output = NetworkOutput(["vif1.0"], path, {LIMIT}, uuid="8a5e", domid=1, name="web")
     elif step == "follow":
-        output.follow(["vif1.0", "vif1.1"])
+        output.sync_interfaces(["vif1.0", "vif1.1"])
     elif step == "open-left":
         unplug_orphaned(path)
     else:
@@ -44,26 +44,26 @@ for step in sys.argv[2:]:
 # interface shut, may it be opened?
 FROM_THE_START = ["engine", "hold", "open", "close"]
 DEATHS = [
-    ("nothing", FROM_THE_START, "output.noted", False, True),
+    ("nothing", FROM_THE_START, "output.recorded", False, True),
     ("nothing", FROM_THE_START, "output.tap", False, True),
-    ("nothing", FROM_THE_START, "output.led", True, True),
+    ("nothing", FROM_THE_START, "output.redirected", True, True),
     ("nothing", FROM_THE_START, "engine", True, True),
-    ("nothing", FROM_THE_START, "output.hold-noted", True, False),
+    ("nothing", FROM_THE_START, "output.plug-recorded", True, False),
     ("nothing", FROM_THE_START, "hold", True, False),
-    ("nothing", FROM_THE_START, "output.open-noted", True, True),
+    ("nothing", FROM_THE_START, "output.unplug-recorded", True, True),
     ("nothing", FROM_THE_START, "open", True, True),
     ("nothing", FROM_THE_START, "output.passing", False, True),
     ("nothing", FROM_THE_START, "output.cleared", False, True),
     ("nothing", FROM_THE_START, "output.closed", False, True),
     ("nothing", ["engine", "hold", "close"], "close", True, False),
-    ("held output", FROM_THE_START, "output.noted", True, False),
-    ("held output", FROM_THE_START, "output.shut", True, False),
+    ("held output", FROM_THE_START, "output.recorded", True, False),
+    ("held output", FROM_THE_START, "output.blocked", True, False),
     ("held output", FROM_THE_START, "output.tap", True, False),
-    ("held output", FROM_THE_START, "output.led", True, False),
-    ("held output", ["open-left"], "output.left-cleared", False, True),
-    ("open output", FROM_THE_START, "output.noted", True, True),
+    ("held output", FROM_THE_START, "output.redirected", True, False),
+    ("held output", ["open-left"], "output.orphan-cleared", False, True),
+    ("open output", FROM_THE_START, "output.recorded", True, True),
     ("open output", FROM_THE_START, "output.tap", True, True),
-    ("open output", FROM_THE_START, "output.led", True, True),
+    ("open output", FROM_THE_START, "output.redirected", True, True),
 ]
 
 
@@ -89,7 +89,7 @@ def leave(path: Path, what: str) -> None:
     """Leave what a killed engine leaves: its taps are gone, and everything else stays."""
     output = engine(path)
     if what == "held output":
-        output.hold()
+        output.plug()
     output._attached().close()
 
 
@@ -105,7 +105,7 @@ def kill_at(path: Path, steps: list[str], point: str, guest: socket.socket) -> N
     guest.send(frame(b"afterwards"))
 
 
-@pytest.mark.parametrize(("left", "steps", "point", "shut", "may_open"), DEATHS)
+@pytest.mark.parametrize(("left", "steps", "point", "shut", "may_unplug"), DEATHS)
 def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
     net: Network,
     client: socket.socket,
@@ -114,7 +114,7 @@ def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
     steps: list[str],
     point: str,
     shut: bool,
-    may_open: bool,
+    may_unplug: bool,
 ) -> None:
     path, vif = state.path_of(tmp_path, 1), tc.index_of("vif1.0")
     assert vif is not None
@@ -122,18 +122,18 @@ def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
         if left != "nothing":
             leave(path, left)
         kill_at(path, steps, point, guest)
-        assert tc.is_held(vif) == shut
+        assert tc.is_redirected(vif) == shut
         found = state.load(path)
         assert found is not None
-        assert found.may_open == may_open
+        assert found.may_unplug == may_unplug
 
         # Whoever comes next finds out the same, and can put everything right.
-        if may_open:
+        if may_unplug:
             unplug_orphaned(path)
         else:
             output = engine(path)
-            assert output.stats().shut
-            output.open()
+            assert output.stats().buffering
+            output.unplug()
             output.close()
         assert not path.exists()
         assert not tc.has_qdisc(vif)
@@ -142,7 +142,7 @@ def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
     assert [next_text(client) for _ in passes] == passes
 
 
-@pytest.mark.parametrize("point", ["output.shut", "output.tap", "output.led"])
+@pytest.mark.parametrize("point", ["output.blocked", "output.tap", "output.redirected"])
 def test_an_interface_that_comes_later_is_shut_at_each_step_after_the_first(
     net: Network, client: socket.socket, tmp_path: Path, point: str
 ) -> None:
@@ -153,7 +153,7 @@ def test_an_interface_that_comes_later_is_shut_at_each_step_after_the_first(
         kill_at(path, ["engine", "hold", "follow"], f"hold>{point}", guest)
         found = state.load(path)
         assert found is not None
-        assert (sorted(found.links), found.may_open) == (["vif1.0", "vif1.1"], False)
+        assert (sorted(found.links), found.may_unplug) == (["vif1.0", "vif1.1"], False)
         assert sorted(unplug_orphaned(path)) == ["vif1.0", "vif1.1"]
         guest.send(frame(b"open"))
     assert next_text(client) == b"open"

@@ -57,7 +57,7 @@ def test_a_guest_whose_disk_is_on_the_network_is_let_go_and_not_protected_again(
     stops: list[bool] = []  # it has stopped after that
 
     def held() -> bool:
-        return engine.domain.output.stats().held_packets > 0
+        return engine.domain.output.stats().buffered_packets > 0
 
     def suspend(original: Any, domain: Any, timeout_ns: int) -> int:
         if not asks or not held():

@@ -136,7 +136,7 @@ def place(net: Network, tmp_path: Path) -> Iterator[Place]:
             traffic.close()
 
 
-@pytest.mark.parametrize("point", ["output.noted", "output.tap", "output.led"])
+@pytest.mark.parametrize("point", ["output.recorded", "output.tap", "output.redirected"])
 def test_an_engine_that_dies_as_it_begins_leaves_the_output_open(place: Place, point: str) -> None:
     for _ in range(ROUNDS):
         engine = place.side.engine(faults=f"{point}=kill")
@@ -206,7 +206,7 @@ def released(rig: Rig) -> bool:
     return any(word.guest is GuestCondition.RELEASED for word in said(rig, EngineLost))
 
 
-@pytest.mark.parametrize("point", ["output.open-noted", "output.passing", "output.cleared", "output.closed"])
+@pytest.mark.parametrize("point", ["output.unplug-recorded", "output.passing", "output.cleared", "output.closed"])
 def test_an_opening_that_is_interrupted_is_finished(place: Place, point: str) -> None:
     """The secondary has retired its replica, and the engine opens the output."""
     for _ in range(ROUNDS):
@@ -219,7 +219,7 @@ def test_an_opening_that_is_interrupted_is_finished(place: Place, point: str) ->
 
 
 def test_what_a_watcher_dies_of_is_finished_by_release(place: Place) -> None:
-    engine = place.side.engine(faults="output.left-cleared=kill")  # which only the watcher passes
+    engine = place.side.engine(faults="output.orphan-cleared=kill")  # which only the watcher passes
     place.ask(engine, f"output {VIF}")
     engine.kill()
     place.watcher_ends()

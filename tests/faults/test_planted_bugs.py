@@ -318,7 +318,7 @@ def test_output_released_before_its_ack(pair: Pair, planted: bool) -> None:
         engine.gate.hold(lambda header: header.epoch >= held)
         sniffer = guest.transport()
         sniffer.send(f"writer 2 set {checked} new".encode())
-        until(lambda: engine.domain.output.stats().held_packets, "an answer held")
+        until(lambda: engine.domain.output.stats().buffered_packets, "an answer held")
     until(lambda: engine.epoch == held + 2, "its epoch closed, and the next")
     answer = sniffer.receive(10.0 if planted else 0.0)
     if answer is not None:

@@ -68,7 +68,7 @@ def record(program: str, *, clients: int = 0) -> dict[str, object]:
         guest = stack.enter_context(Guest(program, "64MiB"))
         hypervisor = EmbeddedHypervisor("primary", guest.rig.run_dir)
         domain = stack.enter_context(closing(hypervisor.attach(DOMID)))
-        domain.output.open()  # nobody acks
+        domain.output.unplug()  # nobody acks
         address = str(domain.info.config["address"])
         for number in range(clients):
             load = Load(stack.enter_context(closing(UdpTransport(address))), seed=number)

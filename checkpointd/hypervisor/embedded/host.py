@@ -382,8 +382,8 @@ class Host:
             "engine": 0 if self._engine is None else self._engines,  # number of the attached engine; 0: none is
             "step": stats.step,
             "paused": bool(stats.paused),
-            "shut": bool(stats.output.shut),
-            "held": stats.output.held_frames,
+            "shut": bool(stats.output.plugged),
+            "held": stats.output.buffered_frames,
             "dropped": stats.output.dropped_frames,
         }
 

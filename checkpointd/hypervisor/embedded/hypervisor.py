@@ -84,7 +84,7 @@ class EmbeddedHypervisor:
 
     def unblock_output(self, info: DomainInfo) -> None:
         with closing(self.attach(info.domid)) as domain:
-            domain.output.open()
+            domain.output.unplug()
 
     def ended(self, uuid: str) -> None:
         """Return None always, because nothing is left of an embedded guest that has ended."""

@@ -28,13 +28,13 @@ class EmbeddedOutput:
     def depth(self) -> int:
         return sys.maxsize  # each packet carries the number of its epoch
 
-    def hold(self) -> None:
+    def plug(self) -> None:
         lib.client_hold(self._attached())
 
     def release(self, closed: int) -> None:
         lib.client_release(self._attached(), closed)
 
-    def open(self) -> None:
+    def unplug(self) -> None:
         lib.client_open_output(self._attached())
 
     def fileno(self) -> int:

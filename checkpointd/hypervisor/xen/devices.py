@@ -20,14 +20,14 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.hypervisor.xen.disks.config import SCRIPT, is_replicated
-from checkpointd.net.checks import Obstacle
 from checkpointd.util.errors import UnsupportedGuestError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from checkpointd.hypervisor.base import UnsafeOptions
-    from checkpointd.net.checks import Obstacles
+    from checkpointd.net.checks import InterfaceProblems
 
 DISK: Final = "vbd"
 NETWORK: Final = "vif"
@@ -151,7 +151,7 @@ def _read(store: StoreReader, domid: int, kind: str, ident: str) -> Device:
     return Device(kind, ident, f"{kind} {ident}")
 
 
-def check_devices(devices: Iterable[Device], allow: UnsafeOptions, obstacles: Obstacles | None) -> DeviceCheck:
+def check_devices(devices: Iterable[Device], allow: UnsafeOptions, obstacles: InterfaceProblems | None) -> DeviceCheck:
     """Judge what the devices mean for protection under these allowances. `obstacles`: None if nobody is to hold the
     guest's output, as when it is only saved. Then its networks are no problem, and no disk is taken along.
     """
@@ -175,7 +175,7 @@ class _Problem:
     option: str = ""  # the unsafe option (see Allowances) that allows this device; empty: none does
 
 
-def _problems(device: Device, obstacles: Obstacles | None) -> Iterator[_Problem]:
+def _problems(device: Device, obstacles: InterfaceProblems | None) -> Iterator[_Problem]:
     """Yield each reason why this device does not fit protection, allowed or not."""
     if device.kind == DISK:
         if device.writable and not (device.ours and obstacles is not None):
@@ -200,8 +200,8 @@ def _problems(device: Device, obstacles: Obstacles | None) -> Iterator[_Problem]
     elif device.kind == NETWORK:
         if obstacles is not None and (found := _obstacle(device, obstacles)):
             yield _Problem(
-                f"what the guest sends cannot be held until its epoch is acknowledged, because {found[0]}",
-                f"{found[1]}, or accept with --unsafe-output that a failover takes back what others have seen",
+                f"what the guest sends cannot be held until its epoch is acknowledged, because: {found.message}",
+                f"{found.hint} Or accept with --unsafe-output that a failover takes back what others have seen",
                 "output",
             )
     elif device.kind in PASSTHROUGH:
@@ -244,16 +244,19 @@ def _way_for(disk: Device) -> str:
     )
 
 
-def _obstacle(vif: Device, obstacles: Obstacles) -> Obstacle | None:
+def _obstacle(vif: Device, obstacles: InterfaceProblems) -> Problem | None:
     """Return why the output of this vif cannot be held, and what to do about it; None: it can be."""
     if not vif.interface:
-        return Obstacle(
-            "its backend is in a driver domain", "give it a backend in dom0 (no `backend=` in its `vif` line)"
+        return Problem(
+            "vif-in-driver-domain",
+            "The vif's backend is in a driver domain.",
+            "Give the vif a backend in dom0 (no `backend=` in its `vif` line).",
         )
     if vif.remus:
-        return Obstacle(
-            "`xl remus` has left a buffer of its own on it",
-            "end `xl remus`; if none runs, detach the vif and attach it again",
+        return Problem(
+            "vif-has-remus-buffer",
+            "`xl remus` has left its network buffer on the vif.",
+            "Stop `xl remus`. If it is not running, detach and reattach the vif.",
         )
     return obstacles.get(vif.interface) or obstacles.get(vif.interface + EMULATED)
 
@@ -276,12 +279,14 @@ def interfaces(devices: Iterable[Device]) -> dict[str, str]:
     return {device.interface: device.mac for device in devices if device.interface and device.mac}
 
 
-def unbufferable(devices: Iterable[Device], obstacles: Obstacles) -> list[Device]:
+def unbufferable(devices: Iterable[Device], obstacles: InterfaceProblems) -> list[Device]:
     """Return the networks whose output cannot be held."""
     return [device for device in devices if device.kind == NETWORK and _obstacle(device, obstacles)]
 
 
-def require_supported(devices: Iterable[Device], allow: UnsafeOptions, obstacles: Obstacles | None) -> list[str]:
+def require_supported(
+    devices: Iterable[Device], allow: UnsafeOptions, obstacles: InterfaceProblems | None
+) -> list[str]:
     """Return a sentence for each risk that the user has allowed, which `status` shows as unprotected. Raises
     UnsupportedGuestError, with every reason, if a device is not allowed. `obstacles`: see check_devices().
     """

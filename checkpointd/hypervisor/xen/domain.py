@@ -440,13 +440,13 @@ class XenDomain:
             bypasses = []
             if self._network is not None:
                 self._network.follow(devices)
-                bypasses = self._network.output.bypasses()
+                bypasses = self._network.output.check_bypasses()
             accepted = require_supported(devices, self._allow, self._obstacles)
         except HypervisorError as error:
             return str(error)
-        risks = [f"output can leave before it is acknowledged: {each.why}" for each in bypasses]
+        risks = [f"output can leave before it is acknowledged: {each.message}" for each in bypasses]
         if risks and not self._allow.output:
-            return f"{risks[0]}. To protect domain {self._info.domid} again, {bypasses[0].remedy}"
+            return f"{risks[0]} To protect domain {self._info.domid} again: {bypasses[0].hint}"
         self.unsafe = [*accepted, *risks]
         news = device_changes(self._devices, devices)
         if not news:

@@ -21,7 +21,7 @@ from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
 from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, migration_detect, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
-from checkpointd.net.checks import lacking
+from checkpointd.net.checks import check_host
 from checkpointd.util.domain import MAX_PAGES
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.proc import HostIdentity, machine_boot
@@ -155,9 +155,9 @@ class XenHypervisor:
         return specs.find_replica_volumes(str(info.config["xl"]), theirs) if theirs else {}
 
     def check_can_announce(self, config: str) -> str:
-        missing = lacking() if requirements.has_network(config) else None
+        missing = check_host() if requirements.has_network(config) else None
         if missing:
-            return f"{missing.why}; {missing.remedy}"
+            return str(missing)
         return "; ".join(
             f"bridge {name} runs STP, so the guest is unreachable for twice its forward delay (30 s by default). "
             f"If the bridge cannot form a loop, run `ip link set {name} type bridge stp_state 0`"

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.hypervisor.xen.devices import EMULATED, NETWORK, interfaces
 from checkpointd.net import state
 from checkpointd.net.buffer import NetworkOutput
-from checkpointd.net.checks import obstacles_of, policers_of
+from checkpointd.net.checks import check_interfaces, policer_bursts
 from checkpointd.util.errors import HypervisorError, NativeError
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.xen.devices import Device
-    from checkpointd.net.checks import Obstacles
+    from checkpointd.net.checks import InterfaceProblems
 
 RTMGRP_LINK, RTMGRP_TC = 1, 8  # linux/rtnetlink.h: news of interfaces, and of the filters on them
 NETLINK_READ_SIZE: Final = 1 << 16  # bytes for one read of such news, whose text does not matter
@@ -42,14 +42,14 @@ def vifs_among(domid: int, devices: Iterable[Device], present: Iterable[str]) ->
     return [name for name in present if (vif := name.removesuffix(EMULATED)) in named or first.fullmatch(vif)]
 
 
-def obstacles_for(domid: int, devices: Sequence[Device]) -> Obstacles:
-    """Say why the output of the guest's interfaces cannot be held (see obstacles_of())."""
-    return obstacles_of(_interfaces(domid, devices))
+def obstacles_for(domid: int, devices: Sequence[Device]) -> InterfaceProblems:
+    """Say why the output of the guest's interfaces cannot be held (see check_interfaces())."""
+    return check_interfaces(_interfaces(domid, devices))
 
 
 def policers_for(domid: int, devices: Sequence[Device]) -> dict[str, int]:
-    """Return the burst of the policers on the guest's interfaces (see policers_of())."""
-    return policers_of(_interfaces(domid, devices))
+    """Return the burst of the policers on the guest's interfaces (see policer_bursts())."""
+    return policer_bursts(_interfaces(domid, devices))
 
 
 def _interfaces(domid: int, devices: Sequence[Device]) -> list[str]:
@@ -98,7 +98,7 @@ class GuestNetwork:
         """
         try:
             self._read_news()
-            self.output.follow(self._names(devices))
+            self.output.sync_interfaces(self._names(devices))
         except (OSError, NativeError) as error:
             raise HypervisorError(f"the guest may send by a new vif, which cannot be held: {error}") from error
 

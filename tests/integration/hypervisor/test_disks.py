@@ -45,7 +45,7 @@ def epoch(table: Table, disks: Disks) -> tuple[int, int]:
 
 def copy(table: Table, disks: Disks, shadow: ShadowDisk, since: int = 0) -> tuple[int, int]:
     """Copy the disk while the guest writes. Returns how many bytes were recorded meanwhile, and the last epoch."""
-    disks.recorder.begin()
+    disks.recorder.start()
     disks.watch()
     disks.copy(0, disks.recorder.written_after(0, since))
     recorded, deadline = 0, time.monotonic() + PATIENCE
@@ -97,8 +97,8 @@ def test_a_copy_rests_where_the_engine_says(adapter: Adapter, tmp_path: Path) ->
     info = adapter.guest(disk=SIZE)
     domain, table = adapter.attach(info)
     disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
-    disks.recorder.begin()
-    disks.recorder.rest_at(SIZE // 2)
+    disks.recorder.start()
+    disks.recorder.pause_copy_at(SIZE // 2)
     disks.watch()
     disks.copy(0, range(disks.recorder.regions(0)))
     deadline = time.monotonic() + PATIENCE
@@ -107,7 +107,7 @@ def test_a_copy_rests_where_the_engine_says(adapter: Adapter, tmp_path: Path) ->
         shadow.take(disks.recorder, disks.recorder.close_epoch())
     time.sleep(0.05)  # it would go on within 1 ms
     assert disks.recorder.copy_left == SIZE // 2
-    disks.recorder.rest_at(0)
+    disks.recorder.pause_copy_at(0)
     copy(table, disks, shadow)
     assert shadow.path.read_bytes() == adapter.hypervisor.volumes(info)["disk"].read_bytes()
 
@@ -117,7 +117,7 @@ import sys
 from pathlib import Path
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 disks = EmbeddedHypervisor("primary", Path(sys.argv[1])).attach(int(sys.argv[2])).disks
-disks.recorder.begin()
+disks.recorder.start()
 disks.watch()
 disks.copy(0, disks.recorder.written_after(0, 0))
 print("ready", flush=True)

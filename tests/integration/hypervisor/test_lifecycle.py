@@ -185,7 +185,7 @@ def test_the_death_of_an_engine_leaves_the_guest_running_and_its_output_shut(
     domain, table = adapter.attach(info)
     domain.enable_dirty_log()  # the dead engine's log is over
     assert table.harvest(PEEK) == set()
-    assert domain.output.stats().held_packets == 1
+    assert domain.output.stats().buffered_packets == 1
     second = table.epoch()
     assert second == 2  # numbers go on
     domain.output.release(second)

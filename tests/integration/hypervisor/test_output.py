@@ -29,12 +29,12 @@ def test_output_leaves_by_release_in_epoch_order(adapter: Adapter, client: socke
     domain, table = adapter.attach(adapter.guest(address=f"127.0.0.1:{port}"))
     output = domain.output
     assert output.depth > 1
-    assert not output.stats().shut
+    assert not output.stats().buffering
     send("a 1 ping")
     assert client.recv(2048) == b"a 1 1 ok"  # never shut yet
     taken_off(output)
     assert table.epoch() == 1
-    assert output.stats().shut
+    assert output.stats().buffering
     for seq in (2, 3):
         send(f"a {seq} ping")
         wait_held(domain, seq - 1)
@@ -43,12 +43,12 @@ def test_output_leaves_by_release_in_epoch_order(adapter: Adapter, client: socke
     wait_held(domain, 3)
     assert silent(client)
     output.release(1)
-    assert output.stats().held_packets == 3  # epoch 1 had none
+    assert output.stats().buffered_packets == 3  # epoch 1 had none
     output.release(2)
     assert client.recv(2048) == b"a 2 2 ok"
     output.release(99)  # nothing beyond what is closed
     assert client.recv(2048) == b"a 3 3 ok"
-    until(lambda: output.stats().held_packets == 1, "the packets that have left taken off")
+    until(lambda: output.stats().buffered_packets == 1, "the packets that have left taken off")
     assert table.epoch() == 4
     output.release(4)
     assert client.recv(2048) == b"a 4 4 ok"
@@ -66,9 +66,9 @@ def test_output_is_held_without_a_pause_and_the_first_packet_of_each_epoch_tells
     assert client.recv(2048) == b"a 1 1 ok"
     taken_off(output)
     assert not waits(output, 0.0)
-    output.hold()
-    output.hold()
-    assert output.stats().shut
+    output.plug()
+    output.plug()
+    assert output.stats().buffering
     for epoch in (1, 2):
         send(f"a {2 * epoch} ping")
         assert waits(output)
@@ -86,7 +86,7 @@ def test_output_is_held_without_a_pause_and_the_first_packet_of_each_epoch_tells
 
 def taken_off(output: OutputBuffer) -> None:
     """Wait until nothing counts as held: a packet does for a moment after it has left."""
-    until(lambda: output.stats().held_packets == 0, "the packet taken off")
+    until(lambda: output.stats().buffered_packets == 0, "the packet taken off")
 
 
 def waits(output: OutputBuffer, timeout: float = TIMEOUT) -> bool:
@@ -96,7 +96,7 @@ def waits(output: OutputBuffer, timeout: float = TIMEOUT) -> bool:
 def test_only_the_output_of_a_suspended_guest_can_be_closed(adapter: Adapter) -> None:
     domain, table = adapter.attach(adapter.guest("dirty:100@100"))
     assert table.output.close(table.output.self, ffi.new("uint64_t *")) == -errno.EINVAL
-    assert not domain.output.stats().shut
+    assert not domain.output.stats().buffering
     assert table.epoch() == 1
 
 
@@ -107,15 +107,15 @@ def test_open_lets_all_out_and_stays_open_until_the_next_epoch(adapter: Adapter,
     table.epoch()
     send("a 1 ping")
     wait_held(domain, 1)
-    domain.output.open()
+    domain.output.unplug()
     assert client.recv(2048) == b"a 1 1 ok"
-    assert not domain.output.stats().shut
+    assert not domain.output.stats().buffering
     send("a 2 ping")
     assert client.recv(2048) == b"a 2 2 ok"
     table.epoch()
     send("a 3 ping")
     wait_held(domain, 1)
-    assert domain.output.stats().shut
+    assert domain.output.stats().buffering
 
 
 def test_output_beyond_the_limit_is_dropped_and_counted_never_sent(adapter: Adapter, client: socket.socket) -> None:
@@ -127,10 +127,10 @@ def test_output_beyond_the_limit_is_dropped_and_counted_never_sent(adapter: Adap
         talk(client, port)(f"a {seq} ping")
         wait_step(info, seq)
     stats = domain.output.stats()
-    assert stats.held_bytes <= stats.limit_bytes == 1000
-    assert stats.held_packets + stats.dropped_packets == 10
+    assert stats.buffered_bytes <= stats.limit_bytes == 1000
+    assert stats.buffered_packets + stats.dropped_packets == 10
     assert stats.dropped_packets > 0
     domain.output.release(table.epoch())
-    received = [client.recv(2048) for _ in range(stats.held_packets)]
-    assert received == [f"a {seq} {seq} ok".encode() for seq in range(1, stats.held_packets + 1)]
+    received = [client.recv(2048) for _ in range(stats.buffered_packets)]
+    assert received == [f"a {seq} {seq} ok".encode() for seq in range(1, stats.buffered_packets + 1)]
     assert domain.output.stats().dropped_packets == stats.dropped_packets

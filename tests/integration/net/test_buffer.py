@@ -60,7 +60,7 @@ def path(directory: Path) -> Path:
 
 
 def has(output: NetworkOutput, held: int) -> bool:
-    return output.stats().held_packets == held
+    return output.stats().buffered_packets == held
 
 
 def end_epoch(output: NetworkOutput, held: int) -> int:
@@ -82,13 +82,13 @@ def test_frames_pass_at_once_until_the_first_epoch(
     output = protect()
     guest.send(frame(b"before"))
     assert next_text(client) == b"before"
-    output.hold()
+    output.plug()
     guest.send(frame(b"held"))
     closed = end_epoch(output, held=1)
-    assert output.stats().shut
+    assert output.stats().buffering
     output.release(closed)
     assert next_text(client) == b"held"
-    output.open()
+    output.unplug()
     output.close()
     output.close()
     assert as_before(net)
@@ -100,7 +100,7 @@ def test_ten_epochs_are_open_at_once_and_released_in_bunches(
     protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     output = protect()
-    output.hold()
+    output.plug()
     closed = []
     for epoch in range(10):
         for number in range(3):
@@ -137,16 +137,16 @@ def test_every_protocol_is_held_and_leaves_in_order(
         net.guest.ip(f"neighbour add {address} lladdr {CLIENT_MAC} dev eth0")
     net.guest.ip("route add default dev eth0")  # for the group
     output = protect()
-    output.hold()
+    output.plug()
     assert output._attached().flush(60)  # what the guest's kernel has sent before
     passed(net, client)
     expected: list[bytes] = []
 
     def send(by: socket.socket, to: str, text: bytes) -> None:
         """Send a packet and wait until it is held, so that its place is certain."""
-        before = output.stats().held_packets
+        before = output.stats().buffered_packets
         by.sendto(text, (to, 7)) if to else by.send(text)
-        until(lambda: output.stats().held_packets > before, f"{text!r} is held")
+        until(lambda: output.stats().buffered_packets > before, f"{text!r} is held")
 
     with (
         net.guest.socket_of(socket.AF_INET, socket.SOCK_DGRAM) as four,
@@ -187,7 +187,7 @@ def test_tcp_leaves_whole_and_in_large_frames(
     address = CLIENT if interface == "eth0" else "10.0.7.2"
     data = random.Random(7).randbytes(4 << 20)
     output = protect()
-    output.hold()
+    output.plug()
     done = threading.Event()
 
     def take_epochs() -> None:
@@ -231,7 +231,7 @@ def test_under_load_no_frame_comes_before_the_release_of_its_epoch(
     """Each frame has a number. So it is known at the end of an epoch which frames belong to later ones."""
     last = 5_000
     output = protect()
-    output.hold()
+    output.plug()
     sent = released = 0  # the highest number that the guest may have sent, and that may leave
     done = threading.Event()
 
@@ -285,7 +285,7 @@ def test_the_hold_outlasts_what_happens_to_the_interface(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     output = protect()
-    output.hold()
+    output.plug()
     guest.send(frame(b"first"))
     end_epoch(output, held=1)
     for change in ("link set vif1.0 nomaster", "link set vif1.0 master br0", "link set vif1.0 down"):
@@ -299,7 +299,7 @@ def test_the_hold_outlasts_what_happens_to_the_interface(
     output.release(closed)
     assert [next_text(client), next_text(client)] == [b"first", b"second"]
     assert output.dropped() == {"web0": 0}
-    output.open()
+    output.unplug()
     output.close()
     assert as_before(net, "web0")
 
@@ -309,9 +309,9 @@ def test_the_order_is_kept_across_interfaces(
 ) -> None:
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
     output = protect("vif1.0", "vif1.1")
-    output.hold()
+    output.plug()
     net.guest.silence()
-    said = output.stats().held_packets  # by the new interface, before it was silenced
+    said = output.stats().buffered_packets  # by the new interface, before it was silenced
     with net.guest.wire("eth1") as other:
         for number in range(6):
             (guest, other)[number % 2].send(frame(b"%d" % number))
@@ -324,29 +324,29 @@ def test_a_new_interface_is_shut_before_it_is_led_to_the_gate(
     net: Network, protect: Callable[..., NetworkOutput], client: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     output = protect()
-    output.hold()
+    output.plug()
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
     net.guest.silence()
     passed(net, client)
     with net.guest.wire("eth1") as packets:
-        made = tc.make_tap
+        made = tc.create_tap
 
-        def make_tap(index: int) -> tc.Tap:
+        def create_tap(index: int) -> tc.Tap:
             packets.send(frame(b"too early"))
             return made(index)
 
-        monkeypatch.setattr(tc, "make_tap", make_tap)
-        output.follow(["vif1.0", "vif1.1"])
-        held = output.stats().held_packets
+        monkeypatch.setattr(tc, "create_tap", create_tap)
+        output.sync_interfaces(["vif1.0", "vif1.1"])
+        held = output.stats().buffered_packets
         packets.send(frame(b"held"))
         closed = end_epoch(output, held=held + 1)
-        output.follow(["vif1.0"])  # not named any more, and still there
+        output.sync_interfaces(["vif1.0"])  # not named any more, and still there
         output.release(closed)
         assert next_text(client) == b"held"
     net.dom0.ip("link del vif1.1")
-    output.follow(["vif1.0"])
+    output.sync_interfaces(["vif1.0"])
     assert output.dropped() == {"vif1.0": 0}
-    assert output.stats().shut
+    assert output.stats().buffering
 
 
 @pytest.mark.parametrize(
@@ -365,16 +365,16 @@ def test_what_others_remove_is_put_back(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket, removed: str
 ) -> None:
     output = protect()
-    output.hold()
+    output.plug()
     net.dom0.run(*removed.split())
     assert output.dropped() == {"vif1.0": 0}
-    output.follow(["vif1.0"])
-    output.follow(["vif1.0"])
+    output.sync_interfaces(["vif1.0"])
+    output.sync_interfaces(["vif1.0"])
     assert output.stats().repairs == 1
     guest.send(frame(b"held"))
     output.release(end_epoch(output, held=1))
     assert next_text(client) == b"held"
-    output.open()
+    output.unplug()
     output.close()
     assert as_before(net)
 
@@ -385,22 +385,22 @@ def test_a_new_interface_is_shut_even_if_the_note_cannot_be_written(
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
     net.plug(net.guest, "vif1.2", "eth2", "00:16:3e:00:00:04")
     output = protect("vif1.0", "vif1.1")
-    output.hold()
+    output.plug()
     net.dom0.ip("link delete vif1.1")
     with monkeypatch.context() as full:
         full.setattr(state, "store", Mock(side_effect=HypervisorError("no space left")))
         with pytest.raises(HypervisorError, match="no space left"):
-            output.follow(["vif1.0", "vif1.2"])
+            output.sync_interfaces(["vif1.0", "vif1.2"])
     index = tc.index_of("vif1.2")
     assert index is not None
-    assert tc.is_held(index)
+    assert tc.is_redirected(index)
 
 
 def test_the_next_engine_holds_an_interface_that_was_renamed(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     first = protect()
-    first.hold()
+    first.plug()
     first.close()
     for change in ("vif1.0 down", "vif1.0 name web0", "web0 up"):
         net.dom0.ip(f"link set {change}")
@@ -415,9 +415,9 @@ def test_a_guest_may_have_no_interface_at_first(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     output = protect("vif7.0")
-    output.hold()
+    output.plug()
     assert output.dropped() == {}
-    output.follow(["vif7.0", "vif1.0"])
+    output.sync_interfaces(["vif7.0", "vif1.0"])
     guest.send(frame(b"held"))
     output.release(end_epoch(output, held=1))
     assert next_text(client) == b"held"
@@ -429,16 +429,16 @@ def test_a_routed_interface_is_held_like_a_bridged_one(net: Network, protect: Ca
     net.dom0.ip("address add 10.1.0.254/24 dev vif1.1")
     net.guest.ip("address add 10.1.0.1/24 dev eth1")
     output = protect("vif1.1")
-    output.hold()
+    output.plug()
     with (
         net.dom0.socket_of(socket.AF_INET, socket.SOCK_DGRAM) as dom0,
         net.guest.socket_of(socket.AF_INET, socket.SOCK_DGRAM) as guest,
     ):
         dom0.bind(("10.1.0.254", 7))
         guest.sendto(b"routed", ("10.1.0.254", 7))
-        until(lambda: output.stats().held_packets, "the guest's question for the address")
+        until(lambda: output.stats().buffered_packets, "the guest's question for the address")
         assert "10.1.0.1 " not in net.dom0.ip("neighbour")  # dom0 has not heard it
-        output.open()
+        output.unplug()
         dom0.settimeout(60)
         assert dom0.recv(9) == b"routed"
 
@@ -447,7 +447,7 @@ def test_what_does_not_fit_is_dropped_and_counted_by_interface(
     protect: Callable[..., NetworkOutput], guest: socket.socket
 ) -> None:
     output = protect()
-    output.hold()
+    output.plug()
     while not output.dropped()["vif1.0"]:
         guest.send(frame(bytes(1000)))
-    assert output.stats().held_bytes <= LIMIT
+    assert output.stats().buffered_bytes <= LIMIT

@@ -70,7 +70,7 @@ def test_announce_bridge_down_does_not_affect_other_interfaces(net: Network) -> 
 
 
 def test_announce_kernel_error_is_returned_for_each_interface(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tc, "make_tap", Mock(side_effect=OSError("no tun")))
+    monkeypatch.setattr(tc, "create_tap", Mock(side_effect=OSError("no tun")))
     assert announce({"vif1.0": GUEST_MAC, "uplink": GUEST_MAC}) == {"vif1.0": "no tun", "uplink": "no tun"}
 
 

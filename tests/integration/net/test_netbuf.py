@@ -38,9 +38,9 @@ class Guest:
     def take_in(self, name: str) -> tc.Tap:
         index = tc.index_of(name)
         assert index is not None
-        tap = tc.make_tap(index)
+        tap = tc.create_tap(index)
         self.gate.add(name, tap.fd)
-        tc.lead(index, tap.index)
+        tc.set_redirect(index, tap.index)
         return tap
 
     def send(self, text: str, card: socket.socket | None = None) -> None:
@@ -66,7 +66,7 @@ class Guest:
         return OutputStats.of(self.gate.state)
 
     def wait_held(self, frames: int) -> None:
-        until(lambda: self.stats.held_packets == frames, f"{frames} frames held")
+        until(lambda: self.stats.buffered_packets == frames, f"{frames} frames held")
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ def guest() -> Iterator[Guest]:
 def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(guest: Guest) -> None:
     guest.send("open")
     assert guest.received(1) == ["open"]
-    guest.gate.hold()
+    guest.gate.plug()
     for epoch in range(1, 11):
         for i in range(3):
             guest.send(f"{epoch} {i}")
@@ -93,12 +93,12 @@ def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(guest: Guest) -> None
         guest.gate.release(last)
         assert guest.received(3 * (last - first + 1)) == [f"{n} {i}" for n in range(first, last + 1) for i in range(3)]
         assert guest.gate.flush(TIMEOUT)
-        assert guest.stats.held_packets == 3 * (10 - last)
+        assert guest.stats.buffered_packets == 3 * (10 - last)
     assert guest.stats.released_packets == 31
 
 
 def test_the_first_frame_of_an_epoch_tells_that_output_waits(guest: Guest) -> None:
-    guest.gate.hold()
+    guest.gate.plug()
     for _ in range(2):
         guest.send("waits")
         assert select.select([guest.gate], [], [], TIMEOUT)[0]
@@ -125,16 +125,16 @@ def test_frames_of_64_kib_stay_whole(guest: Guest) -> None:
 
 
 def test_what_does_not_fit_is_dropped_and_counted_by_interface(guest: Guest) -> None:
-    guest.gate.hold()
+    guest.gate.plug()
     sent = LIMIT // 50
     for i in range(sent):
         guest.send(str(i))
-    until(lambda: guest.stats.held_packets + guest.stats.dropped_packets == sent, "every frame held or counted")
-    held = guest.stats.held_packets
-    assert guest.stats.held_bytes <= LIMIT
+    until(lambda: guest.stats.buffered_packets + guest.stats.dropped_packets == sent, "every frame held or counted")
+    held = guest.stats.buffered_packets
+    assert guest.stats.buffered_bytes <= LIMIT
     assert guest.gate.dropped() == {"vif1.0": sent - held}
     assert held < sent
-    guest.gate.open()
+    guest.gate.unplug()
     assert guest.received(held) == [str(i) for i in range(held)]
     guest.send("goes on")
     assert guest.received(1) == ["goes on"]
@@ -145,7 +145,7 @@ def test_interfaces_come_and_go_while_others_send(guest: Guest) -> None:
     with guest.net.guest.wire("eth1") as second:
         for how in ("removed", "deleted"):
             tap = guest.take_in("vif1.1")
-            guest.gate.hold()
+            guest.gate.plug()
             guest.send("first")
             guest.wait_held(1)
             guest.send("second", second)
@@ -156,7 +156,7 @@ def test_interfaces_come_and_go_while_others_send(guest: Guest) -> None:
                 guest.gate.remove("vif1.1")
             else:
                 guest.net.dom0.ip(f"link delete {tc.name_of(tap.index)}")
-            guest.gate.open()
+            guest.gate.unplug()
             assert guest.received(2) == ["first", "third"]
             assert guest.gate.flush(TIMEOUT)
             if how == "deleted":
@@ -168,11 +168,11 @@ def test_interfaces_come_and_go_while_others_send(guest: Guest) -> None:
 
 def test_a_tap_that_was_down_carries_frames_again(guest: Guest) -> None:
     (tap,) = (name for _, name in socket.if_nameindex() if name.startswith("ck"))
-    guest.gate.hold()
+    guest.gate.plug()
     guest.send("lost")
     guest.wait_held(1)
     guest.net.dom0.ip(f"link set {tap} down")
-    guest.gate.open()
+    guest.gate.unplug()
     assert guest.gate.flush(TIMEOUT)
     assert guest.gate.dropped() == {"vif1.0": 1}
     guest.net.dom0.ip(f"link set {tap} up")

@@ -43,7 +43,7 @@ def client(net: Network) -> Iterator[socket.socket]:
 
 @contextmanager
 def tap_of(index: int) -> Iterator[tc.Tap]:
-    tap = tc.make_tap(index)
+    tap = tc.create_tap(index)
     try:
         yield tap
     finally:
@@ -58,7 +58,7 @@ def vif() -> int:
 
 def test_frames_go_to_the_tap_and_on_only_from_there(guest: socket.socket, client: socket.socket) -> None:
     with tap_of(vif()) as tap:
-        tc.lead(vif(), tap.index)
+        tc.set_redirect(vif(), tap.index)
         guest.send(frame(b"one"))
         guest.send(frame(b"two"))
         first, second = next_of(tap), next_of(tap)
@@ -70,22 +70,22 @@ def test_frames_go_to_the_tap_and_on_only_from_there(guest: socket.socket, clien
 
 def test_a_tap_that_has_gone_lets_nothing_out_for_ever(guest: socket.socket, client: socket.socket) -> None:
     with tap_of(vif()) as tap:
-        tc.lead(vif(), tap.index)
+        tc.set_redirect(vif(), tap.index)
     guest.send(frame(b"nobody there"))
     with tap_of(vif()):  # another tap does not take its place
         guest.send(frame(b"nobody there either"))
-        tc.lead(vif(), None)
+        tc.set_redirect(vif(), None)
         guest.send(frame(b"shut"))
-        tc.let_pass(vif())
+        tc.set_passthrough(vif())
         guest.send(frame(b"passes"))
         assert next_text(client) == b"passes"
 
 
 def test_a_new_tap_takes_the_place_of_the_old_one(guest: socket.socket) -> None:
     with tap_of(vif()) as old, tap_of(vif()) as new:
-        tc.lead(vif(), old.index)
+        tc.set_redirect(vif(), old.index)
         guest.send(frame(b"old"))
-        tc.lead(vif(), new.index)
+        tc.set_redirect(vif(), new.index)
         guest.send(frame(b"new"))
         assert b"old" in next_of(old)
         assert b"new" in next_of(new)
@@ -94,7 +94,7 @@ def test_a_new_tap_takes_the_place_of_the_old_one(guest: socket.socket) -> None:
 def test_what_the_host_itself_sends_is_not_taken_for_the_guests(net: Network, guest: socket.socket) -> None:
     """Some programs, such as those for LLDP, send by every interface that they find."""
     with tap_of(vif()) as tap:
-        tc.lead(vif(), tap.index)
+        tc.set_redirect(vif(), tap.index)
         name = tc.name_of(tap.index)
         assert name is not None
         with net.dom0.wire(name) as packets:
@@ -109,23 +109,23 @@ def test_a_tap_needs_no_write_to_the_kernels_settings(
     """systemd makes /proc/sys read-only for the primary's unit (ProtectKernelTunables)."""
     monkeypatch.setattr(Path, "write_text", Mock(side_effect=OSError(errno.EROFS, "Read-only file system")))
     with tap_of(vif()) as tap:
-        tc.lead(vif(), tap.index)
+        tc.set_redirect(vif(), tap.index)
         guest.send(frame(b"one"))
         os.write(tap.fd, next_of(tap))
         assert next_text(client) == b"one"
 
 
 def test_our_filter_is_known_by_what_it_does(net: Network) -> None:
-    assert (tc.filters(vif()), tc.has_qdisc(vif()), tc.is_held(vif())) == ([], False, False)
-    tc.lead(vif(), None)
+    assert (tc.filters(vif()), tc.has_qdisc(vif()), tc.is_redirected(vif())) == ([], False, False)
+    tc.set_redirect(vif(), None)
     assert tc.filters(vif()) == [Filter(1, "bpf", "checkpointd:shut")]
-    assert tc.is_held(vif())
+    assert tc.is_redirected(vif())
     with tap_of(vif()) as tap:
-        tc.lead(vif(), tap.index)
+        tc.set_redirect(vif(), tap.index)
         assert tc.filters(vif()) == [Filter(1, "bpf", f"checkpointd:{tap.index}")]
-    assert tc.is_held(vif())
-    tc.let_pass(vif())
-    assert not tc.is_held(vif())
+    assert tc.is_redirected(vif())
+    tc.set_passthrough(vif())
+    assert not tc.is_redirected(vif())
     tc.clear(vif(), clsact=True)
     assert not tc.has_qdisc(vif())
     tc.clear(vif(), clsact=True)  # nothing is left, and nothing happens
@@ -140,7 +140,7 @@ def test_filters_of_others_stay_as_they_were(net: Network, qdisc: str, side: str
         os.close(program)
     before = net.dom0.tc(f"filter show dev vif1.0 {side}")
     assert "theirs" in before
-    tc.lead(vif(), None)
+    tc.set_redirect(vif(), None)
     assert tc.filters(vif())[0].ours
     tc.clear(vif(), clsact=True)
     assert net.dom0.tc(f"filter show dev vif1.0 {side}") == before
@@ -151,7 +151,7 @@ def test_an_interface_that_is_gone_is_an_error_with_a_name(net: Network) -> None
     net.dom0.ip("link del vif1.0")
     assert (tc.index_of("vif1.0"), tc.name_of(index)) == (None, None)
     with pytest.raises(OSError, match="No such device") as raised:
-        tc.lead(index, None)
+        tc.set_redirect(index, None)
     assert raised.value.errno == errno.ENODEV
 
 
@@ -172,7 +172,7 @@ def test_what_a_tap_has_no_room_for_is_counted(net: Network, guest: socket.socke
     net.guest.silence()
     with tap_of(vif()) as tap:
         net.dom0.ip(f"link set {tc.name_of(tap.index)} txqueuelen 2")
-        tc.lead(vif(), tap.index)
+        tc.set_redirect(vif(), tap.index)
         for _ in range(5):
             guest.send(frame(b"too many"))
         until(lambda: tc.overflow(tap.index) == 3, "three frames too many")

@@ -112,7 +112,7 @@ class FakeDisks:
 
     def _tell(self) -> None:
         if self.regions:
-            self.recorder.copying(*self.regions[0])
+            self.recorder.set_copy_position(*self.regions[0])
         self._writer.state.copy_left = len(self.regions) * REGION_BYTES
 
 

@@ -133,7 +133,7 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
                     output = NetworkOutput([name], path, OUTPUT_LIMIT, uuid=UUID, domid=DOMID, name="shop")
                     say("led")
                 case ["hold"]:
-                    output.hold()
+                    output.plug()
                     say("held")
                 case ["close"]:  # the epoch, as a pause does
                     say(str(int(lib.ck_packet_ring_close_epoch(output._attached().state))))
@@ -141,7 +141,7 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
                     output.release(int(epoch))
                     say("released")
                 case ["open"]:
-                    output.open()
+                    output.unplug()
                     output.close()
                     say("open")
                 case ["bye"]:

@@ -29,5 +29,5 @@ class ShadowDisk:
                 data = bytes(data) if isinstance(data, int) else data
                 file.seek(offset)
                 written += file.write(data)
-        recorder.settle(mark)
+        recorder.reclaim(mark)
         return written

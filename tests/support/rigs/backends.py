@@ -190,7 +190,7 @@ def talk(client: socket.socket, port: int) -> Callable[[str], None]:
 
 def wait_held(domain: Domain, packets: int) -> None:
     deadline = time.monotonic() + PATIENCE
-    while domain.output.stats().held_packets < packets:
+    while domain.output.stats().buffered_packets < packets:
         assert time.monotonic() < deadline, f"{packets} packets are not held"
         os.sched_yield()
 

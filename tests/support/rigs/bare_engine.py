@@ -80,7 +80,7 @@ class Engine:
                 self.arena,
                 key=self.key,
                 suspend_timeout_ns=int(FREEZE * 1e9),
-                stay=stay,
+                keep_suspended=stay,
             )
             if outcome.status in (0, TOO_MANY):
                 return self._apply(outcome)

@@ -84,7 +84,7 @@ class Replica:
     def __init__(self, sizes: Sequence[int], recorder: WriteLog) -> None:
         self.content = [bytearray(size) for size in sizes]
         self._recorder = recorder
-        recorder.begin()
+        recorder.start()
 
     def take(self) -> bool:
         """Take one epoch, and return True. False: whoever records has died in the midst of a write, so try again."""
@@ -97,5 +97,5 @@ class Replica:
         for disk, offset, data in records(pieces):
             written = bytes(data) if isinstance(data, int) else data
             self.content[disk][offset : offset + len(written)] = written
-        self._recorder.settle(mark)
+        self._recorder.reclaim(mark)
         return True

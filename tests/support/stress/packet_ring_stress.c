@@ -89,7 +89,7 @@ static int network(void)
         ck_packet_ring_pop(ring, true);
         number++;
     }
-    return state.held_frames || state.held_bytes || state.released_frames != FRAMES;
+    return state.buffered_frames || state.buffered_bytes || state.released_frames != FRAMES;
 }
 
 int main(void)

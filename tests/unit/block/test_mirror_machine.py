@@ -204,8 +204,8 @@ class World:
         if self.plan is None:
             return
         refused = known.get("refused", self.refusal())
-        before, may_copy = self.table, self.random.random() < 0.7
-        self.perform(self.plan.look(self.seen(), lacking=bool(self.lacking), may_copy=may_copy), refused)
+        before, copy_allowance = self.table, self.random.random() < 0.7
+        self.perform(self.plan.look(self.seen(), lacking=bool(self.lacking), copy_allowance=copy_allowance), refused)
         if refused is None and before.mirror and before.devices != "AA":
             assert not self.table.mirror, "the guest's writes wait for a table that does not come"
             assert (self.plan.state is MirrorState.FAILED) == (before.devices[0] != "A")

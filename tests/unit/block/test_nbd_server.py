@@ -73,7 +73,7 @@ def wait_for_leg(tmp_path: Path) -> tuple[int, int]:
 def test_a_write_is_recorded_before_it_is_answered(attach: Callable[..., Leg], kernel: Kernel) -> None:
     leg = attach()
     assert leg.devices == {"xvda": (43, 0), "xvdb": (43, 1)}
-    leg.recorder.begin()
+    leg.recorder.start()
     for disk, offset, size in ((0, 0, 512), (1, 512, 4096), (0, 1 << 20, 3 << 19), (0, 4096, 0), (1, 2 << 20, 1 << 20)):
         data = os.urandom(size)
         assert kernel.devices[disk].ask(WRITE, offset, data) == (0, b"")
@@ -81,12 +81,12 @@ def test_a_write_is_recorded_before_it_is_answered(attach: Callable[..., Leg], k
         found = records(pieces)
         assert b"".join(piece for _, _, piece in found if isinstance(piece, bytes)) == data
         assert {(number, at - offset) for number, at, _ in found} == {(disk, at) for at in range(0, size, 512 << 10)}
-        leg.recorder.settle(mark)
+        leg.recorder.reclaim(mark)
 
 
 def test_requests_that_are_no_writes(attach: Callable[..., Leg], kernel: Kernel) -> None:
     leg = attach()
-    leg.recorder.begin()
+    leg.recorder.start()
     device = kernel.devices[1]
     assert device.ask(FLUSH) == (0, b"")
     assert device.ask(READ, 0, 4096) == (errno.EIO, b"")
@@ -106,7 +106,7 @@ def test_a_full_record_asks_for_an_epoch_and_then_does_not_stop_the_guest(
     attach: Callable[..., Leg], kernel: Kernel
 ) -> None:
     leg = attach()
-    leg.recorder.begin()
+    leg.recorder.start()
     written, device = 0, kernel.devices[0]
     while not leg.recorder.lost:
         leg.recorder.close_epoch()  # else the same records would be written over

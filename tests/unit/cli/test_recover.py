@@ -73,20 +73,22 @@ def test_what_an_engine_has_left_is_undone_on_an_untested_xen_too(
     assert told == [True, False]
 
 
-@pytest.mark.parametrize(("may_open", "says"), [(True, "opened the guest's output"), (False, "output shut, because")])
+@pytest.mark.parametrize(("may_unplug", "says"), [(True, "opened the guest's output"), (False, "output shut, because")])
 def test_it_opens_the_output_if_it_may_and_else_says_what_lets_it_go_on(
     tmp_path: Path,
     domain: FileDomain,
-    may_open: bool,
+    may_unplug: bool,
     says: str,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The engine has ended in order, and has left nothing else behind."""
     dead = HostIdentity(machine_boot(), 2**22 + 1, 1)  # no pid is as high
-    gone = {"vif4.0": PluggedInterface(2**31 - 1, clsact_ours=True)}
-    notes.store(notes.path_of(tmp_path, DOMID), OutputState(dead, UUID, "shop", DOMID, may_open=may_open, links=gone))
-    monkeypatch.setattr(tc, "is_held", lambda index: True)
+    gone = {"vif4.0": PluggedInterface(2**31 - 1, owns_clsact=True)}
+    notes.store(
+        notes.path_of(tmp_path, DOMID), OutputState(dead, UUID, "shop", DOMID, may_unplug=may_unplug, links=gone)
+    )
+    monkeypatch.setattr(tc, "is_redirected", lambda index: True)
     assert run(tmp_path, "--uuid", UUID) == 0
     assert says in capsys.readouterr().out
 

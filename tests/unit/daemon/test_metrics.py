@@ -130,7 +130,7 @@ def test_totals_kept_elsewhere_are_followed_also_when_they_begin_anew(primary: P
 
 
 def test_output_is_shown(primary: PrimaryMetrics) -> None:
-    primary.output(OutputStats(3, 300, 1000, 2, 40, shut=True), {"vif4.0": 2, "vif4.1": 0})
+    primary.output(OutputStats(3, 300, 1000, 2, 40, buffering=True), {"vif4.0": 2, "vif4.1": 0})
     found = values(primary.registry)
     assert found["checkpointd_output_buffered_packets"] == 3
     assert found['checkpointd_output_dropped_packets_total{interface="vif4.0"}'] == 2

@@ -20,14 +20,16 @@ EPOCHS = 30
 
 
 @pytest.fixture(params=[0, 1, 3])
-def helpers(request: pytest.FixtureRequest) -> Iterator[CopyThreads]:
+def copy_threads(request: pytest.FixtureRequest) -> Iterator[CopyThreads]:
     made = CopyThreads(request.param)
     yield made
     made.close()
     made.close()
 
 
-def test_what_is_staged_does_not_depend_on_who_helps(make_guest: Callable[..., Guest], helpers: CopyThreads) -> None:
+def test_what_is_staged_does_not_depend_on_who_helps(
+    make_guest: Callable[..., Guest], copy_threads: CopyThreads
+) -> None:
     """Compared with a guest without helpers, the records are equal byte by byte, and so is every list. Little of the
     guest is mapped at a time, so that extents go while pages of others wait to be copied.
     """
@@ -43,7 +45,7 @@ def test_what_is_staged_does_not_depend_on_who_helps(make_guest: Callable[..., G
                     guest.lib.fake_hole(guest.handle, pfn)
                 elif guest.read(pfn) is not None:
                     guest.write(pfn, data)
-        assert alone.pause().status == helped.pause(helpers=helpers).status == 0
+        assert alone.pause().status == helped.pause(copy_threads=copy_threads).status == 0
         for guest in (alone, helped):
             assert staged(guest.arena) | dict.fromkeys(words_of(guest.arena.zero_pfns), ZERO) == {
                 pfn: guest.read(pfn) for pfn in guest.carried if guest.read(pfn) is not None
@@ -56,7 +58,7 @@ def test_what_is_staged_does_not_depend_on_who_helps(make_guest: Callable[..., G
 
 
 def test_they_help_where_much_is_dirty_and_sleep_otherwise(make_guest: Callable[..., Guest]) -> None:
-    helpers = CopyThreads(2)
+    copy_threads = CopyThreads(2)
     guest = make_guest(capacity=NR_PFNS)
 
     def pause(dirty: int, *, fails: bool = False) -> None:
@@ -64,7 +66,7 @@ def test_they_help_where_much_is_dirty_and_sleep_otherwise(make_guest: Callable[
             guest.write(pfn, text(pfn))
         if fails:
             guest.fail("context")
-        assert (guest.pause(helpers=helpers).status == 0) is not fails
+        assert (guest.pause(copy_threads=copy_threads).status == 0) is not fails
         guest.carried.clear()
         asleep()
 
@@ -79,13 +81,13 @@ def test_they_help_where_much_is_dirty_and_sleep_otherwise(make_guest: Callable[
 
     until(all_have, "work of each")
     pause(1000, fails=True)
-    helpers.close()
+    copy_threads.close()
     assert not _tasks()
 
 
 def test_one_who_is_kept_from_his_processor_is_done_without_for_some_pauses() -> None:
     """If he were waited for, the guest would stand still for him in each pause."""
-    helpers = CopyThreads(1)
+    copy_threads = CopyThreads(1)
     who: set[int] = set()
     came, gone = threading.Event(), threading.Event()
     wanted = True  # by us: we take no second part before he has one
@@ -106,9 +108,9 @@ def test_one_who_is_kept_from_his_processor_is_done_without_for_some_pauses() ->
         who.clear()
         came.clear()
         gone.clear()
-        lib.ck_copy_threads_wake(helpers.handle)
-        lib.ck_copy_threads_run(helpers.handle, work, ffi.NULL, 2, 1)
-        lib.ck_copy_threads_sleep(helpers.handle)
+        lib.ck_copy_threads_wake(copy_threads.handle)
+        lib.ck_copy_threads_run(copy_threads.handle, work, ffi.NULL, 2, 1)
+        lib.ck_copy_threads_sleep(copy_threads.handle)
         return len(who)
 
     for alone in (1, 2, 4):
@@ -116,7 +118,7 @@ def test_one_who_is_kept_from_his_processor_is_done_without_for_some_pauses() ->
         assert pause() == 2
         wanted = False
         assert [pause() for _ in range(alone)] == [1] * alone
-    helpers.close()
+    copy_threads.close()
 
 
 def asleep() -> None:

@@ -46,7 +46,7 @@ def history() -> Iterator[PageCache]:
 
 def reduce(history: PageCache, sent: bytes) -> tuple[bytes, DeltaResult]:
     out = bytearray(body_size(len(sent)))
-    result = history.reduce(sent, out)
+    result = history.encode(sent, out)
     return bytes(out[: result.body]), result
 
 
@@ -130,7 +130,7 @@ def test_what_leaves_comes_back(data: st.DataObject) -> None:
         assert Held(held).decode_delta(body, len(sent)) == sent
         held |= pages
         gone = data.draw(st.sets(st.integers(0, NR_PFNS - 1), max_size=5))
-        history.forget(struct.pack(f"<{len(gone)}Q", *gone))
+        history.invalidate(struct.pack(f"<{len(gone)}Q", *gone))
         for pfn in gone:
             held.pop(pfn, None)
     history.close()
@@ -157,7 +157,7 @@ def test_where_the_changes_are_no_shorter_the_page_travels(history: PageCache, w
 def test_what_is_forgotten_travels_whole(history: PageCache) -> None:
     pages = {pfn: noise(pfn) for pfn in range(10)}
     reduce(history, page_data(pages))
-    history.forget(struct.pack("<2Q", 3, 0xF << 60 | 4))  # a type beside the pfn
+    history.invalidate(struct.pack("<2Q", 3, 0xF << 60 | 4))  # a type beside the pfn
     assert reduce(history, page_data(pages))[1].changes == 8
     history.clear()
     assert reduce(history, page_data(pages))[1].changes == 0
@@ -179,8 +179,8 @@ def test_a_sample_tells_what_all_would_be() -> None:
     pages = {pfn: noise(pfn) for pfn in range(1024)}
     parts = [page_data({pfn: pages[pfn] for pfn in range(at, at + 256)}) for at in range(0, 1024, 256)]
     for part in parts:
-        history.reduce(part, every=16)
-    results = [history.reduce(part, every=16) for part in parts]
+        history.encode(part, every=16)
+    results = [history.encode(part, every=16) for part in parts]
     seen = sum(result.seen for result in results)
     assert 48 <= seen <= 80
     assert sum(result.changes for result in results) == seen
@@ -195,7 +195,7 @@ def test_a_sample_tells_so_of_more_pages_than_there_is_room_for() -> None:
     parts = [page_data({pfn: pages[pfn] for pfn in range(at, at + 256)}) for at in range(0, 1024, 256)]
     for every in (1, 8):
         history = PageCache(room_for(32))
-        results = [history.reduce(part, every=every) for _ in range(4) for part in parts]
+        results = [history.encode(part, every=every) for _ in range(4) for part in parts]
         assert sum(result.seen for result in results) > 0
         assert sum(result.changes for result in results) == 0
         history.close()
@@ -206,7 +206,7 @@ def test_a_sample_forgets_what_it_does_not_look_at(history: PageCache) -> None:
     before = {pfn: noise(pfn) for pfn in range(64)}
     reduce(history, page_data(before))
     between = {pfn: noise(500 + pfn) for pfn in range(64)}
-    history.reduce(page_data(between), every=16)
+    history.encode(page_data(between), every=16)
     body, _ = reduce(history, page_data(before))
     assert Held(between).decode_delta(body, len(page_data(before))) == page_data(before)
 
@@ -217,9 +217,9 @@ def test_a_history_says_what_it_needs() -> None:
     history = PageCache(room_for(3))
     assert history.capacity == 3 * WAYS
     with pytest.raises(ValueError, match="for the body of a record"):
-        history.reduce(page_data({1: noise(1)}), bytearray(100))
+        history.encode(page_data({1: noise(1)}), bytearray(100))
     with pytest.raises(ValueError, match="for the body of a record"):
-        history.reduce(page_data({1: noise(1)}), bytearray(9000), every=2)
+        history.encode(page_data({1: noise(1)}), bytearray(9000), every=2)
     history.close()
     history.close()
     with pytest.raises(ValueError, match="closed"):
@@ -303,7 +303,7 @@ def test_no_octets_harm_a_standby(data: st.DataObject) -> None:
 
 def test_want_of_memory_names_the_option_that_asks_for_it() -> None:
     """The error blames neither the file that a save goes to nor the program."""
-    with pytest.raises(CheckpointdError, match="delta-cache smaller"):
+    with pytest.raises(CheckpointdError, match="Reduce delta-cache"):
         PageCache(1 << 48)  # more than an address space has
-    with pytest.raises(CheckpointdError, match="--checkpoint-buffer smaller"):
+    with pytest.raises(CheckpointdError, match="Reduce --checkpoint-buffer"):
         reserve(1 << 48, "--checkpoint-buffer")

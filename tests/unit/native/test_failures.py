@@ -68,7 +68,7 @@ def test_a_failure_of_any_call_keeps_every_dirty_bit(make_guest: Callable[..., G
             guest.carried.clear()
         else:
             assert outcome.status == -errno.EIO, place
-            assert outcome.fault, place
+            assert outcome.problem, place
             assert is_empty(guest.arena), place
             assert not guest.carried, place
             in_log = {p for p in range(NR_PFNS) if guest.lib.fake_is_dirty(guest.handle, p)}

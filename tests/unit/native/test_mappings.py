@@ -36,7 +36,7 @@ def test_a_page_with_another_frame_is_read_from_that_frame(guest: Guest) -> None
 def test_a_hole_is_told_only_where_the_replica_may_have_a_page(guest: Guest) -> None:
     digests = bytearray(16 * NR_PFNS)
     digests[16 * 8] = 1
-    guest.mappings.replica_has(digests)
+    guest.mappings.set_replica_pages(digests)
     guest.write(10, text(10))
     for pfn in (7, 8):
         guest.lib.fake_hole(guest.handle, pfn)
@@ -51,11 +51,11 @@ def test_a_hole_is_told_only_where_the_replica_may_have_a_page(guest: Guest) -> 
     guest.lib.fake_hole(guest.handle, 10)
     assert guest.pause().gone == 1
     guest.carried.clear()
-    guest.mappings.replica_has(None)
+    guest.mappings.set_replica_pages(None)
     guest.lib.fake_hole(guest.handle, 10)
     assert guest.pause().gone == 0
     with pytest.raises(ValueError, match="16 bytes of digests"):
-        guest.mappings.replica_has(bytes(16))
+        guest.mappings.set_replica_pages(bytes(16))
 
 
 def test_planted_a_cache_without_invalidation_reads_the_old_frame(guest: Guest) -> None:

@@ -179,7 +179,7 @@ def test_a_kernel_is_demanded_by_the_environment() -> None:
 def test_a_kernel_that_cannot_be_had_is_refused() -> None:
     result = import_with_kernel("avx1024")
     assert result.returncode != 0
-    assert "NativeError: CHECKPOINTD_SIMD=avx1024: there is none of that name" in result.stderr
+    assert "NativeError: Cannot use CHECKPOINTD_SIMD=avx1024: no such SIMD implementation" in result.stderr
 
 
 def test_without_a_demand_the_best_is_taken() -> None:

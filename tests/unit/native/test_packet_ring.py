@@ -116,8 +116,8 @@ def test_a_ring_does_what_a_list_would(limit: int, steps: list[tuple[str, int]])
             case "open":
                 lib.ck_packet_ring_unplug(ring.state)
                 shut, released, epoch = False, epoch, epoch + 1
-        assert ring.state.held_frames == len(listed)
-        assert ring.state.held_bytes == sum(noted(len(frame)) for _, frame in listed) <= limit
+        assert ring.state.buffered_frames == len(listed)
+        assert ring.state.buffered_bytes == sum(noted(len(frame)) for _, frame in listed) <= limit
         assert (ring.state.dropped_frames, ring.state.released_frames) == (dropped, left)
     ffi.release(ring.ring)
 

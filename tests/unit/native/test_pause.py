@@ -148,7 +148,7 @@ def test_too_many_stages_nothing_and_closes_nothing(make_guest: Callable[..., Gu
         guest.write(pfn, text(pfn))
     outcome = guest.pause()
     assert outcome.status == native.TOO_MANY
-    assert "11" in outcome.fault
+    assert "11" in str(outcome.problem)
     assert set(guest.pending) == set(range(11))
     assert not guest.carried
     assert is_empty(guest.arena)
@@ -171,7 +171,7 @@ def test_the_outcome_says_how_long_each_step_took(guest: Guest) -> None:
     assert outcome.stage_ns > 0
     assert sum(stopped) <= outcome.pause_ns
     assert outcome.closed == (1,)
-    assert (outcome.fault, outcome.step) == ("", "")
+    assert (outcome.problem, outcome.step) == (None, "")
 
 
 def test_other_threads_run_python_during_a_pause(guest: Guest) -> None:
@@ -238,7 +238,7 @@ def test_the_state_of_the_device_model_is_a_part_of_the_epoch(guest: Guest) -> N
     guest.write(1, text(1))
     outcome = guest.pause()
     assert (outcome.status, outcome.step, outcome.closed) == (-errno.ENOSPC, "devices", ())
-    assert "more than 1020 KiB of state" in outcome.fault
+    assert "more than 1020 KiB of state" in str(outcome.problem)
     assert set(guest.pending) == {1}
     assert is_empty(guest.arena)
 
@@ -247,8 +247,8 @@ def test_a_guest_that_does_not_stop_is_resumed_all_the_same(guest: Guest) -> Non
     guest.write(1, text(1))
     outcome = guest.pause(suspend_timeout_ns=0)
     assert (outcome.status, outcome.step) == (-errno.ETIMEDOUT, "suspend")
-    assert "has not taken the request" in outcome.fault
-    assert outcome.trying_ns == 0
+    assert "did not acknowledge the suspend request" in str(outcome.problem)
+    assert outcome.suspend_pending_ns == 0
     assert guest.journal() == "SR"
     assert guest.lib.fake_is_dirty(guest.handle, 1), "the log must not have been harvested"
 
@@ -267,7 +267,7 @@ def test_a_carried_epoch_is_never_staged_over(guest: Guest) -> None:
 
 def test_a_guest_that_is_to_stay_is_left_suspended(guest: Guest) -> None:
     guest.write(5, text(5))
-    assert guest.pause(stay=True).status == 0
+    assert guest.pause(keep_suspended=True).status == 0
     assert guest.lib.fake_suspended(guest.handle)
     assert guest.journal() == "SpFtmxdo"
     guest.carried.clear()
@@ -278,6 +278,6 @@ def test_a_guest_that_is_to_stay_is_left_suspended(guest: Guest) -> None:
 def test_a_guest_that_was_to_stay_is_resumed_if_its_pause_fails(guest: Guest) -> None:
     guest.write(5, text(5))
     guest.fail("context")
-    assert guest.pause(stay=True).status == -errno.EIO
+    assert guest.pause(keep_suspended=True).status == -errno.EIO
     assert not guest.lib.fake_suspended(guest.handle)
     assert set(guest.pending) == {5}

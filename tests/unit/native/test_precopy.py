@@ -84,7 +84,7 @@ def test_a_round_that_finds_everything_known_comes_to_an_end(make_guest: Callabl
     for pfn in range(NR_PFNS):
         guest.write(pfn, text(pfn))
     known = bytearray(b"".join(KEY.digest(text(pfn)) for pfn in range(NR_PFNS)))
-    first = guest.precopy(key=KEY, known=known, looks=100)
+    first = guest.precopy(key=KEY, known=known, scan_limit=100)
     assert first.known + first.remaining == NR_PFNS
     assert first.cursor == first.known < 2 * 1024  # one call of types() more, at most
     assert first.remaining > 0

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.native.library import lib
-from checkpointd.native.write_log import REGION_BYTES, Synced, WriteLog, WriteLogOverflowError, format_memory
+from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLog, WriteLogOverflowError, format_memory
 from checkpointd.util.errors import NativeError
 from tests.support import ROOT
 from tests.support.fakes.disks import Writer, records
@@ -39,7 +39,7 @@ def sides() -> Iterator[tuple[Mortal, WriteLog, int]]:
     fd, wanted = os.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
     format_memory(fd, DISKS, RING)
     writer, engine = Mortal(fd, wanted), WriteLog(fd)
-    engine.begin()
+    engine.start()
     yield writer, engine, wanted
     engine.close()
     os.close(fd)
@@ -53,7 +53,7 @@ def test_a_write_belongs_to_the_epoch_that_is_open(sides: tuple[Mortal, WriteLog
     writer.write(1, 0, 8192)
     pieces, mark = engine.take(first)
     assert records(pieces) == [(0, 4096, b"one" * 512)]
-    engine.settle(mark)
+    engine.reclaim(mark)
     assert records(engine.take(engine.close_epoch())[0]) == [(1, 0, 8192)]
 
 
@@ -87,7 +87,7 @@ def test_a_full_ring_asks_for_an_epoch_and_then_loses_records_but_no_region(
         engine.take(engine.close_epoch())
     assert engine.written_after(0, before) == list(range(8))
     assert engine.written_after(1, before) == []
-    engine.begin()
+    engine.start()
     writer.write(1, 2 << 20, b"y" * 512)
     assert records(engine.take(engine.close_epoch())[0]) == [(1, 2 << 20, b"y" * 512)]
 
@@ -98,7 +98,7 @@ def test_a_new_beginning_within_an_epoch_loses_nothing_that_comes_after_it(sides
         for at in range(0, 3 << 19, 512 << 10):
             writer.write(0, at, b"x" * (512 << 10))
         assert os.eventfd_read(wanted) == 1
-        engine.begin()
+        engine.start()
     writer.write(0, 0, b"y" * (512 << 10))
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"y" * (512 << 10))]
 
@@ -123,7 +123,7 @@ def test_records_go_round_the_ring(sides: tuple[Mortal, WriteLog, int]) -> None:
             writer.write(*write)
         pieces, mark = engine.take(engine.close_epoch())
         assert records(pieces) == written
-        engine.settle(mark)
+        engine.reclaim(mark)
     assert not engine.lost
 
 
@@ -132,8 +132,8 @@ def test_what_the_standby_has_is_there_for_the_next_engine(sides: tuple[Mortal, 
     assert engine.synced is None
     assert engine.written_after(1, 0) == [0, 1, 2]
     closed = engine.close_epoch()
-    engine.synced = Synced(b"0123456789abcdef", 77, closed)
-    assert engine.synced == Synced(b"0123456789abcdef", 77, closed)
+    engine.synced = SyncedEpoch(b"0123456789abcdef", 77, closed)
+    assert engine.synced == SyncedEpoch(b"0123456789abcdef", 77, closed)
     assert REGION_BYTES == 1 << 20
 
 

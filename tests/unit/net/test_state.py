@@ -15,7 +15,7 @@ from checkpointd.util.proc import identify
 
 def a_note() -> OutputState:
     return OutputState(
-        identify(), "8a5e", "wéb", 4, may_open=False, links={"vif4.0": PluggedInterface(7, clsact_ours=True)}
+        identify(), "8a5e", "wéb", 4, may_unplug=False, links={"vif4.0": PluggedInterface(7, owns_clsact=True)}
     )
 
 
@@ -30,8 +30,8 @@ def test_a_note_is_read_as_it_was_written(tmp_path: Path) -> None:
 def test_a_later_note_replaces_an_earlier_one_whole(tmp_path: Path) -> None:
     path = state.path_of(tmp_path, 4)
     state.store(path, a_note())
-    state.store(path, replace(a_note(), may_open=True, links={}))
-    assert state.load(path) == replace(a_note(), may_open=True, links={})
+    state.store(path, replace(a_note(), may_unplug=True, links={}))
+    assert state.load(path) == replace(a_note(), may_unplug=True, links={})
     assert [each.name for each in path.parent.iterdir()] == ["4.output"]
 
 

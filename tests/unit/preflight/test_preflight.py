@@ -19,7 +19,6 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.xen.devices import Device
 from checkpointd.hypervisor.xen.eligibility import BuildInfo
 from checkpointd.hypervisor.xen.restore import feed
-from checkpointd.net.checks import Obstacle
 from checkpointd.preflight.client import clock_ahead
 from checkpointd.preflight.facts import DomainFacts, Engine, Facts, Peer, Wanted
 from checkpointd.preflight.gather import xen_libraries
@@ -41,6 +40,7 @@ from checkpointd.util.errors import (
     UnsupportedGuestError,
     WireError,
 )
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
 from checkpointd.wire.messages import CheckReply, CheckRequest
 from tests.support.fakes.scripts import script
@@ -246,10 +246,10 @@ def test_a_secondary_that_cannot_tell_its_network_of_the_guest_is_a_warning() ->
 
 def test_disks_and_networks_are_judged_by_what_is_allowed() -> None:
     assert "--unsafe-disk" in is_refused(with_guest(devices=(disk(writable=True),)), "disk", UnsupportedGuestError).hint
-    unheld = {"vif4.0": Obstacle("the kernel lacks a module", "load it")}
+    unheld = {"vif4.0": Problem("redirect-unsupported", "the kernel lacks a module", "load it")}
     item = is_refused(with_guest(devices=(disk(), VIF), obstacles=unheld), "output", UnsupportedGuestError)
     assert "the kernel lacks a module" in item.text
-    assert item.hint.startswith("load it, or accept with --unsafe-output")
+    assert item.hint.startswith("load it Or accept with --unsafe-output")
     allowed = replace(
         with_guest(devices=(disk(writable=True), VIF), obstacles=unheld),
         wanted=replace(WANTED, unsafe_disk=True, unsafe_output=True),

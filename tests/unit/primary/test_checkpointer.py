@@ -29,7 +29,7 @@ def test_output_is_held_before_a_pause_closes_it(*, held: bool) -> None:
     staged = stager.pause(e.Checkpoint(0, 1, 0, close_output=True, held=held))
     assert isinstance(staged, e.Staged)
     assert staged.closed == 7
-    assert order.mock_calls[0] == call.output.hold()
+    assert order.mock_calls[0] == call.output.plug()
     assert order.mock_calls[1][0] == "take"
 
 
@@ -53,7 +53,9 @@ def staged_with(
 
     def take(*_: object, **__: object) -> Mock:
         closed = (disks.recorder.close_epoch(), *output_closed)
-        return Mock(resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, still_ns=0, trying_ns=0)
+        return Mock(
+            resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, downtime_ns=0, suspend_pending_ns=0
+        )
 
     order.take = take
     domain = Mock(output=order.output)
@@ -75,13 +77,13 @@ def test_an_epoch_has_its_writes_to_disks_whether_or_not_its_output_was_closed(
 
 def test_an_epoch_whose_writes_are_lost_is_undone(disks: FakeDisks) -> None:
     """No standby has an epoch, and this one was to be the first. So the guest's output leaves at once."""
-    disks.recorder.begin()
+    disks.recorder.start()
     for _ in range(3):
         disks.write(0, 0, b"x" * (1 << 20))
         disks.recorder.close_epoch()  # else the next write takes this one's place
     assert disks.recorder.lost
     order = Mock()
-    order.take.return_value = Mock(resume_status=0, status=0, closed=(disks.recorder.close_epoch(), 7), still_ns=0)
+    order.take.return_value = Mock(resume_status=0, status=0, closed=(disks.recorder.close_epoch(), 7), downtime_ns=0)
     stager = Checkpointer(
         Mock(output=order.output),
         order,
@@ -92,11 +94,11 @@ def test_an_epoch_whose_writes_are_lost_is_undone(disks: FakeDisks) -> None:
         max_output_delay_ns=0,
     )
     assert stager.pause(e.Checkpoint(0, 1, 0, close_output=True)) == e.WriteLogOverflow()
-    assert order.mock_calls[-2:] == [call.dirty.requeue(0), call.output.open()]
+    assert order.mock_calls[-2:] == [call.dirty.requeue(0), call.output.unplug()]
 
 
 def test_a_failed_pause_that_has_closed_only_the_disks_leaves_the_output_open(disks: FakeDisks) -> None:
     failed, order, _ = staged_with(disks, [], status=-5)
     assert isinstance(failed, e.StageFailed)
     assert not failed.shut
-    assert call.output.open() not in order.mock_calls, "it was not held"
+    assert call.output.unplug() not in order.mock_calls, "it was not held"

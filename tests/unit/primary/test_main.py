@@ -187,7 +187,7 @@ def test_a_guest_that_has_rebooted_is_silent_while_a_standby_may_start_the_old_o
     tmp_path: Path, standby: Side | None, domain: str, *, held: bool
 ) -> None:
     before = Ownership(UUID, 1, standby=standby, next_epoch=10_001, domain=domain)
-    assert attached(tmp_path, before=before).output.hold.called == held
+    assert attached(tmp_path, before=before).output.plug.called == held
 
 
 def test_what_an_unsafe_option_lets_pass_is_said_at_the_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -49,6 +49,6 @@ def test_output_repair_raises_one_alarm_and_shows_in_status() -> None:
     metrics = Mock()
     figures = PrimaryStats(metrics, 1)
     for repairs in (0, 1, 1):
-        figures.output(OutputStats(0, 0, 1, 0, 0, shut=True, repairs=repairs), {})
+        figures.output(OutputStats(0, 0, 1, 0, 0, buffering=True, repairs=repairs), {})
     metrics.alarm.assert_called_once_with()
     assert "repairs: 1" in " ".join(of_output(figures.status()))

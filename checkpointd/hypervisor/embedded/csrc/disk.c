@@ -139,7 +139,7 @@ static void find_region(struct disk *disk)
 }
 
 /* A copy leaves a quarter of the ring to the guest's writes. Only this thread takes room, so there is no less later. */
-static bool may_copy(const struct disk *disk)
+static bool copy_allowance(const struct disk *disk)
 {
     const struct ck_write_log_state *state = ck_write_log_state(disk->recorder);
 
@@ -215,7 +215,7 @@ static bool copy_some(struct disk *disk, int *rc)
 {
     uint32_t done = 0;
 
-    while (*rc == 0 && done < PIECES && copies(disk) && may_copy(disk)) {
+    while (*rc == 0 && done < PIECES && copies(disk) && copy_allowance(disk)) {
         *rc = copy_piece(disk);
         done++;
     }

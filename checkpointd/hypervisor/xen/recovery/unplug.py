@@ -41,7 +41,7 @@ def unplug_if_allowed(run_dir: Path, domid: int, ops: DomainOps, *, retired: Hos
     note = _note_of(run_dir, domid, seen.uuid if seen and not seen.ended else None)
     if note is None:
         return ""
-    if not (note.may_open or note.engine == retired or _was_opened_by_hand(note)):
+    if not (note.may_unplug or note.engine == retired or _was_opened_by_hand(note)):
         return LEFT_SHUT if note.links else ""
     unplug_orphaned(notes.path_of(run_dir, domid))
     return OPENED if note.links else ""
@@ -61,16 +61,16 @@ def blocked_outputs(run_dir: Path) -> list[OutputState]:
     return [
         note
         for note in notes.read_all(run_dir)
-        if not note.may_open
+        if not note.may_unplug
         and not states.is_running(note.engine)
-        and any(tc.is_held(link.index) for link in note.links.values())  # none is, once the guest has ended
+        and any(tc.is_redirected(link.index) for link in note.links.values())  # none is, once the guest has ended
     ]
 
 
 def _was_opened_by_hand(note: OutputState) -> bool:
     """Return whether an operator has removed our filters from all of the guest's interfaces (docs/network.md)."""
     here = [link.index for link in note.links.values() if tc.name_of(link.index) is not None]
-    return bool(here) and not any(map(tc.is_held, here))
+    return bool(here) and not any(map(tc.is_redirected, here))
 
 
 def force_unplug(run_dir: Path, domid: int, uuid: str) -> None:

@@ -40,7 +40,7 @@ def copied(domain: Domain, path: Path) -> tuple[Disks, ShadowDisk, int]:
     """Record the guest's writes from now on, and copy its disk. Returns the last epoch that the copy has."""
     disks, shadow = domain.disks, ShadowDisk(path, SIZE)
     assert disks is not None
-    disks.recorder.begin()
+    disks.recorder.start()
     disks.watch()
     disks.copy(0, range(disks.recorder.regions(0)))
     while disks.recorder.copy_left:

@@ -47,10 +47,10 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
         yield made
 
 
-def hold_output(side: Side, engine: subprocess.Popen[str], *, may_open: bool) -> Path:
+def hold_output(side: Side, engine: subprocess.Popen[str], *, may_unplug: bool) -> Path:
     """Leave the note of an engine that holds the output of a guest without interfaces. It goes as the output opens."""
     path = notes.path_of(side.run_dir, DOMID)
-    notes.store(path, OutputState(identify(engine.pid), UUID, "shop", DOMID, may_open=may_open))
+    notes.store(path, OutputState(identify(engine.pid), UUID, "shop", DOMID, may_unplug=may_unplug))
     return path
 
 
@@ -176,19 +176,21 @@ def test_a_last_word_ends_once_the_guest_is_protected_anew(rig: Rig, side: Side)
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
 
 
-@pytest.mark.parametrize("may_open", [True, False])
-def test_the_output_of_a_dead_engines_guest_opens_only_if_no_standby_had_a_replica(side: Side, may_open: bool) -> None:
+@pytest.mark.parametrize("may_unplug", [True, False])
+def test_the_output_of_a_dead_engines_guest_opens_only_if_no_standby_had_a_replica(
+    side: Side, may_unplug: bool
+) -> None:
     engine = side.engine()
-    note = hold_output(side, engine, may_open=may_open)
+    note = hold_output(side, engine, may_unplug=may_unplug)
     engine.kill()
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
     assert side.released()
-    assert note.exists() != may_open
+    assert note.exists() != may_unplug
 
 
 def test_output_opens_once_the_engines_last_word_is_answered(rig: Rig, side: Side) -> None:
     engine = side.engine(known_to=rig)
-    note = hold_output(side, engine, may_open=False)
+    note = hold_output(side, engine, may_unplug=False)
     side.order(engine, "bye retire")
     assert side.says(engine) == "bye"
     until(lambda: len(said(rig, Invalidate)) >= 2, "words of the watcher")
@@ -246,7 +248,7 @@ def test_a_watcher_that_comes_late_leaves_the_next_engines_work_alone(side: Side
     states.store(side.run_dir, states.EngineState(UUID, DOMID, identify(), SERVER))
     for name in ("suspended", "asked", "log", f"ioreq-{SERVER}"):
         side.domain.set(name)
-    notes.store(notes.path_of(side.run_dir, DOMID), OutputState(dead, UUID, "shop", DOMID, may_open=True))
+    notes.store(notes.path_of(side.run_dir, DOMID), OutputState(dead, UUID, "shop", DOMID, may_unplug=True))
     with states.DomainLock(side.run_dir, DOMID):
         assert watcher._release() is None, "it waits for the lock"
         assert watcher._settle_output(retired=True) is None

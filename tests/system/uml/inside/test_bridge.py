@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.net.checks import policers_of
+from checkpointd.net.checks import policer_bursts
 from checkpointd.net.garp import announce, request
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import GUEST_MAC, Host
@@ -65,6 +65,6 @@ def test_announce_on_vlan_aware_bridge_reaches_only_the_vlans_of_the_vif(net: Ne
 def test_policer_burst_is_read_as_a_time(net: Network, classifier: str) -> None:
     net.dom0.tc(f"qdisc add dev {VIF} clsact")
     net.dom0.tc(f"filter add dev {VIF} ingress pref 4 protocol all matchall action pass")
-    assert policers_of([VIF, "vif9.0"]) == {}
+    assert policer_bursts([VIF, "vif9.0"]) == {}
     net.dom0.tc(f"filter add dev {VIF} ingress pref 5 protocol all {classifier} police rate 8mbit burst 50000 drop")
-    assert policers_of([VIF]) == {VIF: pytest.approx(50_000_000, rel=0.01)}
+    assert policer_bursts([VIF]) == {VIF: pytest.approx(50_000_000, rel=0.01)}

@@ -85,7 +85,7 @@ class Dom0:
     def engine(self) -> Iterator[MirroredDisks]:
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": self.tracker().size})
         disks = MirroredDisks(info, self.run_dir, print)
-        disks.recorder.begin()
+        disks.recorder.start()
         disks.watch()
         yield disks
         disks.end()

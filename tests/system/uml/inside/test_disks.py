@@ -98,7 +98,7 @@ class Guest:
 
     def is_listening(self) -> bool:
         try:
-            self.disks.recorder.begin()
+            self.disks.recorder.start()
         except NativeError:
             return False
         return True
@@ -122,7 +122,7 @@ class Guest:
         """Begin a session: ship all that the shadow lacks, and return how many bytes that was. `every`: s between two
         parts.
         """
-        self.disks.recorder.begin()
+        self.disks.recorder.start()
         self.disks.watch()
         self.disks.copy(0, self.disks.recorder.written_after(0, self.has))
         shipped = 0
@@ -137,7 +137,7 @@ class Guest:
         """Begin a session with a shadow of which nobody knows what it lacks. Returns how many bytes were shipped."""
         comparison = FakeComparison(self.disks, KEY)
         copy = DiskResync(self.disks, comparison, lambda _: None)
-        self.disks.recorder.begin()
+        self.disks.recorder.start()
         copy.begin(0)
         shipped = 0
         deadline = time.monotonic() + 60
@@ -183,7 +183,7 @@ def test_a_disk_that_is_written_to_is_copied_and_then_followed(guest: Guest) -> 
 
 def test_the_next_engine_ships_only_regions_that_were_written_to_meanwhile(guest: Guest) -> None:
     guest.copy()
-    guest.disks.recorder.end()
+    guest.disks.recorder.stop()
     guest.disks.close()
     with guest.writing("3,7"):
         time.sleep(0.5)
@@ -195,8 +195,8 @@ def test_the_next_engine_ships_only_regions_that_were_written_to_meanwhile(guest
 
 def test_a_copy_rests_where_the_engine_says(guest: Guest) -> None:
     recorder = guest.disks.recorder
-    recorder.begin()
-    recorder.rest_at(SIZE // 2)
+    recorder.start()
+    recorder.pause_copy_at(SIZE // 2)
     with guest.writing():
         guest.disks.watch()
         guest.disks.copy(0, range(REGIONS))
@@ -205,7 +205,7 @@ def test_a_copy_rests_where_the_engine_says(guest: Guest) -> None:
         assert recorder.copy_left >= SIZE // 2 - recorder.ring_bytes // module.SHARE, "one piece too many at most"
         done = recorder.copy_from * REGION_BYTES
         assert 0 < done <= SIZE - recorder.copy_left, "the resume point is behind the copy"
-        recorder.rest_at(0)
+        recorder.pause_copy_at(0)
         until(lambda: guest.epoch() >= 0 and not recorder.copy_left, "all is copied")
         assert recorder.copy_from == REGIONS
     guest.require_equal()
@@ -328,7 +328,7 @@ def test_a_guest_is_protected_with_the_disks_that_it_has_by_now(guest: Guest) ->
         guest.disks.close()
         dm.create_linear(second, guest.below)
         both = MirroredDisks(replace(INFO, disks={"xvda": SIZE, "xvdb": SIZE}), guest.run_dir, guest.troubles.append)
-        both.recorder.begin()
+        both.recorder.start()
         both.watch()
         assert dm.kind(second) == dm.kind(DEVICE) == "mirror"
         both.close()

@@ -16,7 +16,7 @@ import pytest
 from checkpointd.native.library import lib
 from checkpointd.net import state, tc
 from checkpointd.net.buffer import NetworkOutput
-from checkpointd.net.checks import obstacles_of
+from checkpointd.net.checks import check_interfaces
 from checkpointd.net.garp import announce, request
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import CLIENT_MAC, GUEST_MAC, frame, next_text
@@ -105,7 +105,7 @@ def output(net: Network, tmp_path: Path) -> Iterator[NetworkOutput]:
     for kind in ("eth_type(0x88b5)", "eth_type(0x8035),arp()"):  # those of frame() and of announce()
         for here, there in ((1, 2), (2, 1)):
             net.dom0.run("ovs-dpctl", "add-flow", switch, f"in_port({here}),eth(),{kind}", str(there))
-    assert obstacles_of([VIF]) == {}
+    assert check_interfaces([VIF]) == {}
     made = NetworkOutput([VIF], state.path_of(tmp_path, 1), 1 << 20, uuid="8a5e", domid=1, name="web")
     yield made
     made.close()
@@ -128,14 +128,14 @@ def to_guest(text: bytes) -> bytes:
 
 
 def holds(output: NetworkOutput, count: int) -> bool:
-    return output.stats().held_packets == count
+    return output.stats().buffered_packets == count
 
 
 def test_frames_leave_the_port_in_order_with_their_epoch(
     net: Network, output: NetworkOutput, ends: tuple[socket.socket, socket.socket]
 ) -> None:
     guest, client = ends
-    output.hold()
+    output.plug()
     closed = []
     for epoch in range(2):
         for number in range(20):
@@ -151,7 +151,7 @@ def test_frames_leave_the_port_in_order_with_their_epoch(
         output.release(closed[epoch])
         assert [next_text(client) for _ in range(20)] == [b"%d.%d" % (epoch, number) for number in range(20)]
         until(partial(holds, output, 20 * (1 - epoch)), "the rest is held")
-    output.open()
+    output.unplug()
 
 
 def test_the_network_learns_where_the_guest_is(ends: tuple[socket.socket, socket.socket]) -> None:
@@ -167,11 +167,11 @@ def test_a_port_that_the_switch_filters_itself_is_refused_until_that_is_changed(
     switch.set("set", "Open_vSwitch", ".", "other_config:hw-offload=true")
     switch.restart()
     until(lambda: "ingress" in net.dom0.tc(f"qdisc show dev {VIF}"), "a qdisc of the switch")
-    obstacle = obstacles_of([VIF])[VIF]
-    assert "Open vSwitch" in obstacle.why
-    for command in re.findall("`(.+?)`", obstacle.remedy):
+    obstacle = check_interfaces([VIF])[VIF]
+    assert "Open vSwitch" in obstacle.message
+    for command in re.findall("`(.+?)`", obstacle.hint):
         until(partial(switch.does, command), command)  # the kernel refuses it while the switch works on its filters
-    assert obstacles_of([VIF]) == {}
-    tc.lead(index, None)
+    assert check_interfaces([VIF]) == {}
+    tc.set_redirect(index, None)
     switch.restart()
-    assert tc.is_held(index)
+    assert tc.is_redirected(index)

@@ -88,7 +88,7 @@ class Host:
         with closing(MirroredDisks(info, self.run_dir, print)) as disks:
             shadow, comparison = ShadowDisk(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
             copy = DiskResync(disks, comparison, lambda _: None)
-            disks.recorder.begin()
+            disks.recorder.start()
             copy.begin(0)
 
             def copied() -> bool:

@@ -194,6 +194,6 @@ def test_why_a_domain_is_no_more(flags: int, end: EndReason | None) -> None:
 def test_output_that_is_left_alone_is_not_held() -> None:
     output = NullOutput()
     output.release(1)
-    output.open()
-    assert not output.stats().shut
-    assert output.stats().held_packets == 0
+    output.unplug()
+    assert not output.stats().buffering
+    assert output.stats().buffered_packets == 0

@@ -15,8 +15,8 @@ from checkpointd.hypervisor.xen.devices import (
     interfaces_of,
     require_supported,
 )
-from checkpointd.net.checks import Obstacle
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 
 NOTHING = UnsafeOptions(disk=False, output=False, untested=False)
 EVERYTHING = UnsafeOptions(disk=True, output=True, untested=True)
@@ -67,7 +67,7 @@ ELSEWHERE = {
     path.replace("/domain/0/", "/domain/3/"): value.replace("/domain/0/", "/domain/3/") for path, value in VIF.items()
 }
 BUFFERED = {**VIF, "/libxl/4/remus/netbuf/0/ifb": "ifb0"}
-MODULE = Obstacle("the kernel has no module cls_bpf", "load it")
+MODULE = Problem("redirect-unsupported", "the kernel has no module cls_bpf", "load it")
 
 
 def found(*parts: dict[str, str]) -> tuple[Device, ...]:
@@ -223,7 +223,11 @@ def test_a_vif_that_can_be_held_is_no_problem() -> None:
 
 @pytest.mark.parametrize(
     ("nodes", "why"),
-    [(VIF, "module cls_bpf; load it"), (ELSEWHERE, "driver domain; give it"), (BUFFERED, "`xl remus` .*; end `xl")],
+    [
+        (VIF, "module cls_bpf; load it"),
+        (ELSEWHERE, "driver domain.* Give the vif"),
+        (BUFFERED, "`xl remus` .* Stop `xl"),
+    ],
 )
 def test_a_vif_that_cannot_be_held_is_refused_or_shown(nodes: dict[str, str], why: str) -> None:
     obstacles = {"vif4.0": MODULE} if nodes is VIF else {}
@@ -274,7 +278,9 @@ def test_an_emulated_card_that_cannot_be_held_is_refused_with_its_vif() -> None:
     """An HVM guest sends by it until its own drivers run."""
     with pytest.raises(HypervisorError, match="somebody's filter"):
         require_supported(
-            found(VIF), NOTHING, {"vif4.0-emu": Obstacle("somebody's filter comes first", "take it away")}
+            found(VIF),
+            NOTHING,
+            {"vif4.0-emu": Problem("foreign-filter", "somebody's filter comes first", "take it away")},
         )
 
 

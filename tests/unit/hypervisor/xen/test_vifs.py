@@ -110,16 +110,16 @@ def test_what_the_guest_says_leaves_with_its_epoch(dom0: Dom0, attach: Callable[
     domain = attach().domain
     talk.say("while the first copy is made")
     until(lambda: talk.heard(), "a word that passes at once")
-    domain.output.hold()
+    domain.output.plug()
     talk.say("in epoch 1")
-    until(lambda: domain.output.stats().held_packets == 1, "a word that is held")
+    until(lambda: domain.output.stats().buffered_packets == 1, "a word that is held")
     closed = Table(domain).close_output()
     talk.say("in epoch 2")
-    until(lambda: domain.output.stats().held_packets == 2, "another one")
+    until(lambda: domain.output.stats().buffered_packets == 2, "another one")
     domain.output.release(closed)
     until(lambda: talk.heard()[1:], "the first of them")
     assert talk.heard()[1:] == ["in epoch 1"]
-    domain.output.open()
+    domain.output.unplug()
     until(lambda: talk.heard()[2:], "the second")
 
 
@@ -136,7 +136,7 @@ def test_a_vif_that_is_attached_is_held_from_its_first_packet(
     """
     plug(dom0, 0, vifname=VIF)
     domain = attach().domain
-    domain.output.hold()
+    domain.output.plug()
     plug(dom0, 1)
     net.plug(net.guest, f"vif{DOMID}.1", "eth1", "00:16:3e:00:00:09")
     index = links_in(net, lambda: socket.if_nametoindex(f"vif{DOMID}.1"))
@@ -145,10 +145,10 @@ def test_a_vif_that_is_attached_is_held_from_its_first_packet(
     assert "vif1 (bridge br0) is new" in str(domain.problem)
     with net.guest.wire("eth1") as new, net.client.wire() as client:
         client.settimeout(TIMEOUT)
-        held = domain.output.stats().held_packets
+        held = domain.output.stats().buffered_packets
         new.send(FRAME)
-        until(lambda: domain.output.stats().held_packets > held, "a frame of the new vif that is held")
-        domain.output.open()
+        until(lambda: domain.output.stats().buffered_packets > held, "a frame of the new vif that is held")
+        domain.output.unplug()
         while client.recv(2000) != FRAME:
             pass
 
@@ -163,13 +163,13 @@ def test_what_an_hvm_guest_sends_by_its_emulated_card_is_held(
     plug(dom0, 0, vifname=VIF)
     net.plug(net.guest, card, "eth1", mac)
     domain = attach().domain
-    domain.output.hold()
+    domain.output.plug()
     with net.guest.wire("eth1") as sender, net.client.wire() as client:
         client.settimeout(TIMEOUT)
-        held = domain.output.stats().held_packets
+        held = domain.output.stats().buffered_packets
         sender.send(FRAME)
-        until(lambda: domain.output.stats().held_packets > held, "a frame of the emulated card that is held")
-        domain.output.open()
+        until(lambda: domain.output.stats().buffered_packets > held, "a frame of the emulated card that is held")
+        domain.output.unplug()
         while client.recv(2000) != FRAME:
             pass
     net.dom0.ip(f"link delete {card}")
@@ -203,7 +203,7 @@ def test_bypass_added_under_protection_ends_protection(
 ) -> None:
     plug(dom0, 0, vifname=VIF)
     domain = attach().domain
-    domain.output.hold()
+    domain.output.plug()
     put_in_front(net, kind)
     until(lambda: domain.problem, "the error")
     assert "output can leave before it is acknowledged" in str(domain.problem)
@@ -238,12 +238,12 @@ def test_a_new_vif_that_cannot_be_held_ends_protection_and_is_shut(
 ) -> None:
     plug(dom0, 0, vifname=VIF)
     domain = attach().domain
-    monkeypatch.setattr(tc, "make_tap", Mock(side_effect=OSError(errno.ENFILE, os.strerror(errno.ENFILE))))
+    monkeypatch.setattr(tc, "create_tap", Mock(side_effect=OSError(errno.ENFILE, os.strerror(errno.ENFILE))))
     new = f"vif{DOMID}.1"
     net.plug(net.guest, new, "eth1", "00:16:3e:00:00:09")
     until(lambda: domain.problem, "a word to the engine")
     assert os.strerror(errno.ENFILE) in str(domain.problem)
-    assert links_in(net, lambda: tc.is_held(socket.if_nametoindex(new)))
+    assert links_in(net, lambda: tc.is_redirected(socket.if_nametoindex(new)))
 
 
 @pytest.mark.parametrize("end", [None, EndReason.POWEROFF, EndReason.DESTROYED])
@@ -254,10 +254,10 @@ def test_an_engine_that_ends_in_order_leaves_nothing_on_the_vif(
     plug(dom0, 0, vifname=VIF)
     before = net.dom0.ip("-o link").splitlines()
     domain = attach().domain
-    domain.output.hold()
+    domain.output.plug()
     assert state.load(state.path_of(tmp_path, DOMID)) is not None
     if end is None:
-        domain.output.open()
+        domain.output.unplug()
     elif end is EndReason.POWEROFF:
         dom0.stop(0)
     else:
@@ -279,16 +279,16 @@ def test_output_that_may_not_open_stays_shut_behind_the_engine(
     domain = attach().domain
     talk.say("hello")  # after which the guest knows the client's address, and need not ask for it
     until(lambda: talk.heard(), "a word")
-    domain.output.hold()
+    domain.output.plug()
     with net.dom0.entered():
         domain.close()
     found = state.load(state.path_of(tmp_path, DOMID))
     assert found is not None
-    assert (found.uuid, found.may_open) == (UUID, False)
+    assert (found.uuid, found.may_unplug) == (UUID, False)
     talk.say("to nobody")
     domain = attach().domain
-    assert domain.output.stats().shut, "the next engine goes on with it"
-    domain.output.open()
+    assert domain.output.stats().buffering, "the next engine goes on with it"
+    domain.output.unplug()
     talk.say("to all")
     until(lambda: talk.heard()[1:], "a word")
     assert talk.heard() == ["hello", "to all"]
@@ -316,6 +316,6 @@ def test_an_engine_that_only_saves_the_guest_leaves_its_output_alone(
 ) -> None:
     plug(dom0, 0, vifname=VIF)
     domain = attach(output_limit=None).domain
-    domain.output.hold()
+    domain.output.plug()
     assert domain.output.table is None
     assert net.dom0.tc(f"filter show dev {VIF} ingress") == ""

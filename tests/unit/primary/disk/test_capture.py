@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.native import DigestKey
-from checkpointd.native.write_log import REGION_BYTES, Synced, WriteLog, WriteLogOverflowError
+from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLog, WriteLogOverflowError
 from checkpointd.primary.disk import capture
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.resync import DiskResync
@@ -117,7 +117,7 @@ def test_a_standby_that_syncs_nothing_for_long_costs_little_memory(
     assert len(taker._unsynced) <= 8
     taker.synced(60)
     noted = guest.recorder.synced
-    assert isinstance(noted, Synced)
+    assert isinstance(noted, SyncedEpoch)
     assert 0 < noted.epoch <= 60
 
 

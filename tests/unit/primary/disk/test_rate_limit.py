@@ -27,9 +27,9 @@ class Copy:
         """Copy for so long, and return how many bytes that were. `stands`: the link takes nothing."""
         before, until = self.left, self.now + ns
         while self.left and self.now < until:
-            rest_at = self._rate.rest_at(self.left, self.now, hurry=hurry)
+            pause_copy_at = self._rate.pause_copy_at(self.left, self.now, hurry=hurry)
             for _ in range(100):  # as many as the link takes meanwhile
-                if not stands and self.left - rest_at >= min(self._piece, self.left):
+                if not stands and self.left - pause_copy_at >= min(self._piece, self.left):
                     self.left -= min(self._piece, self.left)
             self.figures.seen(self.left, self.now)
             self.now += LOOK_NS

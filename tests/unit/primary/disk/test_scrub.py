@@ -29,7 +29,7 @@ class Hosts:
 
     def __init__(self) -> None:
         self.guest = FakeDisks(SIZES)
-        self.guest.recorder.begin()
+        self.guest.recorder.start()
         self.there = [bytearray(size) for size in SIZES]
         self.comparison = FakeComparison(self.guest, KEY)
         self.scrub = Scrub(self.guest.recorder, self.comparison)
@@ -41,7 +41,7 @@ class Hosts:
         """Let the standby have all that was written."""
         self.epoch += 1
         closed = self.guest.recorder.close_epoch()
-        self.guest.recorder.begin()
+        self.guest.recorder.start()
         self.synced = DurableEpoch(self.epoch, closed)
 
     def write(self, disk: int, at: int, data: bytes, *, late: bool = False) -> None:

@@ -21,7 +21,7 @@ from tests.support.fakes.file_domain import DOMID, UUID, FileDomain
 
 OTHER = "22345678-1234-4234-8234-123456789abc"
 DEAD = HostIdentity(machine_boot(), 2**22 + 1, 1)  # no pid is as high
-NOTE = OutputState(DEAD, UUID, "shop", DOMID, may_open=False, links={"lo": PluggedInterface(1, clsact_ours=True)})
+NOTE = OutputState(DEAD, UUID, "shop", DOMID, may_unplug=False, links={"lo": PluggedInterface(1, owns_clsact=True)})
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def domain(tmp_path: Path) -> FileDomain:
 def held(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     """The indices of the interfaces that have a filter of ours."""
     found = {1}
-    monkeypatch.setattr(tc, "is_held", found.__contains__)
+    monkeypatch.setattr(tc, "is_redirected", found.__contains__)
     return found
 
 
@@ -46,7 +46,7 @@ def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
     def clear(index: int, *, clsact: bool) -> None:
         assert clsact
-        assert any(note.may_open for note in notes.read_all(tmp_path))
+        assert any(note.may_unplug for note in notes.read_all(tmp_path))
         found.append(index)
 
     monkeypatch.setattr(tc, "clear", clear)
@@ -61,7 +61,7 @@ def leave(run_dir: Path, note: OutputState = NOTE) -> Path:
 
 
 def test_output_opens_if_no_standby_had_a_replica(tmp_path: Path, domain: FileDomain, opened: list[int]) -> None:
-    path = leave(tmp_path, replace(NOTE, may_open=True))
+    path = leave(tmp_path, replace(NOTE, may_unplug=True))
     assert unplug.unplug_if_allowed(tmp_path, DOMID, domain) == unplug.OPENED
     assert opened == [1]
     assert not path.exists()
@@ -90,8 +90,8 @@ def test_output_that_an_operator_has_opened_by_hand_is_not_said_to_be_shut(
 
 
 def test_nothing_is_said_of_a_guest_without_a_network(tmp_path: Path, domain: FileDomain) -> None:
-    for may_open in (False, True):
-        leave(tmp_path, replace(NOTE, may_open=may_open, links={}))
+    for may_unplug in (False, True):
+        leave(tmp_path, replace(NOTE, may_unplug=may_unplug, links={}))
         assert unplug.blocked_outputs(tmp_path) == []
         assert unplug.unplug_if_allowed(tmp_path, DOMID, domain) == ""
 
@@ -116,7 +116,7 @@ def test_a_replica_that_was_retired_for_one_engine_opens_nothing_of_the_next(
 def test_a_note_about_an_earlier_domain_with_this_number_opens_nothing(
     tmp_path: Path, domain: FileDomain, opened: list[int], note: OutputState
 ) -> None:
-    path = leave(tmp_path, replace(note, may_open=True))
+    path = leave(tmp_path, replace(note, may_unplug=True))
     assert unplug.unplug_if_allowed(tmp_path, DOMID, domain, retired=note.engine) == ""
     assert opened == []
     assert not path.exists()
@@ -127,7 +127,7 @@ def test_the_note_of_a_guest_that_has_ended_goes(
     tmp_path: Path, domain: FileDomain, opened: list[int], end: str
 ) -> None:
     domain.set(end, "poweroff")
-    path = leave(tmp_path, replace(NOTE, may_open=True))
+    path = leave(tmp_path, replace(NOTE, may_unplug=True))
     assert unplug.unplug_if_allowed(tmp_path, DOMID, domain) == ""
     assert opened == []
     assert not path.exists()
@@ -142,7 +142,7 @@ def test_an_opening_that_fails_can_be_tried_again(
         unplug.unplug_if_allowed(tmp_path, DOMID, domain, retired=DEAD)
     note = notes.load(path)
     assert note is not None
-    assert note.may_open, "whoever comes next opens it"
+    assert note.may_unplug, "whoever comes next opens it"
 
 
 def test_an_operator_opens_it_unless_an_engine_lives(tmp_path: Path, opened: list[int]) -> None:
@@ -158,9 +158,9 @@ def test_an_operator_opens_it_unless_an_engine_lives(tmp_path: Path, opened: lis
 def test_a_guest_is_left_shut_while_it_is_held_and_has_no_engine(tmp_path: Path) -> None:
     assert unplug.blocked_outputs(tmp_path) == []
     leave(tmp_path)
-    leave(tmp_path, replace(NOTE, domid=5, may_open=True))
+    leave(tmp_path, replace(NOTE, domid=5, may_unplug=True))
     leave(tmp_path, replace(NOTE, domid=6, engine=identify()))
-    leave(tmp_path, replace(NOTE, domid=7, links={"vif7.0": PluggedInterface(2**31 - 1, clsact_ours=True)}))
+    leave(tmp_path, replace(NOTE, domid=7, links={"vif7.0": PluggedInterface(2**31 - 1, owns_clsact=True)}))
     assert unplug.blocked_outputs(tmp_path) == [NOTE]
     assert unplug.find(tmp_path, uuid=UUID) == [4, 5, 6, 7]
     assert unplug.find(tmp_path, domid=5) == [5]
