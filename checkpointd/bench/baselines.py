@@ -1,4 +1,4 @@
-"""Measures plain copies of pages from cold memory. Pauses and commits of the same pages are compared with them."""
+"""Times plain copies of pages from cold memory: the baseline for pauses and commits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Pages(Protocol):
     def memory(self) -> Any: ...  # uint8_t *
 
 
-class Copies:
+class PlainCopies:
     """Copies a guest's pages to a buffer like an arena, and back, without anything else that an engine does."""
 
     def __init__(self, domain: Pages, pages: int) -> None:
@@ -58,7 +58,7 @@ class Copies:
 
 
 class Evictor:
-    """Empties the processor's caches by writing `nbytes` bytes, so that each page has to come from memory."""
+    """Flushes the CPU caches by writing a buffer that is larger than they are."""
 
     def __init__(self, nbytes: int) -> None:
         self._buffer = ffi.new("uint8_t[]", nbytes)
@@ -68,6 +68,6 @@ class Evictor:
 
 
 def scattered(choose: random.Random, nr_pfns: int, count: int) -> list[int]:
-    """Choose `count` pfns at random. They ascend, as in a bitmap, and no two are neighbours if there is room."""
+    """Choose `count` pfns at random, in ascending order. No two are adjacent unless `count` requires it."""
     stride = nr_pfns // count
     return [i * stride + choose.randrange(max(1, stride - 1)) for i in range(count)]

@@ -1,4 +1,4 @@
-"""Runs the native half of an engine on any domain, with one arena. Each epoch counts as acked at once."""
+"""Takes checkpoints of a domain into one arena, and discards them."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ SUSPEND_TIMEOUT_NS = 30_000_000_000  # a busy guest in software emulation takes 
 
 
 class BenchError(CheckpointdError):
-    """A benchmark could not be taken."""
+    """A benchmark has failed."""
 
 
-class Engine(Closing):
-    """Takes epochs of a domain with an engine's native half, and ships nothing. A context manager.
+class BenchEngine(Closing):
+    """Runs the native hot path on a domain, and sends nothing. Each epoch counts as acknowledged. A context manager.
 
     `table` has the domain's functions (csrc/hypervisor.h), and must live until close().
     """
@@ -34,7 +34,7 @@ class Engine(Closing):
         self._audit_cursor = 0
 
     def map_all(self) -> None:
-        """Stage every page once, as a first copy does. From then on all mappings are cached, and holes are known."""
+        """Stage every page once, as a full sync does. Afterwards all mappings are cached, and holes are known."""
         self.pending.fill()
         cursor = 0
         while self.pending:

@@ -1,4 +1,4 @@
-"""Loads the compiled half of the bench (csrc/): plain copies, and a domain to measure on. Refuses a stale one."""
+"""Loads the compiled baselines (csrc/). Raises NativeError if they are missing or stale."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from checkpointd.util.errors import REINSTALL_HINT, NativeError
 try:
     from checkpointd._bench import ffi, lib
 except ImportError as error:
-    raise NativeError(f"the compiled half of the bench cannot be loaded ({error}): {REINSTALL_HINT}") from error
+    raise NativeError(f"The compiled benchmark module cannot be loaded ({error}): {REINSTALL_HINT}") from error
 
 __all__ = ["ffi", "lib"]
 

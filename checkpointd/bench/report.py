@@ -1,4 +1,4 @@
-"""Formats the figures of a run as text, JSON and Markdown."""
+"""Formats benchmark results as text, JSON and Markdown."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from checkpointd.bench.interleave import Figure, Spread
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.bench.results import Measurement, Spread
 
 SCHEMA = 1
 
@@ -22,44 +22,46 @@ def spread(of: Spread, digits: int = 3) -> str:
     return f"{of.median:.{digits}g} ({of.low:.{digits}g} to {of.high:.{digits}g})"
 
 
-def line(figure: Figure) -> str:
-    """Format a figure for a terminal."""
-    text = f"  {figure.what}: {spread(figure.ours)} {figure.unit}"
-    if figure.other and figure.ratio:
-        text += f" | {figure.against}: {spread(figure.other)} | ratio {spread(figure.ratio)}"
-    if figure.goal:
-        text += f" | goal {figure.goal}: {'met' if figure.met else 'MISSED'}"
-    if figure.notes:
-        text += " | " + ", ".join(f"{name} {value}" for name, value in figure.notes.items())
+def line(measurement: Measurement) -> str:
+    """Format a measurement for a terminal."""
+    text = f"  {measurement.what}: {spread(measurement.ours)} {measurement.unit}"
+    if measurement.other and measurement.ratio:
+        text += f" | {measurement.against}: {spread(measurement.other)} | ratio {spread(measurement.ratio)}"
+    if measurement.goal:
+        text += f" | goal {measurement.goal}: {'met' if measurement.met else 'MISSED'}"
+    if measurement.notes:
+        text += " | " + ", ".join(f"{name} {value}" for name, value in measurement.notes.items())
     return text
 
 
 def stolen_text(share: float) -> str:
-    """Say which share of processor time this machine's own host took during the measurement."""
-    return f"Its host took {share:.1%} of its processors' time meanwhile."
+    """Describe the share of CPU time that was stolen during a measurement."""
+    return f"CPU steal time: {share:.1%}."
 
 
-def as_json(results: Mapping[str, Sequence[Figure]], machine: Machine, stolen: Mapping[str, float]) -> dict[str, Any]:
-    """Return all figures for JSON, which is an interface: `schema` grows when a field changes its meaning or is
-    removed.
-    """
+def as_json(
+    results: Mapping[str, Sequence[Measurement]], host: HostInfo, stolen: Mapping[str, float]
+) -> dict[str, Any]:
+    """Return all results for JSON. `schema` is incremented when a field changes its meaning or is removed."""
     return {
         "schema": SCHEMA,
-        "machine": asdict(machine),
-        "scenarios": {name: [figure.as_dict() for figure in figures] for name, figures in results.items()},
+        "machine": asdict(host),
+        "scenarios": {
+            name: [measurement.as_dict() for measurement in measurements] for name, measurements in results.items()
+        },
         "stolen": dict(stolen),  # share of the processors' time, by scenario
     }
 
 
-def as_markdown(figures: Sequence[Figure], machine: Machine, stolen: float) -> str:
-    """Format the figures of one scenario as a table."""
+def as_markdown(measurements: Sequence[Measurement], host: HostInfo, stolen: float) -> str:
+    """Format the results of one scenario as a table."""
     return "\n".join(
         [
-            f"{machine}. Medians, with quartiles. {stolen_text(stolen)}",
+            f"{host}. Medians, with quartiles. {stolen_text(stolen)}",
             "",
-            "| | ours | | the other | ratio | goal | |",
+            "| | checkpointd | baseline | | ratio | goal | |",
             "|---|---:|---|---:|---:|---:|---|",
-            *(_row(figure) for figure in figures),
+            *(_row(measurement) for measurement in measurements),
             "",
         ]
     )
@@ -74,15 +76,15 @@ def put_section(path: Path, name: str, text: str) -> None:
     before, found, rest = path.read_text(encoding="utf-8").partition(begin)
     _, ends, after = rest.partition(end)
     if not (found and ends):
-        raise UsageError(f"{path} has no lines `{begin.strip()}` and `{end}` to put a report between")
+        raise UsageError(f"{path} has no lines `{begin.strip()}` and `{end}`, so it is unchanged. Add them")
     path.write_text(before + begin + text + end + after, encoding="utf-8")
 
 
-def _row(figure: Figure) -> str:
-    met = {None: "", True: "met", False: "**missed**"}[figure.met]
-    other = f"{spread(figure.other)} {figure.unit}" if figure.other else ""
-    ratio = spread(figure.ratio) if figure.ratio else ""
+def _row(measurement: Measurement) -> str:
+    met = {None: "", True: "met", False: "**missed**"}[measurement.met]
+    other = f"{spread(measurement.other)} {measurement.unit}" if measurement.other else ""
+    ratio = spread(measurement.ratio) if measurement.ratio else ""
     return (
-        f"| {figure.what} | {spread(figure.ours)} {figure.unit} | {figure.against} | {other} | {ratio} "
-        f"| {figure.goal or ''} | {met} |"
+        f"| {measurement.what} | {spread(measurement.ours)} {measurement.unit} | {measurement.against} | {other} "
+        f"| {ratio} | {measurement.goal or ''} | {met} |"
     )

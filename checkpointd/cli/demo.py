@@ -1,4 +1,4 @@
-"""checkpointd demo: a failover on this machine, and the proof that nothing was lost."""
+"""checkpointd demo: run a failover on this machine, and verify that nothing was lost."""
 
 from __future__ import annotations
 
@@ -17,13 +17,12 @@ if TYPE_CHECKING:
     import argparse
 
 DESCRIPTION = """\
-Runs a guest, a secondary and a primary on this machine, lets clients write to the guest, kills the primary and the
-guest's host with SIGKILL in the middle of an epoch, and shows how the secondary goes on with the guest.
+Run a guest, a secondary and a primary on this machine while clients write to the guest. Kill the primary and the
+guest's host in the middle of an epoch, and let the secondary fail over.
 
-Then it proves it: the guest's memory and disk equal, bit for bit, what replaying its input log gives for the
-same step, no client saw an answered write vanish or a counter go back, and the guest finds all that it has
-saved after a boot from the disk on the secondary's side. Takes about twenty seconds; the exit code is 0 only
-if all that holds. Nothing is left behind."""
+The demo then verifies that the guest's memory and disk are identical to a replay of its input log, that no client has
+lost an acknowledged write, and that the guest boots from the secondary's disk with every flushed write. It takes about
+twenty seconds, and removes its files. The exit code is 0 only if all checks pass."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -38,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--memory", type=_size, default="64MiB", metavar="SIZE", help="memory of the guest (default: 64MiB)"
     )
     parser.add_argument("--seed", type=int, help="seed of the clients' requests (default: random, and shown)")
-    parser.add_argument("--json", action="store_true", help="print the figures as one JSON object, as the last line")
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON object, on the last line")
     parser.add_argument(
         "--work-dir", type=Path, metavar="DIR", help="directory for sockets and logs (default: one below /tmp)"
     )
@@ -61,18 +60,18 @@ def run(args: argparse.Namespace) -> int:
             below.mkdir(parents=True, exist_ok=True)
         directory = Path(tempfile.mkdtemp(prefix="d", dir=below))
     except OSError as error:
-        raise UsageError(f"{error.filename}: no directory for the demo can be made there: {error.strerror}") from error
+        raise UsageError(f"Cannot create {error.filename}: {error.strerror}. Choose another --work-dir") from error
     try:
         with exit_on_signal():
-            figures = scenario.run(directory, interval=args.interval, memory=args.memory, seed=seed, say=_say)
+            result = scenario.run(directory, interval=args.interval, memory=args.memory, seed=seed, output=_print)
     finally:
         if args.keep:
-            _say(f"logs, keys and input logs are in {directory}")
+            _print(f"Logs, keys and input logs are in {directory}")
         else:
             _remove(directory)
     if args.json:
-        print(json.dumps(figures.as_dict()))
-    return 0 if figures.ok else 1
+        print(json.dumps(result.as_dict()))
+    return 0 if result.ok else 1
 
 
 # Bytes that the longest name of a socket adds to that of the work directory. unix(7) allows 107 in all.
@@ -92,5 +91,5 @@ def _remove(directory: Path) -> None:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     print(text, file=sys.stdout, flush=True)

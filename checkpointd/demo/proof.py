@@ -1,4 +1,4 @@
-"""Proves that nothing was lost: compares a guest's memory and disk with a replay of its input log from the start."""
+"""Verifies a guest's memory and disk against a replay of its input log."""
 
 from __future__ import annotations
 
@@ -70,9 +70,7 @@ class Snapshot:
 
 
 def read_guest(hypervisor: EmbeddedHypervisor, domid: int) -> tuple[Snapshot, int]:
-    """Read the memory of a guest that nobody protects, as an engine would, and the number of its last step. Leaves the
-    guest paused.
-    """
+    """Read the memory of an unprotected guest, and the number of its last step. Leaves the guest paused."""
     info = hypervisor.find(domid=domid)
     toolstack.pause(info)
     domain = hypervisor.attach(domid)

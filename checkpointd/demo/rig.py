@@ -1,7 +1,7 @@
-"""Starts guests, primaries and secondaries as separate processes, watches them, and kills them.
+"""Starts, monitors and kills guests, primaries and secondaries as separate processes.
 
-Processes are waited for by what they say through the notify protocol of systemd (READY=1, STATUS=...), never by
-sleeping; a process that ends instead is an error that shows its log.
+The rig waits for a process by its sd_notify(3) messages (READY=1, STATUS=...), never by sleeping. If the process exits
+instead, the error includes its log.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-# s; a slow machine that starts several interpreters at once needs tens of seconds, a hang needs for ever.
+# s; a slow machine that starts several interpreters at once needs tens of seconds
 PATIENCE = 60.0
 LOG_TAIL = 4000  # characters of a log shown with an error
 
 
 class RigError(CheckpointdError):
-    """A process did not do what the rig waited for; shows the end of its log."""
+    """A process has exited or timed out while the rig waited for it. The message includes the end of its log."""
 
 
 @dataclass
@@ -46,7 +46,7 @@ class Daemon:
     process: subprocess.Popen[bytes]
     log: Path
     notify: socket.socket
-    said: list[str] = field(default_factory=list)  # every notify assignment so far, oldest first
+    notifications: list[str] = field(default_factory=list)  # every notify assignment so far, oldest first
 
     @property
     def pid(self) -> int:
@@ -54,27 +54,29 @@ class Daemon:
 
     def wait_for(self, wanted: Callable[[str], bool], what: str, *, timeout: float = PATIENCE, since: int = 0) -> str:
         """Wait for a notify message for which `wanted` returns True, and return it. Messages before number `since` do
-        not count. `what` says in an error what was waited for.
+        not count. `what` describes the awaited event in an error.
         """
         deadline = time.monotonic() + timeout
         checked = since
         while True:
-            while checked < len(self.said):
+            while checked < len(self.notifications):
                 checked += 1
-                if wanted(self.said[checked - 1]):
-                    return self.said[checked - 1]
+                if wanted(self.notifications[checked - 1]):
+                    return self.notifications[checked - 1]
             left = deadline - time.monotonic()
             ended = self.process.poll() is not None
             if not self._listen(0 if ended else min(left, 0.2)) and (ended or left <= 0):
-                how = f"ended with {self.process.returncode}" if ended else f"was silent for {timeout:.0f} s"
-                raise RigError(f"{self.name} {how} instead of {what}; it said {self.said[-5:]}\n{self.tail()}")
+                how = f"exited with code {self.process.returncode}" if ended else f"timed out after {timeout:.0f} s"
+                raise RigError(
+                    f"{self.name} {how} instead of {what}; its notifications: {self.notifications[-5:]}\n{self.tail()}"
+                )
 
     def ready(self) -> Self:
         self.wait_for(lambda word: word == "READY=1", "becoming ready")
         return self
 
     def state(self, *states: str, timeout: float = PATIENCE, since: int = 0) -> str:
-        """Wait until the daemon says that it (or one of its domains) is in one of `states`."""
+        """Wait until the daemon reports one of `states` for itself or for a guest."""
         return self.wait_for(
             lambda word: word.startswith("STATUS=") and word.split()[-1].removeprefix("STATUS=") in states,
             f"reaching {' or '.join(states)}",
@@ -85,14 +87,14 @@ class Daemon:
     def _listen(self, timeout: float) -> bool:
         if not select.select([self.notify], [], [], max(0, timeout))[0]:
             return False
-        self.said += self.notify.recv(65536).decode(errors="replace").splitlines()
+        self.notifications += self.notify.recv(65536).decode(errors="replace").splitlines()
         return True
 
     def catch_up(self) -> int:
         """Read all messages until now. Return their number, to be given as `since`."""
         while self._listen(0):
             pass
-        return len(self.said)
+        return len(self.notifications)
 
     def kill(self) -> None:
         """Kill the process by SIGKILL, as a crash would, and wait for its end."""
@@ -101,7 +103,7 @@ class Daemon:
         self.process.wait()
 
     def stop(self, timeout: float = PATIENCE) -> int:
-        """End the process in order, by SIGTERM, and return its exit code."""
+        """Stop the process with SIGTERM, and return its exit code."""
         self.process.terminate()
         return self.wait(timeout)
 
@@ -127,8 +129,8 @@ class Daemon:
 
 
 class Rig(Closing):
-    """Starts the processes of an installation in `directory`, and ends them all at close(). The name of the directory
-    has to be short, because Unix sockets live there.
+    """Starts the processes of an installation in `directory`, and kills them at close(). The path has to be short,
+    because it contains Unix sockets.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -143,13 +145,13 @@ class Rig(Closing):
             "PYTHONUNBUFFERED": "1",
             # a machine that is busy for seconds must not cost a guest its replica
             "CHECKPOINTD_MAX_OUTPUT_DELAY": "0s",
-            "CHECKPOINTD_DISK_JOURNAL": "16MiB",  # the guests' disks are small, and a journal takes its room at once
+            "CHECKPOINTD_DISK_JOURNAL": "16MiB",  # the guests' disks are small, and a journal is preallocated
         }
         for name in ("state", "run", "logs"):
             (directory / name).mkdir(mode=0o700, exist_ok=True)
 
     def start(self, name: str, *arguments: str, faults: str = "") -> Daemon:
-        """Start `checkpointd ARGUMENTS` as a process. `name` is unique among those that live. `faults`: rules of
+        """Start `checkpointd ARGUMENTS` as a process. `name` is unique among the running ones. `faults`: rules of
         checkpointd.util.failpoints.
         """
         number = len(self.daemons)

@@ -1,4 +1,4 @@
-"""Plays the demo: protects a guest, kills its host in the middle of an epoch, and proves that nothing was lost."""
+"""The demo: protects a guest, kills its host in the middle of an epoch, and verifies that nothing was lost."""
 
 from __future__ import annotations
 
@@ -24,37 +24,37 @@ if TYPE_CHECKING:
 
 DOMID = 4
 DISK = "8MiB"
-# Each client waits for its answer before it asks again. An answer takes an epoch, so this is also the writes an epoch.
+# Each client has one request outstanding, and a response takes one epoch. So this is also the writes per epoch.
 CLIENTS = 12
-# The host dies in the middle of this epoch, counted by parts: all its pages are on the wire, its end is not.
+# The host is killed in this epoch, counted by parts, after its pages are sent and before its end marker.
 FATAL_PART = 80
-# s; a Ctrl-C reaches the processes one after the other. Wait so long for our own, so that the demo reports the Ctrl-C
-# and not the end of a daemon that got it first.
+# s; Ctrl-C reaches the processes one after the other. The demo waits this long for its own SIGINT, so that it does not
+# report the exit of a daemon instead.
 CTRL_C = 1.0
 ROW_EVERY = 0.5  # s
-AFTERWARDS = 3.0  # s of service on the other side before the proof
-SWITCHED_OFF = 10.0  # s; a guest that is switched off takes milliseconds, and a busy machine longer
+AFTERWARDS = 3.0  # s of service on the secondary before the verification
+DESTROY_TIMEOUT = 10.0  # s; destroying a guest takes milliseconds on an idle machine
 
 
 class DemoError(CheckpointdError):
-    """The demo could not be finished; the message says where it stopped."""
+    """The demo has failed before the verification."""
 
 
 @dataclass(frozen=True, slots=True)
-class Figures:
-    """The results of the demo. `ok`: everything was proved."""
+class DemoResult:
+    """The results of the demo. `ok`: all checks have passed."""
 
     ok: bool
     seed: int
     interval_ns: int
     memory_bytes: int
-    acked_epoch: int  # the last that the dead primary knew to be acknowledged
-    activated_epoch: int
+    acked_epoch: int  # the last one that the primary reported as acknowledged
+    resumed_epoch: int
     pause_p50_ns: int | None
     pause_p99_ns: int | None
     sent_bytes: int
     failover_ms: int  # from the kill to the guest running again
-    longest_wait_ms: int  # of any client for an answer, the failover in it
+    longest_wait_ms: int  # of any client for a response, including the failover
     answered: int
     unanswered: int
     violations: list[str]
@@ -66,47 +66,47 @@ class Figures:
         return asdict(self)
 
 
-def run(directory: Path, *, interval: int, memory: str, seed: int, say: Callable[[str], None]) -> Figures:
-    """Play the demo in `directory`; `interval` in ns, `memory` as for `guest --memory`. Raises RigError, DemoError."""
+def run(directory: Path, *, interval: int, memory: str, seed: int, output: Callable[[str], None]) -> DemoResult:
+    """Run the demo in `directory`; `interval` in ns, `memory` as for `guest --memory`. Raises RigError, DemoError."""
     with Rig(directory) as rig:
-        say(f"a guest, {memory} of memory with a key-value store, and a disk; its host is a process of its own")
+        output(f"Starting a guest with {memory} of memory, a disk and a key-value store. Its host is a process.")
         guest = rig.guest(DOMID, "--memory", memory, "--disk", DISK)
         rig.guest_is_up(guest)
         info = EmbeddedHypervisor("primary", rig.run_dir).find(domid=DOMID)
-        say("a secondary and a primary, which talk over loopback, encrypted")
+        output("Starting a secondary and a primary, connected over loopback with CURVE encryption.")
         secondary = rig.secondary().ready()
         primary = rig.primary(
             DOMID,
             "--interval",
             format_duration(interval),
-            faults=f"primary.after-pause>ship.end@{FATAL_PART}=kill-host+kill",  # the first copy does not count
+            faults=f"primary.after-pause>ship.end@{FATAL_PART}=kill-host+kill",  # the full sync does not count
         )
         primary.state("protected")
-        say(
-            f"protected: an epoch every {format_duration(interval)}; what it sends leaves once the secondary has "
-            f"that epoch\n{CLIENTS} clients (--seed {seed}) write to it at udp://{info.config['address']}\n"
+        output(
+            f"The guest is protected: one epoch every {format_duration(interval)}. Its output is released when the "
+            f"secondary acknowledges.\n{CLIENTS} clients (--seed {seed}) write to udp://{info.config['address']}.\n"
         )
         transports = [UdpTransport(str(info.config["address"])) for _ in range(CLIENTS)]
         loads = [Load(transport, seed=seed + n, disk=True) for n, transport in enumerate(transports)]
         for load in loads:
             load.start()
-        last = _watch(rig, primary, say)
+        last = _watch(rig, primary, output)
         killed = time.monotonic()
-        say(
-            "\nin the middle of an epoch, its pages sent and its end not: SIGKILL to the guest's host "
-            f"(pid {guest.pid}) and to the primary (pid {primary.pid})"
+        output(
+            f"\nKilled the guest's host (pid {guest.pid}) and the primary (pid {primary.pid}) with SIGKILL, in the "
+            "middle of an epoch."
         )
         _check_killed(guest, primary)
         secondary.state("active")
         failover = time.monotonic() - killed
         standby = rig.status("secondary")["domains"][0]
-        say(
-            "the secondary heard nothing, found the host gone, stored that it runs the guest from now on (term "
-            f"{standby['term']}),\nand runs it from epoch {standby['committed_epoch']}, the last whole one: "
-            f"{failover * 1000:.0f} ms after the kill. Its answers are not held there: it is unprotected"
+        output(
+            "The heartbeat timed out. The secondary fenced the host and resumed the guest from epoch "
+            f"{standby['committed_epoch']} (term {standby['term']}),\n"
+            f"{failover * 1000:.0f} ms after the kill. The guest now runs unprotected."
         )
-        time.sleep(AFTERWARDS)  # the clients go on; nothing is waited for
-        # Stop the clients while the guest still answers: each asks for all its keys once more.
+        time.sleep(AFTERWARDS)  # the clients continue
+        # Stop the clients while the guest still responds: each reads all its keys once more.
         reports = [load.stop() for load in loads]
         verdict = prove_guest(rig.run_dir, DOMID)
         _boot_from_disk(rig, info, memory)
@@ -114,29 +114,29 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, say: Callable
         lost = [text for old, new in zip(reports, after, strict=True) for text in new.violations[len(old.violations) :]]
         for transport in transports:
             transport.close()
-        return _judge(say, last, standby, reports, verdict, lost, seed, interval, info.ram_pages, failover)
+        return _report(output, last, standby, reports, verdict, lost, seed, interval, info.ram_pages, failover)
 
 
 def _boot_from_disk(rig: Rig, info: DomainInfo, memory: str) -> None:
-    """Switch the guest off where it runs now, and start it anew from the disk that it has there."""
+    """Destroy the guest on the secondary, and boot it from the disk there."""
     hypervisor = EmbeddedHypervisor("secondary", rig.run_dir)
     toolstack.destroy(hypervisor.find(domid=DOMID))
-    deadline = time.monotonic() + SWITCHED_OFF
+    deadline = time.monotonic() + DESTROY_TIMEOUT
     while hypervisor.domains():
         if time.monotonic() > deadline:
-            raise DemoError("the guest was switched off, and its host does not end")
+            raise DemoError("The guest was destroyed, but its host process has not exited")
         time.sleep(0.01)
     options = ("--namespace", "secondary", "--uuid", info.uuid, "--listen", str(info.config["address"]))
     rig.guest_is_up(rig.guest(DOMID, "--memory", memory, "--disk", DISK, *options))
 
 
-def _watch(rig: Rig, primary: Daemon, say: Callable[[str], None]) -> dict[str, Any]:
-    """Show a row of figures twice a second until the primary dies. Return its last status."""
-    say(
-        "pause: the guest stands still for an epoch, median and 99 of 100; dirty: pages of the last epoch; "
-        "sent: in all;\nlag: epochs taken and not acknowledged\n"
+def _watch(rig: Rig, primary: Daemon, output: Callable[[str], None]) -> dict[str, Any]:
+    """Print a row of statistics twice a second until the primary exits. Return its last status."""
+    output(
+        "pause, p99: time that the guest is suspended per epoch, median and 99th percentile\n"
+        "dirty: pages in the last epoch; sent: total; lag: unacknowledged epochs\n"
     )
-    say(f"{'time':>6} {'state':<10} {'epoch':>7} {'pause':>9} {'p99':>9} {'dirty':>6} {'sent':>10} {'lag':>4}")
+    output(f"{'time':>6} {'state':<10} {'epoch':>7} {'pause':>9} {'p99':>9} {'dirty':>6} {'sent':>10} {'lag':>4}")
     began, last = time.monotonic(), rig.status("primary")
     while not primary.ended(ROW_EVERY):
         last = rig.status("primary") or last
@@ -150,7 +150,7 @@ def _watch(rig: Rig, primary: Daemon, say: Callable[[str], None]) -> dict[str, A
             f"{last['sent_bytes'] / 1e6:>7.1f} MB",
             f"{last['in_flight']:>4}",
         )
-        say(" ".join(row))
+        output(" ".join(row))
     return last
 
 
@@ -162,11 +162,11 @@ def _check_killed(*daemons: Daemon) -> None:
     for daemon in daemons:
         if daemon.wait() != -signal.SIGKILL:
             time.sleep(CTRL_C)
-            raise DemoError(f"{daemon.name} was to be killed, but ended by itself\n{daemon.tail()}")
+            raise DemoError(f"{daemon.name} exited before it was killed\n{daemon.tail()}")
 
 
-def _judge(
-    say: Callable[[str], None],
+def _report(
+    output: Callable[[str], None],
     last: dict[str, Any],
     standby: dict[str, Any],
     reports: list[LoadReport],
@@ -176,8 +176,8 @@ def _judge(
     interval: int,
     ram_pages: int,
     failover: float,
-) -> Figures:
-    """Tell how it went. `lost`: violations that clients have seen after the guest's boot from its disk."""
+) -> DemoResult:
+    """Print and return the results. `lost`: violations that clients found after the boot from disk."""
     violations = [text for report in reports for text in report.violations]
     answered = sum(report.answered for report in reports)
     silent = sum(report.silent for report in reports)
@@ -185,38 +185,38 @@ def _judge(
     # The status was read up to a row's time before the kill, so more epochs may have been acked since, but not fewer.
     epochs_fit = last["acked_epoch"] <= standby["committed_epoch"]
     ok = verdict.equal and not violations and not lost and epochs_fit and answered > 0
-    say(
-        f"\nmemory   all {verdict.pages} pages of the guest, and its disk, after {verdict.step} steps: "
-        + ("equal, bit for bit, to a replay of its input log from the start" if verdict.equal else verdict.difference)
+    output(
+        f"\nmemory   all {verdict.pages} pages and the disk after {verdict.step} steps: "
+        + ("identical to a replay of the input log" if verdict.equal else verdict.difference)
     )
-    say(
-        f"clients  {answered} requests answered, {silent} never; longest wait, with the failover in it, "
+    output(
+        f"clients  {answered} requests answered, {silent} unanswered; longest wait, including the failover: "
         f"{longest * 1000:.0f} ms;\n         "
         + (
             f"{len(violations)} VIOLATIONS: {violations[0]}"
             if violations
-            else "no answered write vanished, no counter went back"
+            else "no acknowledged write was lost, and no counter decreased"
             if answered
-            else "no client got an answer"
+            else "no client received a response"
         )
     )
-    say(
-        "disk     the guest was switched off, and started anew from its disk on this side:\n         "
-        + (f"{len(lost)} VIOLATIONS: {lost[0]}" if lost else "all that it had answered to have saved is there")
+    output(
+        "disk     the guest was destroyed, and booted from the secondary's disk:\n         "
+        + (f"{len(lost)} VIOLATIONS: {lost[0]}" if lost else "every flushed write is present")
     )
     if not epochs_fit:
-        say(
+        output(
             f"epochs   epoch {last['acked_epoch']} was acknowledged, and the guest runs from epoch "
             f"{standby['committed_epoch']}"
         )
-    say("\nNothing was lost." if ok else f"\nFAILED. The same clients again: --seed {seed} (and --keep, for the logs)")
-    return Figures(
+    output("\nNothing was lost." if ok else f"\nFAILED. To repeat it and keep the logs: --seed {seed} --keep")
+    return DemoResult(
         ok=ok,
         seed=seed,
         interval_ns=interval,
         memory_bytes=ram_pages * 4096,
         acked_epoch=last["acked_epoch"],
-        activated_epoch=standby["committed_epoch"],
+        resumed_epoch=standby["committed_epoch"],
         pause_p50_ns=last["pause_p50_ns"],
         pause_p99_ns=last["pause_p99_ns"],
         sent_bytes=last["sent_bytes"],

@@ -1,4 +1,4 @@
-"""Measures how the standby makes room for a whole epoch, and commits it into the image."""
+"""Measures how long the secondary takes to admit a complete epoch and commit it to the image."""
 
 from __future__ import annotations
 
@@ -8,34 +8,34 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.bench.baselines import Copies, Evictor, scattered
-from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
-from checkpointd.bench.null_domain import Standin
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.baselines import Evictor, PlainCopies, scattered
+from checkpointd.bench.results import Goal, Measurement, Spread, compare, interleave
+from checkpointd.bench.runner import Size
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica import Replica
+from tests.bench.null_domain import NullDomain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
 
-TEXT = "the standby's commit of an epoch, against a memcpy of its pages to where they go"
+TEXT = "the secondary's commit of an epoch, compared with a memcpy of its pages"
 
 # (pages of the guest, dirty pages, rounds)
 SIZES = {Size.SMALL: (1 << 14, (2_000,), 3), Size.FULL: (1 << 19, (200, 2_000, 10_000, 50_000), 30)}
 SHARE = Goal(0.7, least=True)  # of memcpy's speed
-LINE = 10e9 / 8  # bytes/s of a line of 10 Gbit/s: the standby must keep up with it
+LINE = 10e9 / 8  # bytes/s of a 10 Gbit/s link, which the secondary must keep up with
 FROM = 2_000  # pages; below, what a commit costs at least outweighs them
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     nr_pfns, counts, rounds = SIZES[size]
     choose = random.Random(1)
-    evictor = Evictor(machine.eviction)
+    evictor = Evictor(host.eviction)
     with (
-        Standin(nr_pfns, arena_pages=max(counts)) as domain,
+        NullDomain(nr_pfns, arena_pages=max(counts)) as domain,
         closing(Replica("bench", nr_pfns, Budget(1 << 40))) as replica,
     ):
         _commit(domain, replica, range(nr_pfns), max(counts))
@@ -43,10 +43,10 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
             replica.changed = native.Bitmap(nr_pfns) if followed else None
             for count in counts:
                 pfns = scattered(choose, nr_pfns, count)
-                yield from _figures(domain, replica, evictor, pfns, rounds)
+                yield from _measurements(domain, replica, evictor, pfns, rounds)
 
 
-def _commit(domain: Standin, replica: Replica, pfns: Sequence[int], at_once: int) -> None:
+def _commit(domain: NullDomain, replica: Replica, pfns: Sequence[int], at_once: int) -> None:
     """Commit all pages once, so that the whole image has its memory."""
     for at in range(0, len(pfns), at_once):
         domain.dirty(pfns[at : at + at_once])
@@ -54,42 +54,44 @@ def _commit(domain: Standin, replica: Replica, pfns: Sequence[int], at_once: int
         _take(domain, replica)
 
 
-def _take(domain: Standin, replica: Replica) -> float:
+def _take(domain: NullDomain, replica: Replica) -> float:
     """Commit the arena's content as an epoch; the ns that it took."""
     records = domain.arena.records
     assert records, "pages with nothing in them are no load"
     part = Part((replica.epoch or 0) + 1, 0, True, Reservation(Budget(0)))
     part.content.update({PAGES: [*records], CONTEXT: bytes(domain.arena.context)})
-    began = time.monotonic_ns()
+    started = time.monotonic_ns()
     replica.admit(part)
     replica.commit(part, domain.key)
-    taken = time.monotonic_ns() - began
+    taken = time.monotonic_ns() - started
     for record in records:  # else the arena could not be closed
         record.release()
     return taken
 
 
-def _figures(domain: Standin, replica: Replica, evictor: Evictor, pfns: list[int], rounds: int) -> Iterator[Figure]:
+def _measurements(
+    domain: NullDomain, replica: Replica, evictor: Evictor, pfns: list[int], rounds: int
+) -> Iterator[Measurement]:
     def ours() -> float:
         domain.dirty(pfns)
         domain.pause()
         evictor.evict()
         return _take(domain, replica)
 
-    with closing(Copies(domain, len(pfns))) as copies:
+    with closing(PlainCopies(domain, len(pfns))) as copies:
 
-        def floor() -> float:
+        def baseline() -> float:
             evictor.evict()
             return copies.back(pfns)
 
-        taken = in_turns({"ours": ours, "floor": floor}, rounds)
+        taken = interleave({"ours": ours, "floor": baseline}, rounds)
     kind = "followed by xl" if replica.changed is not None else ""
     what = ", ".join(filter(None, (f"{len(pfns):,} pages", kind)))
     rates = [len(pfns) * 4096 / ns for ns in taken["ours"]]
-    floors = [len(pfns) * 4096 / ns for ns in taken["floor"]]
+    baselines = [len(pfns) * 4096 / ns for ns in taken["floor"]]
     goal = SHARE if len(pfns) >= FROM else None
-    yield compare(what, "GB/s", rates, "memcpy", floors, goal, pages=len(pfns), kind=kind)
+    yield compare(what, "GB/s", rates, "memcpy", baselines, goal, pages=len(pfns), kind=kind)
     if len(pfns) == max(SIZES[Size.FULL][1]):
-        yield Figure(
+        yield Measurement(
             f"{what}, by itself; a line of 10 Gbit/s", "GB/s", Spread.of(rates), goal=Goal(LINE / 1e9, least=True)
         )

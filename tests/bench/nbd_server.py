@@ -1,4 +1,4 @@
-"""Measures the processor time of the leg, which records what a guest writes to its mirrored disk (csrc/nbd_server.h).
+"""Measures the CPU time of the NBD server that logs a guest's writes to its mirrored disk (csrc/nbd_server.h).
 
 One process plays the kernel's NBD driver, which sends the head of a write and its data one after the other. The time of
 both ends counts, and so does that of waking each other. Beside it an echo takes the same bytes, and does nothing else.
@@ -16,74 +16,77 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
-from checkpointd.bench.lib import lib as bench
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.results import Goal, Measurement, Spread, compare, interleave
+from checkpointd.bench.runner import Size
 from checkpointd.block.nbd_device import MARGIN
 from checkpointd.block.nbd_server import start_leg
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
+from tests.bench.lib import lib as bench
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from checkpointd._native import CData
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
 
-TEXT = "the processor time by which a guest's writes to a disk are recorded"
+TEXT = "the CPU time needed to log a guest's disk writes"
 
 SIZES = {Size.SMALL: (20, 2), Size.FULL: (400, 40)}  # (writes in a round, rounds)
 GOALS = {4 << 10: Goal(25.0), 64 << 10: Goal(40.0)}  # µs, by bytes of a write
 DISK, RING = 1 << 30, 64 << 20  # bytes
-PATIENCE = 10**9  # ns; nothing here waits for room
+TIMEOUT = 10**9  # ns; the ring is never full here
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     writes, rounds = SIZES[size]
     for bytes_each, goal in GOALS.items():
-        with _leg() as (leg, recorder), _echo(bytes_each) as echo:
-            ways = {"leg": partial(_cost, leg, writes, bytes_each), "echo": partial(_cost, echo, writes, bytes_each)}
-            taken = in_turns(ways, rounds, between=partial(_settle, recorder))
+        with _nbd_server() as (server, recorder), _echo(bytes_each) as echo:
+            ways = {
+                "server": partial(_cost, server, writes, bytes_each),
+                "echo": partial(_cost, echo, writes, bytes_each),
+            }
+            taken = interleave(ways, rounds, between=partial(_settle, recorder))
         what = f"a write of {bytes_each >> 10} KiB"
-        yield Figure(what, "µs", Spread.of(taken["leg"]), goal=goal)
-        yield compare(f"{what}, to an echo", "µs", taken["leg"], "an echo", taken["echo"])
+        yield Measurement(what, "µs", Spread.of(taken["server"]), goal=goal)
+        yield compare(f"{what}, to an echo", "µs", taken["server"], "an echo", taken["echo"])
         with _memory() as (writer, recorder), mmap.mmap(-1, RING) as plain:
             for _ in range(3):  # once round, so that the kernel has mapped all pages
                 _put(writer, RING // 2 // bytes_each, bytes_each)
                 _settle(recorder)
             plain.write(bytes(RING))
             ways = {"put": partial(_put, writer, writes, bytes_each), "copy": partial(_copy, plain, writes, bytes_each)}
-            taken = in_turns(ways, rounds, between=partial(_settle, recorder))
+            taken = interleave(ways, rounds, between=partial(_settle, recorder))
         yield compare(f"recording {bytes_each >> 10} KiB alone", "µs", taken["put"], "a copy", taken["copy"])
 
 
 def _cost(server: tuple[socket.socket, int], writes: int, size: int) -> float:
     """Return the microseconds of processor time of both ends for one write."""
     end, pid = server
-    begun = _used(pid) + time.process_time_ns()
+    started = _used(pid) + time.process_time_ns()
     assert bench.bench_write(end.fileno(), writes, size, MARGIN, DISK) == 0
-    return (_used(pid) + time.process_time_ns() - begun) / writes / 1000
+    return (_used(pid) + time.process_time_ns() - started) / writes / 1000
 
 
 def _put(writer: CData, writes: int, size: int) -> float:
     """Return the microseconds that the recorder takes for one write."""
     data = random.randbytes(size)
     offsets = [random.randrange(DISK // size) * size for _ in range(writes)]
-    begun = time.process_time_ns()
+    started = time.process_time_ns()
     for offset in offsets:
-        lib.ck_write_log_put(writer, 0, offset, size, data, PATIENCE)
-    return (time.process_time_ns() - begun) / writes / 1000
+        lib.ck_write_log_put(writer, 0, offset, size, data, TIMEOUT)
+    return (time.process_time_ns() - started) / writes / 1000
 
 
 def _copy(plain: mmap.mmap, writes: int, size: int) -> float:
     """Return the microseconds that copying as much takes, into memory as large as the ring."""
     data = random.randbytes(size)
     first = random.randrange(RING // size)
-    begun = time.process_time_ns()
+    started = time.process_time_ns()
     for number in range(first, first + writes):
         plain.seek(number * size % RING)
         plain.write(data)
-    return (time.process_time_ns() - begun) / writes / 1000
+    return (time.process_time_ns() - started) / writes / 1000
 
 
 def _settle(recorder: WriteLog) -> None:
@@ -115,13 +118,13 @@ def _memory() -> Iterator[tuple[CData, WriteLog]]:
 
 
 @contextmanager
-def _leg() -> Iterator[tuple[tuple[socket.socket, int], WriteLog]]:
-    """Start a leg for one disk. Yields the kernel's end with the leg's pid, and the engine's end."""
-    kernels, legs = socket.socketpair()
+def _nbd_server() -> Iterator[tuple[tuple[socket.socket, int], WriteLog]]:
+    """Start an NBD server for one disk. Yields the kernel's socket with the server's pid, and the write log."""
+    kernels, servers = socket.socketpair()
     parent, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with kernels, legs, parent, child, _memory() as (writer, recorder):
+    with kernels, servers, parent, child, _memory() as (writer, recorder):
         pid = start_leg(writer, child)
-        socket.send_fds(parent, [b"\0"], [legs.fileno()])
+        socket.send_fds(parent, [b"\0"], [servers.fileno()])
         try:
             yield (kernels, pid), recorder
         finally:

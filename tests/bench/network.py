@@ -1,4 +1,4 @@
-"""Measures what the users of a guest feel while its network output is held: TCP between a guest and a client.
+"""Measures TCP latency and throughput between a client and a guest whose output is buffered.
 
 Guest, host and client are network namespaces (tests/support/rigs/network.py). The output is held and released as for a
 real guest, once an interval. No guest is paused and no memory is copied, so that only the cost of holding shows.
@@ -22,8 +22,8 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.bench.engine import BenchError
-from checkpointd.bench.interleave import Figure, Spread
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.results import Measurement, Spread
+from checkpointd.bench.runner import Size
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.net.buffer import NetworkOutput
 from checkpointd.primary.machine.scheduler import Fixed, OnDemand, Scheduler, Trigger
@@ -32,14 +32,14 @@ from tests.support.rigs.network import GUEST, Network
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
     from checkpointd.primary.machine.scheduler import IntervalPolicy
 
-TEXT = "what users feel while output is held: requests and throughput over TCP"
+TEXT = "TCP latency and throughput while output is buffered"
 
 MS: Final = 1_000_000
 PACES: Final[dict[str, IntervalPolicy | None]] = {
-    "not held": None,
+    "unbuffered": None,
     "25 ms": Fixed(25 * MS),
     "100 ms": Fixed(100 * MS),
     "100 ms, on demand": OnDemand(100 * MS, 1000 * MS),
@@ -57,7 +57,7 @@ USUAL, LARGE = 4 * MIB, 64 * MIB
 CUBIC, BBR = 80, 81
 
 # Answers each request, a number, with so many bytes. The congestion control is set before there is any connection: one
-# that has begun with BBR goes on to pace what it sends.
+# that was opened with BBR continues to pace its output.
 SERVER = """
 import socket, socketserver, threading
 class Server(socketserver.ThreadingTCPServer):
@@ -82,7 +82,7 @@ print("ready", flush=True)
 """
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     names, requests, seconds = SIZES[size]
     with ExitStack() as stack:
         try:
@@ -93,21 +93,21 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
         stack.enter_context(_server(net))
         for name in names:
             with _held(net, PACES[name]):
-                for what, unit, measured in _felt(net, requests, seconds):
-                    yield Figure(f"{name}: {what}", unit, Spread.of(measured))
+                for what, unit, measured in _measure(net, requests, seconds):
+                    yield Measurement(f"{name}: {what}", unit, Spread.of(measured))
 
 
-def _felt(net: Network, requests: int, seconds: float) -> Iterator[tuple[str, str, list[float]]]:
-    """Measure what a client feels. Yields what, the unit, and the values."""
+def _measure(net: Network, requests: int, seconds: float) -> Iterator[tuple[str, str, list[float]]]:
+    """Measure latencies and throughputs. Yields the description, the unit, and the values."""
     few = max(requests // 4, 1)
     with _connection(net) as connection:
         ask = partial(_fetch, connection, 100)
         yield "request, one after the other", "ms", [_ms(ask) for _ in range(requests)]
         yield "request, now and then, mean", "ms", [fmean(_now_and_then(ask, requests))]
-    yield "new connection and request", "ms", _now_and_then(partial(_fetch_anew, net, 100), few)
-    yield "1 MiB on a new connection", "ms", _now_and_then(partial(_fetch_anew, net, MIB), few)
+    yield "new connection and request", "ms", _now_and_then(partial(_fetch_on_new_connection, net, 100), few)
+    yield "1 MiB on a new connection", "ms", _now_and_then(partial(_fetch_on_new_connection, net, MIB), few)
     net.guest.ip(f"{ROUTE} initcwnd 100")
-    yield "the same with initcwnd 100", "ms", _now_and_then(partial(_fetch_anew, net, MIB), few)
+    yield "the same with initcwnd 100", "ms", _now_and_then(partial(_fetch_on_new_connection, net, MIB), few)
     net.guest.ip(ROUTE)
     yield "throughput", "Mb/s", [_throughput(net, seconds)]
     yield "throughput, BBR instead of CUBIC", "Mb/s", [_throughput(net, seconds, BBR)]
@@ -126,9 +126,9 @@ def _now_and_then(call: Callable[[], None], times: int) -> list[float]:
 
 
 def _ms(call: Callable[[], None]) -> float:
-    began = time.monotonic()
+    started = time.monotonic()
     call()
-    return (time.monotonic() - began) * 1000
+    return (time.monotonic() - started) * 1000
 
 
 @contextmanager
@@ -155,7 +155,7 @@ def _fetch(connection: socket.socket, nbytes: int) -> None:
         nbytes -= len(connection.recv(min(nbytes, MIB)))
 
 
-def _fetch_anew(net: Network, nbytes: int) -> None:
+def _fetch_on_new_connection(net: Network, nbytes: int) -> None:
     with _connection(net) as connection:
         _fetch(connection, nbytes)
 

@@ -179,7 +179,7 @@ def test_a_standby_that_is_told_to_end_keeps_every_replica_of_a_machine_that_it_
     primary.kill()
     assert secondary.stop() == 0
     secondary.catch_up()
-    said = secondary.said[since:]
+    said = secondary.notifications[since:]
     assert said.index(f"STATUS={site.info.uuid} active") < said.index(f"STATUS={well} retired")
 
 
@@ -290,7 +290,7 @@ def test_a_reboot_is_followed(site: Site) -> None:
     (standby,) = status_of(site.rig, secondary)["domains"]
     assert standby["domid"] == again.domid
     secondary.catch_up()
-    assert "active" not in " ".join(secondary.said)
+    assert "active" not in " ".join(secondary.notifications)
 
 
 # -------------------------------------------------------------------- the loss of the standby
@@ -320,7 +320,7 @@ def test_without_a_standby_the_guest_runs_if_that_is_wanted(site: Site) -> None:
     until(lambda: site.view().held, "an answer held")
     assert site.view().shut
     primary.catch_up()
-    assert "unprotected" not in " ".join(primary.said)
+    assert "unprotected" not in " ".join(primary.notifications)
     secondary.kill()
     primary.state("unprotected")
     assert site.client("writer").set("key", "value").version == 1
@@ -338,7 +338,7 @@ def test_a_secondary_that_was_frozen_blames_nobody(site: Site) -> None:
     primary, secondary = site.protect("--peer-timeout", "2s")
     session = status_of(site.rig, secondary)["domains"][0]["session"]
     secondary.catch_up()
-    before = len(secondary.said)
+    before = len(secondary.notifications)
     os.kill(secondary.pid, signal.SIGSTOP)
     primary.state("holding")  # after 2 s: twice the silence
     said = primary.catch_up()
@@ -346,7 +346,7 @@ def test_a_secondary_that_was_frozen_blames_nobody(site: Site) -> None:
     primary.state("protected", since=said)
     assert site.client("writer").set("key", "value").version == 1
     secondary.catch_up()
-    assert secondary.said[before:] == []  # it was in standby all the while
+    assert secondary.notifications[before:] == []  # it was in standby all the while
     (domain,) = status_of(site.rig, secondary)["domains"]
     assert (domain["session"], domain["state"]) == (session, "standby")
     assert domain["stalls"] > 0

@@ -50,7 +50,7 @@ class Protected:
         # By then all that a protection takes has been taken, on the other side too.
         self.quiet = self.epochs(QUIET_EPOCHS)
         self.before = {daemon.name: resource_usage(daemon.pid) for daemon in self.daemons}
-        self.said = self.primary.catch_up()
+        self.notifications = self.primary.catch_up()
 
     @property
     def daemons(self) -> tuple[Daemon, Daemon]:
@@ -73,7 +73,7 @@ class Protected:
         for result in ("failed", "abandoned"):
             assert figures[f'checkpointd_epochs_total{{result="{result}"}}'] == 0, result
         self.primary.catch_up()
-        assert self.primary.said[self.said :] == []  # it never left "protected"
+        assert self.primary.notifications[self.notifications :] == []  # it never left "protected"
         (domain,) = status_of(self.rig, self.secondary)["domains"]
         assert domain["state"] == "standby"
         assert domain["alarm"] is None

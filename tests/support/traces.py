@@ -56,16 +56,16 @@ class Trace:
 
 
 def record(program: str, *, clients: int = 0) -> dict[str, object]:
-    from checkpointd.bench.guests import DOMID, Guest
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
     from checkpointd.hypervisor.embedded.kv import Load, UdpTransport
     from checkpointd.hypervisor.embedded.lib import ffi, lib
     from checkpointd.native import Bitmap
+    from tests.bench.embedded_guest import DOMID, BenchGuest
 
     last: dict[int, int] = {}
     slots: list[dict[int, int]] = []
     with ExitStack() as stack:
-        guest = stack.enter_context(Guest(program, "64MiB"))
+        guest = stack.enter_context(BenchGuest(program, "64MiB"))
         hypervisor = EmbeddedHypervisor("primary", guest.rig.run_dir)
         domain = stack.enter_context(closing(hypervisor.attach(DOMID)))
         domain.output.unplug()  # nobody acks

@@ -1,6 +1,6 @@
-/* What the machine itself can do: the limits that figures are held against. */
-#ifndef CHECKPOINTD_BENCH_FLOORS_H
-#define CHECKPOINTD_BENCH_FLOORS_H
+/* Timed memory copies: the baselines of the benchmarks. */
+#ifndef CHECKPOINTD_BENCH_BASELINES_H
+#define CHECKPOINTD_BENCH_BASELINES_H
 
 #include <stdint.h>
 
@@ -10,13 +10,13 @@ int64_t bench_now(void); /* CLOCK_MONOTONIC, ns */
  * them, nor in the translation buffers. */
 void bench_evict(uint8_t *buffer, uint64_t nbytes);
 
-/* memcpy of the pages `pfns` of `memory`, one after the other, to `to`. Takes so many ns. */
+/* Copy the pages `pfns` of `memory` to consecutive pages at `to`. Returns the time in ns. */
 int64_t bench_copy_pages(uint8_t *to, const uint8_t *memory, const uint64_t *pfns, uint64_t n);
 
-/* The other way round: from one place to those pages of `memory`. Takes so many ns. */
+/* Copy consecutive pages at `from` to the pages `pfns` of `memory`. Returns the time in ns. */
 int64_t bench_put_pages(uint8_t *memory, const uint8_t *from, const uint64_t *pfns, uint64_t n);
 
-/* One memcpy. Takes so many ns. */
+/* One memcpy. Returns the time in ns. */
 int64_t bench_copy(uint8_t *to, const uint8_t *from, uint64_t nbytes);
 
 #endif

@@ -19,8 +19,7 @@ ffi.set_source(
     f"""
     #define CK_SOURCE_HASH "{tools["source_hash"](HERE, PORT / "hypervisor.h", PORT / "bitmap.h")}"
     #include "baselines.h"
-    #include "null_domain.h"
-    #include "writes.h"
+    #include "hypervisor.h"
     """,
     sources=[str(path) for path in tools["sources"](HERE) if path.suffix == ".c"],
     depends=[

@@ -1,4 +1,4 @@
-"""A demo that is broken off ends at once, and leaves nothing behind."""
+"""An interrupted demo exits promptly, and leaves no file or process behind."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from checkpointd.demo import scenario
 from checkpointd.demo.rig import Daemon
 from tests.support.processes import until
 
-LIMIT = 60.0  # s; the clients' patience with a guest that is gone would take half an hour
+LIMIT = 60.0  # s; clients would retry for half an hour if they were not stopped
 
 
 @pytest.fixture
 def short() -> Iterator[Path]:
-    """A directory below which the names of sockets have room."""
+    """A directory whose path is short enough for Unix sockets."""
     with tempfile.TemporaryDirectory(prefix="d", dir="/tmp") as name:
         yield Path(name)
 
 
 def users_of(directory: Path) -> list[str]:
-    """Command lines of processes that name it, or live in it."""
+    """Return the command lines of processes whose arguments or environment name the directory."""
     found = []
     for process in Path("/proc").glob("[0-9]*"):
         try:
@@ -43,28 +43,30 @@ def users_of(directory: Path) -> list[str]:
 @pytest.mark.parametrize(
     ("number", "to_all", "code"),
     [
-        pytest.param(signal.SIGINT, True, 130, id="by Ctrl-C, which the guest gets, too"),
-        pytest.param(signal.SIGTERM, False, 143, id="by who started it"),
+        pytest.param(signal.SIGINT, True, 130, id="Ctrl-C to the process group"),
+        pytest.param(signal.SIGTERM, False, 143, id="SIGTERM to the demo"),
     ],
 )
-def test_a_demo_broken_off(short: Path, number: signal.Signals, to_all: bool, code: int) -> None:
+def test_demo_interrupted_exits_and_cleans_up(short: Path, number: signal.Signals, to_all: bool, code: int) -> None:
     command = [sys.executable, "-m", "checkpointd.cli.main", "demo", "--work-dir", str(short)]
     # A shell's background jobs ignore it, and so would all that this one starts.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as demo:
         try:
             assert demo.stdout is not None
-            while "protected " not in (line := demo.stdout.readline()):  # a row of figures: the clients are at it
+            while "protected " not in (line := demo.stdout.readline()):  # a row of statistics: the clients are running
                 assert line, "it ended"
             (os.killpg if to_all else os.kill)(demo.pid, number)
             assert demo.wait(LIMIT) == code
         finally:
             demo.kill()
     assert list(short.iterdir()) == []
-    until(lambda: not users_of(short), "the end of all that it started")  # a waiting guest ends without being told to
+    until(
+        lambda: not users_of(short), "the end of all that it started"
+    )  # a prepared guest process exits without a signal
 
 
-def test_a_ctrl_c_that_reaches_the_demo_last_is_told_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_ctrl_c_that_reaches_the_guest_first_is_reported_as_an_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:
     """The Ctrl-C has ended the demo's guest already."""
     guest = Mock(spec=Daemon)
     guest.wait.return_value = 0

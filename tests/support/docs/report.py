@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from checkpointd.bench.machine import commit, this_machine
+from checkpointd.bench.host_info import commit, host_info
 from tests.support import ROOT
 
 __all__ = ["commit", "machine", "merge_rows", "processor", "read_section", "write_section"]
@@ -14,12 +14,12 @@ DOCUMENTS = [ROOT / "docs" / name for name in ("campaigns.md", "lab.md", "perfor
 
 def processor() -> str:
     """The name of this machine's processor."""
-    return this_machine().processor
+    return host_info().processor
 
 
 def machine() -> str:
     """This machine in a line, for a report."""
-    this = this_machine()
+    this = host_info()
     return f"{this.processor}, {this.cores} cores, {this.memory_gib:.0f} GiB; Linux {this.linux}, Python {this.python}"
 
 

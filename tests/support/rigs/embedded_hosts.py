@@ -92,7 +92,7 @@ class Host(Rig):
 
         def decided() -> bool:
             primary.catch_up()
-            return "STATUS=protected" in primary.said or primary.process.poll() is not None
+            return "STATUS=protected" in primary.notifications or primary.process.poll() is not None
 
         until(decided, "protection or its refusal", PATIENCE)
         return primary

@@ -225,7 +225,7 @@ def wait_booted(guest: Daemon) -> bool:
 def reported(daemon: Daemon, *states: str, since: int = 0) -> bool:
     """Whether the daemon has said, until now, that it was in one of these states."""
     daemon.catch_up()
-    return any(word.split()[-1].removeprefix("STATUS=") in states for word in daemon.said[since:])
+    return any(word.split()[-1].removeprefix("STATUS=") in states for word in daemon.notifications[since:])
 
 
 def wait_failover(installation: Installation) -> FailoverEpochs | None:

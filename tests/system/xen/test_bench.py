@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from checkpointd.bench.scenarios import OF_A_GUEST
+from checkpointd.cli.bench import SCENARIOS
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.lab.guests import Guest
 from tests.support.lab.rig import Rig
@@ -17,7 +17,7 @@ LIMIT = 3600  # s
 
 @pytest.mark.slow
 @pytest.mark.campaign
-@pytest.mark.parametrize("scenario", OF_A_GUEST)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_a_domain_is_measured_and_runs_on(rig: Rig, scenario: str, pytestconfig: pytest.Config) -> None:
     """The bench prints figures, and leaves the guest as it was. A campaign keeps the figures in docs/performance.md.
     Host b stands still meanwhile, because it would take processor time from host a.

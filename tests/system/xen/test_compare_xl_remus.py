@@ -81,12 +81,12 @@ if log:
 """
 STOPS = """
 import sys, time
-from checkpointd.bench.downtime import Stops
+from checkpointd.bench.xl_remus import Stops
 stops, told = Stops(int(sys.argv[1])), 0
 print("looking", flush=True)
 while True:
-    stops.query()
-    if stops.so_far() > told:
+    stops.poll()
+    if stops.count() > told:
         print(stops.mean(told, 1), flush=True)
         told += 1
     time.sleep(stops.every)

@@ -1,4 +1,4 @@
-"""The bench: turns and ratios, its rival's stream, and that each scenario runs. Never how long anything takes."""
+"""Benchmark statistics and reports, and a smoke test of each scenario. No test depends on a duration."""
 
 from __future__ import annotations
 
@@ -13,19 +13,20 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.bench import downtime, plots, report, xl_remus
-from checkpointd.bench.background import repeating
-from checkpointd.bench.baselines import Copies, scattered
+from checkpointd.bench import report, xl_remus
+from checkpointd.bench.baselines import PlainCopies, scattered
 from checkpointd.bench.engine import BenchError
-from checkpointd.bench.guests import DOMID, Guest
-from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
+from checkpointd.bench.host_info import host_info
 from checkpointd.bench.lib import ffi
-from checkpointd.bench.machine import this_machine
-from checkpointd.bench.null_domain import Standin
-from checkpointd.bench.scenarios import NAMES
+from checkpointd.bench.results import Goal, Measurement, Spread, compare, interleave, repeating
 from checkpointd.cli.main import main
 from checkpointd.hypervisor.xen.recovery.cleanup import DomainState, XenDomainOps
 from checkpointd.util.errors import UsageError
+from tests.bench import plots
+from tests.bench.__main__ import NAMES
+from tests.bench.__main__ import main as developer_bench
+from tests.bench.embedded_guest import DOMID, BenchGuest
+from tests.bench.null_domain import NullDomain
 from tests.support.rigs import device_model
 from tests.support.rigs.network import lacking
 
@@ -33,43 +34,43 @@ PAGE = 4096
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 
 
-def test_a_spread_is_of_the_whole_series() -> None:
+def test_spread_of_a_series_has_median_quartiles_and_extremes() -> None:
     spread = Spread.of([5.0, 1.0, 4.0, 2.0, 3.0])
     assert spread == Spread(median=3.0, low=2.0, high=4.0, least=1.0, most=5.0, n=5)
     assert Spread.of([7.0]) == Spread(7.0, 7.0, 7.0, 7.0, 7.0, 1)
     assert Spread.of([1.0, 2.0]).median == 1.5
 
 
-def test_ways_take_turns_and_each_is_first_as_often_as_the_others() -> None:
-    said: list[str] = []
+def test_interleave_rotates_the_first_variant() -> None:
+    calls: list[str] = []
 
     def way(name: str) -> float:
-        said.append(name)
-        return len(said)
+        calls.append(name)
+        return len(calls)
 
     ways = {name: partial(way, name) for name in "abc"}
-    found = in_turns(ways, 3, between=lambda: said.append("-"))
-    assert "".join(said) == "-a-b-c-b-c-a-c-a-b"
+    found = interleave(ways, 3, between=lambda: calls.append("-"))
+    assert "".join(calls) == "-a-b-c-b-c-a-c-a-b"
     assert {name: len(values) for name, values in found.items()} == {"a": 3, "b": 3, "c": 3}
 
 
-def test_the_ratio_is_taken_turn_by_turn() -> None:
+def test_compare_takes_the_ratio_per_round() -> None:
     """A machine that is twice as slow in one turn changes no ratio."""
-    figure = compare("x", "ms", [1e6, 2e6, 1e6], "y", [2e6, 4e6, 2e6], Goal(0.5), scale=1e-6)
-    assert figure.ratio is not None
-    assert (figure.ratio.least, figure.ratio.most) == (0.5, 0.5)
-    assert figure.ours.most == 2.0
-    assert figure.met is True
+    measurement = compare("x", "ms", [1e6, 2e6, 1e6], "y", [2e6, 4e6, 2e6], Goal(0.5), scale=1e-6)
+    assert measurement.ratio is not None
+    assert (measurement.ratio.least, measurement.ratio.most) == (0.5, 0.5)
+    assert measurement.ours.most == 2.0
+    assert measurement.met is True
 
 
 @pytest.mark.parametrize(
     ("goal", "value", "met"), [(Goal(1.0), 1.0, True), (Goal(1.0), 1.01, False), (Goal(1.0, least=True), 0.99, False)]
 )
-def test_a_goal_is_met_or_missed(goal: Goal, value: float, met: bool) -> None:
-    figure = Figure("x", "ms", Spread.of([value]), goal=goal)
-    assert figure.met is met
-    assert figure.as_dict()["goal"] == str(goal)
-    assert ("MISSED" in report.line(figure)) is not met
+def test_goal_at_its_bound_is_met_and_beyond_is_missed(goal: Goal, value: float, met: bool) -> None:
+    measurement = Measurement("x", "ms", Spread.of([value]), goal=goal)
+    assert measurement.met is met
+    assert measurement.as_dict()["goal"] == str(goal)
+    assert ("MISSED" in report.line(measurement)) is not met
 
 
 def test_scattered_pages_are_ascending_and_within_the_guest() -> None:
@@ -80,13 +81,13 @@ def test_scattered_pages_are_ascending_and_within_the_guest() -> None:
         assert pfns[-1] < 100
 
 
-def test_a_guest_that_does_not_fit_this_machine_is_told() -> None:
+def test_null_domain_larger_than_free_memory_raises() -> None:
     with pytest.raises(BenchError, match="MiB are free"):
-        Standin(1 << 30)
+        NullDomain(1 << 30)
 
 
-def test_copies_are_of_the_pages_asked_for() -> None:
-    with Standin(1 << 10) as domain, closing(Copies(domain, 4)) as copies:
+def test_plain_copies_copy_the_requested_pages() -> None:
+    with NullDomain(1 << 10) as domain, closing(PlainCopies(domain, 4)) as copies:
 
         def guest(pfn: int) -> bytes:
             return bytes(ffi.buffer(domain.memory + pfn * PAGE, PAGE))
@@ -106,18 +107,18 @@ def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> No
         pytest.skip(why)
     if name == "emulator" and (why := device_model.missing()):
         pytest.skip(why)
-    assert main(["bench", "--smallest", "--json", name]) == 0
-    check_figures(name, capsys.readouterr().out)
+    assert developer_bench(["--smallest", "--json", name]) == 0
+    check_results(name, capsys.readouterr().out)
 
 
-def test_a_guest_that_runs_here_is_measured_and_runs_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bench_of_a_running_guest_leaves_its_output_unblocked(capsys: pytest.CaptureFixture[str]) -> None:
     """The guest is named by its --domid. On Xen, with `remus`: tests/system/xen/test_bench.py."""
-    with Guest("kv", "16MiB") as guest:
+    with BenchGuest("kv", "16MiB") as guest:
         words = ["--domid", str(DOMID), "--run-dir", str(guest.rig.run_dir)]
         assert main(["bench", "--smallest", "--json", *words]) == 0
-        check_figures("domain", capsys.readouterr().out)
+        check_results("domain", capsys.readouterr().out)
         assert main(["bench", "remus", *words]) == 1
-        assert "run this in the dom0 of a Xen host" in capsys.readouterr().err
+        assert "Run this in the dom0 of a Xen host" in capsys.readouterr().err
         guest.client().set("its output", "is open")
 
 
@@ -130,19 +131,17 @@ exit 1
 
 
 @pytest.mark.parametrize("by_itself", [True, False])
-def test_a_guest_is_let_go_however_xl_remus_ends(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by_itself: bool
-) -> None:
-    """xl's helper leaves the dirty log on, and may leave the guest suspended. Nobody else would undo that."""
+def test_xl_remus_any_exit_recovers_the_guest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by_itself: bool) -> None:
+    """xl's helper leaves the dirty log on, and may leave the guest suspended. No other process undoes that."""
     xl = tmp_path / "xl"
     xl.write_text(XL.replace("$INPUT", "</dev/null" if by_itself else "<>$0.never-written"))
     xl.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     ops = Mock(spec=XenDomainOps)
     ops.query.return_value = DomainState(UUID, suspended=False, ended=None)
-    let_go: list[int] = []
+    recovered: list[int] = []
     monkeypatch.setattr(xl_remus, "XenDomainOps", lambda: ops)
-    monkeypatch.setattr(xl_remus, "recover", lambda _, domid, *__, **___: let_go.append(domid))
+    monkeypatch.setattr(xl_remus, "recover", lambda _, domid, *__, **___: recovered.append(domid))
     guest = Mock(spec=["info", "run_dir", "ended"], info=Mock(domid=4, uuid=UUID), run_dir=tmp_path)
     with ExitStack() as stack:
         if by_itself:
@@ -151,73 +150,74 @@ def test_a_guest_is_let_go_however_xl_remus_ends(
         check()
         while by_itself:
             check()
-    assert let_go == [4]
+    assert recovered == [4]
     assert guest.ended is None
 
 
-def test_stops_are_counted_once_they_are_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    stands = iter([*[False] * downtime.LOOKS, False, True, True, False, False, True, False, True])
-    monkeypatch.setattr(downtime, "open_libs", lambda: None)
-    monkeypatch.setattr(downtime.Stops, "stands", lambda _: next(stands))
-    seen = downtime.Stops(4)
+def test_downtime_probe_counts_only_finished_suspends(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_suspended = iter([*[False] * xl_remus.CALIBRATION_POLLS, False, True, True, False, False, True, False, True])
+    monkeypatch.setattr(xl_remus, "open_libs", lambda: None)
+    monkeypatch.setattr(xl_remus.DowntimeProbe, "is_suspended", lambda _: next(is_suspended))
+    seen = xl_remus.DowntimeProbe(4)
     for _ in range(8):
-        seen.look()
-    assert seen.so_far() == 2
+        seen.poll()
+    assert seen.count() == 2
     assert seen.mean(0, 2) > 0
-    with pytest.raises(BenchError, match="no stop was seen"):
+    with pytest.raises(BenchError, match="No suspend was detected"):
         seen.mean(2, 1)
 
 
-def test_what_goes_on_meanwhile_is_repeated_and_its_fault_is_told() -> None:
+def test_repeating_calls_until_exit_and_raises_the_error() -> None:
     done = threading.Semaphore(0)
     with repeating(done.release, 0.0):
         for _ in range(3):
             assert done.acquire(timeout=60)
 
-    begun = threading.Event()
+    started = threading.Event()
 
     def fail() -> None:
-        begun.set()
+        started.set()
         raise BenchError("it went wrong")
 
     with pytest.raises(BenchError, match="it went wrong"), repeating(fail, 0.0):
-        assert begun.wait(60)
+        assert started.wait(60)
 
 
-def check_figures(name: str, printed: str) -> None:
+def check_results(name: str, printed: str) -> None:
     document = json.loads(printed)
     assert document["schema"] == report.SCHEMA
     assert document["machine"]["last_level_cache"] > 0
     assert 0 <= document["stolen"][name] < 1
-    figures = document["scenarios"][name]
-    assert figures
-    for figure in figures:
-        assert figure["ours"]["n"] > 0
-        if figure["ratio"]:
-            assert figure["ratio"]["median"] > 0
+    measurements = document["scenarios"][name]
+    assert measurements
+    for measurement in measurements:
+        assert measurement["ours"]["n"] > 0
+        if measurement["ratio"]:
+            assert measurement["ratio"]["median"] > 0
 
 
-def test_a_scenario_that_is_none_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["bench", "pause", "speed"]) == 2
-    assert "no scenario speed; there are pause" in capsys.readouterr().err
-
-
-def test_a_scenario_wants_a_guest_or_none(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["bench", "domain"]) == 2
-    assert "say which with --domid N" in capsys.readouterr().err
+def test_bench_unknown_scenario_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
+    assert developer_bench(["pause", "speed"]) == 2
+    assert "Unknown scenario: speed. Choose from: pause" in capsys.readouterr().err
     assert main(["bench", "pause", "--domid", "4"]) == 2
-    assert "leave --domid away" in capsys.readouterr().err
+    assert "Unknown scenario: pause. Choose from: domain, remus" in capsys.readouterr().err
 
 
-def test_a_report_has_a_row_for_each_figure() -> None:
-    figures = [compare("two", "ms", [1.0], "other", [2.0], Goal(0.1)), Figure("one", "ms", Spread.of([1.0]))]
-    text = report.as_markdown(figures, this_machine(), 0.034)
+def test_bench_without_a_guest_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["bench", "domain"])
+    assert "--domid" in capsys.readouterr().err
+
+
+def test_markdown_report_has_a_row_per_measurement() -> None:
+    measurements = [compare("two", "ms", [1.0], "other", [2.0], Goal(0.1)), Measurement("one", "ms", Spread.of([1.0]))]
+    text = report.as_markdown(measurements, host_info(), 0.034)
     assert "| two | 1 (1 to 1) ms | other | 2 (2 to 2) ms | 0.5 (0.5 to 0.5) | <= 0.1 | **missed** |" in text
     assert "| one | 1 (1 to 1) ms |  |  |  |  |  |" in text
-    assert "Its host took 3.4% of its processors' time meanwhile." in text
+    assert "CPU steal time: 3.4%." in text
 
 
-def test_a_report_goes_into_its_place(tmp_path: Path) -> None:
+def test_put_section_replaces_only_the_marked_text(tmp_path: Path) -> None:
     path = tmp_path / "performance.md"
     path.write_text("a\n<!-- pause: begin -->\nold\n<!-- pause: end -->\nb\n", encoding="utf-8")
     for _ in range(2):
@@ -227,16 +227,16 @@ def test_a_report_goes_into_its_place(tmp_path: Path) -> None:
         report.put_section(path, "fixed", "new\n")
 
 
-def test_plots_are_of_what_has_a_size(tmp_path: Path) -> None:
-    figures = [
+def test_plots_cover_only_size_dependent_results(tmp_path: Path) -> None:
+    measurements = [
         compare("x", "us/page", [1.0, 2.0], "memcpy", [2.0, 2.0], pages=pages, kind="scattered")
         for pages in (2_000, 200)
     ]
-    other = [Figure("y", "ms", Spread.of([1.0]))]
-    (made,) = plots.draw(tmp_path / "plots", {"pause": figures, "latency": other})
+    other = [Measurement("y", "ms", Spread.of([1.0]))]
+    (made,) = plots.draw(tmp_path / "plots", {"pause": measurements, "latency": other})
     assert made == tmp_path / "plots" / "pause.png"
     assert made.read_bytes().startswith(b"\x89PNG")
-    assert plots._lines(figures, "pages") == {
-        "checkpointd scattered": [(200, figures[1].ours), (2_000, figures[0].ours)],
-        "memcpy": [(200, figures[1].other), (2_000, figures[0].other)],
+    assert plots._lines(measurements, "pages") == {
+        "checkpointd scattered": [(200, measurements[1].ours), (2_000, measurements[0].ours)],
+        "memcpy": [(200, measurements[1].other), (2_000, measurements[0].other)],
     }

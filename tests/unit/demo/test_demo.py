@@ -1,4 +1,4 @@
-"""The demo tells every reason of a failure, and how to play it again."""
+"""The demo reports each reason for a failure, and the seed that repeats it."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ LAST = {"acked_epoch": 77, "pause_p50_ns": 60_000, "pause_p99_ns": 90_000, "sent
 REPORT = LoadReport(100, 0, 0, 1.2, ())
 
 
-def judged(**changes: Any) -> tuple[scenario.Figures, str]:
-    said: list[str] = []
+def reported(**changes: Any) -> tuple[scenario.DemoResult, str]:
+    lines: list[str] = []
     facts: dict[str, Any] = {
         "last": LAST,
         "standby": {"committed_epoch": 78},
@@ -31,34 +31,34 @@ def judged(**changes: Any) -> tuple[scenario.Figures, str]:
         "failover": 1.0,
         **changes,
     }
-    return scenario._judge(said.append, **facts), "\n".join(said)
+    return scenario._report(lines.append, **facts), "\n".join(lines)
 
 
-def test_nothing_was_lost() -> None:
-    figures, said = judged()
-    assert figures.ok
-    assert said.endswith("Nothing was lost.")
+def test_report_without_violations_is_ok() -> None:
+    result, lines = reported()
+    assert result.ok
+    assert lines.endswith("Nothing was lost.")
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "reason"),
     [
         ({"verdict": Verdict(5000, 16384, "page 7 differs")}, "page 7 differs"),
         ({"lost": ["what was saved vanished"]}, "what was saved vanished"),
         ({"reports": [LoadReport(9, 0, 0, 1.0, ("a write vanished",))]}, "a write vanished"),
         ({"standby": {"committed_epoch": 76}}, "epoch 77 was acknowledged, and the guest runs from epoch 76"),
-        ({"reports": [LoadReport(0, 12, 0, 0.0, ())]}, "no client got an answer"),
+        ({"reports": [LoadReport(0, 12, 0, 0.0, ())]}, "no client received a response"),
     ],
 )
-def test_each_reason_of_a_failure_is_told_and_the_seed(changes: dict[str, Any], told: str) -> None:
-    figures, said = judged(**changes)
-    assert not figures.ok
-    assert told in said
-    assert "FAILED" in said
-    assert "--seed 4711" in said
+def test_report_of_a_failure_has_the_reason_and_the_seed(changes: dict[str, Any], reason: str) -> None:
+    result, lines = reported(**changes)
+    assert not result.ok
+    assert reason in lines
+    assert "FAILED" in lines
+    assert "--seed 4711" in lines
 
 
-def test_a_work_directory_that_cannot_be_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_unusable_work_directory_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "f").touch()
     link = Path(f"/tmp/{tmp_path.name[:20]}")  # short enough for sockets
     link.symlink_to(tmp_path)
@@ -66,4 +66,4 @@ def test_a_work_directory_that_cannot_be_is_told(tmp_path: Path, capsys: pytest.
         assert main(["demo", "--work-dir", f"{link}/f/d"]) == UsageError.exit_code
     finally:
         link.unlink()
-    assert "no directory for the demo can be made there" in capsys.readouterr().err
+    assert "Choose another --work-dir" in capsys.readouterr().err

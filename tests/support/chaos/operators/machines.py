@@ -114,13 +114,13 @@ class Program:
         """The last that a primary told."""
         if self.daemon.notify.fileno() >= 0:
             self.daemon.catch_up()
-        states = [word for word in self.daemon.said if word.startswith("STATUS=")]
+        states = [word for word in self.daemon.notifications if word.startswith("STATUS=")]
         return states[-1].removeprefix("STATUS=") if states else ""
 
     def is_ready(self) -> bool:
         """Return whether the daemon has reported that it serves."""
         self.state()
-        return "READY=1" in self.daemon.said
+        return "READY=1" in self.daemon.notifications
 
     def text(self) -> str:
         return self.daemon.log.read_text(errors="replace")

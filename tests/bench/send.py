@@ -1,4 +1,4 @@
-"""Measures shipping alone, without pauses: our shipper sends parts of noise to a process that receives and forgets."""
+"""Measures the sender alone: it sends incompressible parts to a process that discards them."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.bench import sink
-from checkpointd.bench.interleave import Goal, compare, in_turns
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.results import Goal, compare, interleave
+from checkpointd.bench.runner import Size
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import SendPart, Sent
 from checkpointd.primary.memory.capture import Frame
@@ -24,14 +23,15 @@ from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.keys import loopback_pair
 from checkpointd.wire.sockets import Endpoint, new_context
+from tests.bench import sink
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.interleave import Figure
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.bench.results import Measurement
 
-TEXT = "parts shipped off the pause, against plain senders of frames of 1 MiB"
+TEXT = "the sender, compared with bare sockets that send frames of 1 MiB"
 
 # (frames of a part, parts, rounds)
 SIZES = {Size.SMALL: (4, 2, 1), Size.FULL: (32, 32, 8)}
@@ -39,12 +39,12 @@ PAGES = 256  # of a frame
 PAGE = 4096
 FIRST = WARM + 4  # parts that do not count
 PART_END = 16  # bytes that end each part
-PATIENCE = 60.0  # s, for one part
+TIMEOUT = 60.0  # s, for one part
 HISTORY = 64 << 20  # bytes; --delta-cache as it is by default
 LIMITS = {"curve": ("CURVE alone", Goal(0.9, least=True)), "zmq": ("plain pyzmq", None), "tcp": ("plain TCP", None)}
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     frames, parts, rounds = SIZES[size]
     # Two versions of the same pages, sent in turn, so that each page has changed throughout when it is sent again.
     records = [[_record(i, kind) for i in range(frames)] for kind in (0, 1)]
@@ -59,7 +59,7 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
         costs[kind].append(flow.cost)
         return flow.rate
 
-    found = in_turns({kind: partial(rate, kind) for kind in costs}, rounds)
+    found = interleave({kind: partial(rate, kind) for kind in costs}, rounds)
     for kind, (name, goal) in LIMITS.items():
         yield compare("parts of noise", "GB/s", found["ours"], name, found[kind], goal, scale=1e-9)
     yield compare(
@@ -76,9 +76,8 @@ def _record(number: int, kind: int) -> bytes:
 
 
 def _flow(records: list[list[bytes]], parts: int, reducer: Compressor | None) -> sink.Flow:
-    """Ship all parts, and return how fast that was and what it cost. The time runs from the order to ship the first
-    part that counts until the last one has arrived. The parts before open the connection, and teach the reducer what
-    there is to learn.
+    """Send all parts, and return the rate and the CPU cost. The first FIRST parts are not timed: they open the
+    connection and warm up the compression policy.
     """
     size = sum(map(len, records[0]))
     nbytes = (FIRST + parts) * (size + PART_END)
@@ -93,11 +92,11 @@ def _flow(records: list[list[bytes]], parts: int, reducer: Compressor | None) ->
             shipper.start()
             for part in range(FIRST + parts):
                 if part == FIRST:
-                    began, spent = time.monotonic(), time.process_time_ns()
+                    started, spent = time.monotonic(), time.process_time_ns()
                 shipper.send(session, SendPart(0, part + 1, 0, final=True), frames[part % 2])
-                done = events.get(timeout=PATIENCE)
+                done = events.get(timeout=TIMEOUT)
                 assert done == Sent(part + 1, 0), done
-            taken, spent = time.monotonic() - began, time.process_time_ns() - spent
+            taken, spent = time.monotonic() - started, time.process_time_ns() - spent
             shipper.close()
             cost = spent / (parts * size) + int(printed.readline()) / nbytes
     return sink.Flow(parts * size / taken, cost)

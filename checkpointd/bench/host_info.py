@@ -13,12 +13,12 @@ import checkpointd
 from checkpointd import native
 
 _CACHES = Path("/sys/devices/system/cpu/cpu0/cache")
-_UNKNOWN_CACHE = 64 << 20  # bytes, where Linux does not tell: few processors have a larger one
+_UNKNOWN_CACHE = 64 << 20  # bytes, assumed if sysfs has no cache sizes; few CPUs have a larger one
 _COLD = 8  # write so many times a cache's size to replace all of its content: caches are not strictly LRU
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class HostInfo:
     processor: str
     cores: int
     memory_gib: float
@@ -43,9 +43,9 @@ class Machine:
         )
 
 
-def this_machine() -> Machine:
+def host_info() -> HostInfo:
     cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text(encoding="utf-8"))
-    return Machine(
+    return HostInfo(
         processor=cpu[1] if cpu else platform.machine(),
         cores=len(os.sched_getaffinity(0)),
         memory_gib=os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30,
@@ -58,10 +58,8 @@ def this_machine() -> Machine:
     )
 
 
-class Stolen:
-    """Measures which share of processor time the hypervisor below this machine has taken away since this object was
-    made. That makes pauses longer.
-    """
+class StealTime:
+    """Measures the share of CPU time that this machine's hypervisor has stolen since the object was created."""
 
     def __init__(self) -> None:
         self._before = self._times()
@@ -73,9 +71,7 @@ class Stolen:
 
     @staticmethod
     def _times() -> tuple[int, int]:
-        """Return the stolen time and all time, in ticks since the machine began: proc(5), "steal" is the eighth of
-        /proc/stat.
-        """
+        """Return the steal time and the total time, in ticks since boot: see /proc/stat in proc(5)."""
         with open("/proc/stat", encoding="ascii") as file:
             times = [int(word) for word in file.readline().split()[1:9]]
         return times[7], sum(times)
@@ -87,7 +83,7 @@ def _last_level_cache() -> int:
 
 
 def commit() -> str:
-    """Return the commit of the checkout that runs, with a note if its code was changed since. "": it is no checkout."""
+    """Return the checkout's commit, marked if it has local changes; "" outside a checkout."""
     root = Path(checkpointd.__file__).parents[1]
 
     def git(*words: str) -> str:

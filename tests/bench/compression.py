@@ -1,4 +1,4 @@
-"""Measures how many bytes are sent for an epoch once it is reduced, and how reducing changes the rate of epochs."""
+"""Measures the compression ratio of epochs, and the effect of compression on the epoch rate."""
 
 from __future__ import annotations
 
@@ -8,21 +8,20 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.background import repeating
 from checkpointd.bench.engine import PAGE
-from checkpointd.bench.guests import Guest
-from checkpointd.bench.interleave import Goal, compare, in_turns
-from checkpointd.bench.null_domain import Standin
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.results import Goal, compare, interleave, repeating
+from checkpointd.bench.runner import Size
+from tests.bench.embedded_guest import BenchGuest
+from tests.bench.null_domain import NullDomain
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.bench.interleave import Figure
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.bench.results import Measurement
     from checkpointd.hypervisor.embedded.kv import UdpTransport
 
-TEXT = "octets sent against octets staged, of the same epochs; and the rate of epochs with and without reduction"
+TEXT = "bytes sent compared with bytes staged, and the epoch rate with and without compression"
 
 # (memory, dirty pages, turns, epochs of each)
 SIZES = {Size.SMALL: ("16MiB", 200, 1, 10), Size.FULL: ("256MiB", 2_000, 6, 100)}
@@ -38,44 +37,44 @@ KEYS, REQUESTS, VALUE = 20_000, 4_000, 100  # keys; requests a second; bytes of 
 KV, WORDS, NOISE, SAME_RATE = Goal(0.2), Goal(0.1), Goal(1.01), Goal(1.0, least=True)
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
-    memory, pages, turns, epochs = SIZES[size]
-    with Guest("kv", memory) as guest, repeating(_clients(guest.transport()), 1 / 100):
-        yield _reduced("kv, Zipf's law", guest, turns, epochs, KV)
-    with Guest("dirty:1@1", memory) as guest:
-        yield _first_copy("a first copy of zeros", guest)
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
+    memory, pages, rounds, epochs = SIZES[size]
+    with BenchGuest("kv", memory) as guest, repeating(_clients(guest.transport()), 1 / 100):
+        yield _reduced("kv, Zipf's law", guest, rounds, epochs, KV)
+    with BenchGuest("dirty:1@1", memory) as guest:
+        yield _first_copy("a full sync of zeros", guest)
     yield _zeroed(pages)
     few = pages // NOISE_SHARE
-    with Guest(f"dirty:{few}@{NOISE_RATE}", memory) as guest:
-        yield _reduced(f"{few:,} pages of noise", guest, turns, epochs, NOISE)
-        yield _rates(f"{few:,} pages, some lines of each, epochs", guest, turns, epochs, SAME_RATE)
+    with BenchGuest(f"dirty:{few}@{NOISE_RATE}", memory) as guest:
+        yield _reduced(f"{few:,} pages of noise", guest, rounds, epochs, NOISE)
+        yield _rates(f"{few:,} pages, some lines of each, epochs", guest, rounds, epochs, SAME_RATE)
     if size is Size.SMALL:
         return  # the others are measured by the same code
-    with Guest(f"dirty:{pages}@{RATE}", memory) as guest:
-        yield _reduced(f"{pages:,} pages, 8 words of each", guest, turns, epochs, WORDS)
-    with Guest(f"dirty:{few}@{FASTEST_NOISE_RATE}", memory) as guest:
-        yield _rates(f"{few:,} pages of noise, epochs", guest, turns, epochs, SAME_RATE)
-    with Guest(f"dirty:{pages}@{RATE * 20}", memory) as guest:
-        yield _rates(f"{pages:,} pages, few lines of each, epochs", guest, turns, epochs, SAME_RATE)
+    with BenchGuest(f"dirty:{pages}@{RATE}", memory) as guest:
+        yield _reduced(f"{pages:,} pages, 8 words of each", guest, rounds, epochs, WORDS)
+    with BenchGuest(f"dirty:{few}@{FASTEST_NOISE_RATE}", memory) as guest:
+        yield _rates(f"{few:,} pages of noise, epochs", guest, rounds, epochs, SAME_RATE)
+    with BenchGuest(f"dirty:{pages}@{RATE * 20}", memory) as guest:
+        yield _rates(f"{pages:,} pages, few lines of each, epochs", guest, rounds, epochs, SAME_RATE)
 
 
-def _reduced(what: str, guest: Guest, turns: int, epochs: int, goal: Goal) -> Figure:
+def _reduced(what: str, guest: BenchGuest, rounds: int, epochs: int, goal: Goal) -> Measurement:
     """Compare the bytes that an epoch sends with those that it staged, with --compression auto."""
     guest.protect(INTERVAL)
     guest.epochs(30)  # until each page was sent once, and the engine knows what does not pay
     sent, staged = [], []
     before = guest.epochs(1)
-    for _ in range(turns):
+    for _ in range(rounds):
         after = guest.epochs(epochs)
         done = after["acked_epoch"] - before["acked_epoch"]
         sent.append((after["sent_bytes"] - before["sent_bytes"]) / done)
         staged.append((after["staged_bytes"] - before["staged_bytes"]) / done)
         before = after
     guest.unprotect()
-    return compare(what, "KiB", sent, "unreduced", staged, goal, scale=1 / 1024)
+    return compare(what, "KiB", sent, "uncompressed", staged, goal, scale=1 / 1024)
 
 
-def _first_copy(what: str, guest: Guest) -> Figure:
+def _first_copy(what: str, guest: BenchGuest) -> Measurement:
     guest.protect(INTERVAL)
     status = guest.epochs(1)
     guest.unprotect()
@@ -84,32 +83,32 @@ def _first_copy(what: str, guest: Guest) -> Figure:
     )
 
 
-def _zeroed(pages: int) -> Figure:
+def _zeroed(pages: int) -> Measurement:
     """Compare what is sent of pages that became zero with their size. Only their pfn words are sent, and these are not
     reduced.
     """
-    with Standin(2 * pages) as domain:
+    with NullDomain(2 * pages) as domain:
         domain.map_all()
         domain.clear(range(pages))
         domain.pause()
         nbytes = len(domain.arena.zero_pfns) + sum(map(len, domain.arena.records))
     return compare(
-        f"{pages:,} pages that became zero", "KiB", [nbytes], "unreduced", [pages * PAGE], Goal(0.01), scale=1 / 1024
+        f"{pages:,} pages that became zero", "KiB", [nbytes], "uncompressed", [pages * PAGE], Goal(0.01), scale=1 / 1024
     )
 
 
-def _rates(what: str, guest: Guest, turns: int, epochs: int, goal: Goal) -> Figure:
+def _rates(what: str, guest: BenchGuest, rounds: int, epochs: int, goal: Goal) -> Measurement:
     """Compare the highest rates of epochs with --compression auto and with --compression off, in turns."""
 
     def rate(choice: str) -> float:
         guest.protect(FASTEST, primary=("--compression", choice))
         guest.epochs(30)
-        first, began = guest.epochs(1), time.monotonic()
+        first, started = guest.epochs(1), time.monotonic()
         last, ended = guest.epochs(epochs), time.monotonic()
         guest.unprotect()
-        return float(last["acked_epoch"] - first["acked_epoch"]) / (ended - began)
+        return float(last["acked_epoch"] - first["acked_epoch"]) / (ended - started)
 
-    rates = in_turns({choice: partial(rate, choice) for choice in ("auto", "off")}, turns)
+    rates = interleave({choice: partial(rate, choice) for choice in ("auto", "off")}, rounds)
     return compare(what, "/s", rates["auto"], "--compression off", rates["off"], goal)
 
 

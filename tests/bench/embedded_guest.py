@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from checkpointd.demo.rig import Daemon
 
 DOMID = 4
-COPIED = 600.0  # s; how long a first copy may take: 8 GiB on a slow machine
-LOOK_EVERY = 0.2  # s
+SYNC_TIMEOUT = 600.0  # s; how long a first copy may take: 8 GiB on a slow machine
+POLL_INTERVAL = 0.2  # s
 
 
-class Guest(Closing):
-    """Runs an embedded guest in a directory of its own, and daemons that protect it. `program` and `memory`: as for
+class BenchGuest(Closing):
+    """Runs an embedded guest in a temporary directory, and daemons that protect it. `program` and `memory`: as for
     `checkpointd guest`.
     """
 
@@ -58,19 +58,19 @@ class Guest(Closing):
 
     def rate(self, seconds: float) -> float:
         """Measure the guest's steps a second, for `seconds`."""
-        first, began = self.step(), time.monotonic()
+        first, started = self.step(), time.monotonic()
         time.sleep(seconds)
         last, ended = self.step(), time.monotonic()
-        return (last - first) / (ended - began)
+        return (last - first) / (ended - started)
 
     def protect(self, interval: str, *, secondary: tuple[str, ...] = (), primary: tuple[str, ...] = ()) -> Daemon:
         """Protect the guest, and wait until it is. `secondary` and `primary`: further arguments of each."""
         self.begin(interval, secondary=secondary, primary=primary)
-        self.engine.state("protected", timeout=COPIED)
+        self.engine.state("protected", timeout=SYNC_TIMEOUT)
         return self.engine
 
     def begin(self, interval: str, *, secondary: tuple[str, ...] = (), primary: tuple[str, ...] = ()) -> Daemon:
-        """Start secondary and primary as protect() does, but wait only until the engine has begun."""
+        """Start secondary and primary as protect() does, but wait only until both are ready."""
         self._interval = parse_duration(interval) / 1e9
         self.standby = self.rig.secondary(*secondary).ready()
         self.engine = self.rig.primary(DOMID, "--interval", interval, *primary).ready()
@@ -81,16 +81,16 @@ class Guest(Closing):
         toolstack.pause(self._info)
 
     def unprotect(self) -> None:
-        """End protection in order. The guest runs on."""
+        """Stop both daemons cleanly. The guest keeps running."""
         self.engine.stop()
         self.standby.stop()
 
     def epochs(self, count: int) -> dict[str, Any]:
         """Wait until `count` more epochs are acked, and return the engine's status."""
         last = self.rig.status("primary")["acked_epoch"] + count
-        time.sleep(count * self._interval)  # nobody asks meanwhile: that would be measured, too
+        time.sleep(count * self._interval)  # no polling meanwhile: it would disturb the measurement
         while (status := self.rig.status("primary"))["acked_epoch"] < last:
-            time.sleep(LOOK_EVERY)
+            time.sleep(POLL_INTERVAL)
         return status
 
     def url(self, role: str) -> str:
@@ -107,5 +107,5 @@ class Guest(Closing):
 
 
 def fetch(url: str) -> bytes:
-    with urllib.request.urlopen(url, timeout=10) as answer:  # noqa: S310 - our own, http
+    with urllib.request.urlopen(url, timeout=10) as answer:
         return bytes(answer.read())

@@ -1,4 +1,4 @@
-"""Measures many guests that one standby protects, against one guest with as many dirty pages as all of them."""
+"""Compares many guests on one secondary with one guest that has as many dirty pages as all of them."""
 
 from __future__ import annotations
 
@@ -10,57 +10,59 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.guests import COPIED
-from checkpointd.bench.interleave import Figure, Goal, Spread, compare
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.results import Goal, Measurement, Spread, compare
+from checkpointd.bench.runner import Size
 from checkpointd.daemon.units import parse_duration
 from checkpointd.demo.rig import Rig
 from checkpointd.util.proc import cpu_time
+from tests.bench.embedded_guest import SYNC_TIMEOUT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
 
-TEXT = "guests into one standby, the dirty rate of all together held equal: median pause, memory, processor"
+TEXT = "many guests on one secondary at a constant total dirty rate: median pause, memory, CPU"
 
 
-# Options of the engines and of the standby.
+# Options of the primaries and of the secondary.
 Pace = dict[str, str]
-BRISK = {"INTERVAL": "100ms"}
+FAST = {"INTERVAL": "100ms"}
 # Two processors carry 64 guests at this pace only; how many at 100 ms is measured.
-CALM = {"INTERVAL": "2s", "HEARTBEAT": "500ms", "STANDBY_TIMEOUT": "10s", "SILENCE": "10s"}
+SLOW = {"INTERVAL": "2s", "HEARTBEAT": "500ms", "STANDBY_TIMEOUT": "10s", "SILENCE": "10s"}
 # (guests and their pace, dirty pages of all, memory of each, turns, seconds of each)
 SIZES = {
-    Size.SMALL: (((2, BRISK),), 512, "16MiB", 1, 1.0),
-    Size.FULL: (((8, BRISK), (64, CALM)), 2_048, "16MiB", 3, 20.0),
+    Size.SMALL: (((2, FAST),), 512, "16MiB", 1, 1.0),
+    Size.FULL: (((8, FAST), (64, SLOW)), 2_048, "16MiB", 3, 20.0),
 }
 MOST = {Size.SMALL: 2, Size.FULL: 64}  # guests at most, where more and more are protected until their epochs come late
 LATE = 1.1  # epochs come late if they are more than so many intervals apart
 RATE = 10  # rewrites a second of each page, so that all are dirty in every epoch
 SAME = Goal(1.2)
-AT_ONCE = 4  # engines that begin together; of all 64 the standby would hear too little, and think them lost
+AT_ONCE = 4  # primaries that start together; 64 at once would miss their heartbeat timeouts
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
-    sizes, pages, memory, turns, seconds = SIZES[size]
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
+    sizes, pages, memory, rounds, seconds = SIZES[size]
     for count, pace in sizes:
         share = pages // count
         found = [
             [_measure(guests, each, memory, pace, seconds) for guests, each in ((count, share), (1, pages), (1, share))]
-            for _ in range(turns)
+            for _ in range(rounds)
         ]
         many, one, alone = ([turn[i][0] for turn in found] for i in range(3))
         what = f"{count} of {share:,} pages at {pace['INTERVAL']}"
         yield compare(f"{what}, median pause", "ms", many, f"1 of {pages:,}", one, SAME, scale=1e-6)
         yield compare(f"{what}, median pause", "ms", many, f"1 of {share:,}", alone, scale=1e-6)
-        yield Figure(f"{what}, standby's memory a guest", "MiB", Spread.of([turn[0][1] / count for turn in found]))
-        yield Figure(f"{what}, all of it", "processors", Spread.of([turn[0][2] for turn in found]))
+        yield Measurement(
+            f"{what}, secondary's memory per guest", "MiB", Spread.of([turn[0][1] / count for turn in found])
+        )
+        yield Measurement(f"{what}, all of it", "processors", Spread.of([turn[0][2] for turn in found]))
     (count, pace), *_ = sizes
     share = pages // count
     with _rig(pace) as rig:
         carried = _carried(rig, share, memory, pace, seconds / 2, MOST[size])
-    yield Figure(
+    yield Measurement(
         f"guests of {share:,} pages at {pace['INTERVAL']}, before epochs come late", "guests", Spread.of([carried])
     )
 
@@ -103,7 +105,7 @@ def _protect(rig: Rig, domids: range, pages: int, memory: str) -> None:
         program = f"dirty:{pages}@{RATE}"
         rig.guest_is_up(rig.guest(domid, "--memory", memory, "--program", program))
     for engine in [rig.primary(domid) for domid in domids]:
-        engine.state("protected", timeout=COPIED)
+        engine.state("protected", timeout=SYNC_TIMEOUT)
 
 
 @contextmanager

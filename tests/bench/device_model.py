@@ -1,7 +1,7 @@
 """Measures what the device model of an HVM guest adds to a pause, with the real device model and without Xen.
 
-The Xen adapter stops the device model, takes its state and lets it run on, as in any pause, but on a fake Xen. In
-between, while the device model saves, the pages of a stand-in are copied.
+The Xen backend stops the device model, saves its state and resumes it as in any pause, but on a fake Xen. The pages of
+a null domain are copied while the device model saves.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.bench.baselines import Evictor, scattered
 from checkpointd.bench.engine import BenchError
-from checkpointd.bench.interleave import Figure, compare, in_turns
-from checkpointd.bench.null_domain import Standin
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.results import Measurement, compare, interleave
+from checkpointd.bench.runner import Size
+from tests.bench.null_domain import NullDomain
 from tests.support.fakes.pause import Guest, compile_fake_pause
 from tests.support.rigs import device_model
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
 
-TEXT = "the pause of an HVM guest, whose device model saves its state beside the copying, against that of a PVH guest"
+TEXT = "the pause of an HVM guest, whose device model saves its state meanwhile, compared with a PVH guest"
 
 # (pages of the guest, dirty pages, rounds)
 SIZES: Final = {Size.SMALL: (1 << 12, (200,), 2), Size.FULL: (1 << 17, (200, 2_000, 10_000), 40)}
@@ -35,13 +35,13 @@ MODELS: Final = {"a screen": ("-device", "VGA"), "screen, disk, card and USB": d
 ROOM: Final = 1 << 20  # bytes for a state
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     if reason := device_model.missing():
         raise BenchError(reason)
     nr_pfns, counts, rounds = SIZES[size]
     choose = random.Random(1)
-    evictor = Evictor(machine.eviction)
-    with tempfile.TemporaryDirectory() as directory, Standin(nr_pfns, arena_pages=max(counts)) as memory:
+    evictor = Evictor(host.eviction)
+    with tempfile.TemporaryDirectory() as directory, NullDomain(nr_pfns, arena_pages=max(counts)) as memory:
         memory.map_all()
         fake = compile_fake_pause(Path(directory))
         for name, devices in MODELS.items():
@@ -54,27 +54,27 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
                 for count in counts:
                     pfns = scattered(choose, nr_pfns, count)
                     ways = {"hvm": partial(_with_device_model, memory, guest, state), "pvh": partial(_alone, memory)}
-                    taken = in_turns(ways, rounds, between=partial(_prepare, memory, pfns, evictor))
+                    taken = interleave(ways, rounds, between=partial(_prepare, memory, pfns, evictor))
                     what = f"{name}; {count:,} pages"
                     yield compare(what, "ms", taken["hvm"], "no device model", taken["pvh"], scale=1e-6)
 
 
-def _prepare(memory: Standin, pfns: Sequence[int], evictor: Evictor) -> None:
+def _prepare(memory: NullDomain, pfns: Sequence[int], evictor: Evictor) -> None:
     memory.dirty(pfns)
     evictor.evict()
 
 
-def _alone(memory: Standin) -> float:
-    began = time.monotonic_ns()
+def _alone(memory: NullDomain) -> float:
+    started = time.monotonic_ns()
     memory.pause()
-    return time.monotonic_ns() - began
+    return time.monotonic_ns() - started
 
 
-def _with_device_model(memory: Standin, guest: Guest, state: Any) -> float:
-    began = time.monotonic_ns()
+def _with_device_model(memory: NullDomain, guest: Guest, state: Any) -> float:
+    started = time.monotonic_ns()
     stopped = guest.suspend()
     memory.pause()
     size = guest.table.devices(guest.domain, state, ROOM)
     if stopped or size <= 0 or guest.resume():
-        raise BenchError("the device model did not stop, give its state, or run on")
-    return time.monotonic_ns() - began
+        raise BenchError("the device model has failed to stop, save or resume")
+    return time.monotonic_ns() - started

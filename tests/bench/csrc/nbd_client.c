@@ -1,6 +1,6 @@
-/* See writes.h. */
+/* See nbd_client.h. */
 #include "strict.h"
-#include "writes.h"
+#include "nbd_client.h"
 
 #include <endian.h>
 #include <errno.h>
@@ -24,7 +24,7 @@ int bench_write(int socket, uint32_t n, uint32_t bytes, uint64_t margin, uint64_
             .from = htobe64(margin + (uint64_t)random() % (disk_bytes / bytes) * bytes),
         };
 
-        /* The driver, too, sends the data by a call of its own. */
+        /* The kernel's driver also sends the data in a separate call. */
         if (send(socket, &request, sizeof request, MSG_MORE) != sizeof request
             || send(socket, data, bytes, 0) != (ssize_t)bytes
             || recv(socket, &reply, sizeof reply, MSG_WAITALL) != sizeof reply)

@@ -1,6 +1,6 @@
 /* Writes to a disk as the kernel's NBD driver sends them, and a server that does nothing with them. */
-#ifndef CHECKPOINTD_BENCH_WRITES_H
-#define CHECKPOINTD_BENCH_WRITES_H
+#ifndef BENCH_NBD_CLIENT_H
+#define BENCH_NBD_CLIENT_H
 
 #include <stdint.h>
 

@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "strict.h"
 #include "null_domain.h"
 
@@ -7,7 +6,7 @@
 #include <string.h>
 #include <sys/mman.h>
 
-struct standin {
+struct null_domain {
     struct ck_hypervisor table;
     int fd;
     uint64_t nr_pfns;
@@ -32,7 +31,7 @@ static int resume(void *domain)
 
 static int harvest(void *domain, struct ck_bitmap *bitmap, int mode)
 {
-    struct standin *s = domain;
+    struct null_domain *s = domain;
 
     ck_bitmap_take(bitmap, s->log, mode != CK_HARVEST_PEEK);
     return 0;
@@ -47,7 +46,7 @@ static int64_t p2m_changes(void *domain, struct ck_bitmap *bitmap)
 
 static int types(void *domain, uint64_t *pfns, uint32_t count)
 {
-    const struct standin *s = domain;
+    const struct null_domain *s = domain;
 
     for (uint32_t i = 0; i < count; i++)
         if (!(s->populated[pfns[i] / 64] >> pfns[i] % 64 & 1))
@@ -57,7 +56,7 @@ static int types(void *domain, uint64_t *pfns, uint32_t count)
 
 static int map(void *domain, uint64_t first_pfn, uint32_t count, void **base)
 {
-    const struct standin *s = domain;
+    const struct null_domain *s = domain;
     size_t size = (size_t)count * CK_PAGE_SIZE;
     void *at = mmap(NULL, size, PROT_READ, MAP_SHARED | MAP_POPULATE, s->fd,
                     (off_t)(first_pfn * CK_PAGE_SIZE));
@@ -77,10 +76,10 @@ static int unmap(void *domain, void *base, uint32_t count)
 static int64_t context(void *domain, uint8_t *buffer, uint64_t capacity)
 {
     (void)domain;
-    if (capacity < STANDIN_CONTEXT)
+    if (capacity < CONTEXT_BYTES)
         return -ENOSPC;
-    memset(buffer, 1, STANDIN_CONTEXT);
-    return STANDIN_CONTEXT;
+    memset(buffer, 1, CONTEXT_BYTES);
+    return CONTEXT_BYTES;
 }
 
 static int64_t devices(void *domain, uint8_t *buffer, uint64_t capacity)
@@ -91,10 +90,10 @@ static int64_t devices(void *domain, uint8_t *buffer, uint64_t capacity)
     return 0;
 }
 
-struct standin *standin_new(int fd, uint64_t nr_pfns, const uint64_t *populated)
+struct null_domain *null_domain_new(int fd, uint64_t nr_pfns, const uint64_t *populated)
 {
     size_t nbytes = nr_words(nr_pfns) * sizeof(uint64_t);
-    struct standin *s = calloc(1, sizeof *s);
+    struct null_domain *s = calloc(1, sizeof *s);
 
     if (!s)
         return NULL;
@@ -106,7 +105,7 @@ struct standin *standin_new(int fd, uint64_t nr_pfns, const uint64_t *populated)
 
         if (s->memory == MAP_FAILED)
             s->memory = NULL;
-        standin_free(s);
+        null_domain_free(s);
         errno = error;
         return NULL;
     }
@@ -130,7 +129,7 @@ struct standin *standin_new(int fd, uint64_t nr_pfns, const uint64_t *populated)
     return s;
 }
 
-void standin_free(struct standin *s)
+void null_domain_free(struct null_domain *s)
 {
     if (!s)
         return;
@@ -141,11 +140,11 @@ void standin_free(struct standin *s)
     free(s);
 }
 
-struct ck_hypervisor *standin_table(struct standin *s) { return &s->table; }
+struct ck_hypervisor *null_domain_table(struct null_domain *s) { return &s->table; }
 
-uint8_t *standin_memory(struct standin *s) { return s->memory; }
+uint8_t *null_domain_memory(struct null_domain *s) { return s->memory; }
 
-void standin_dirty(struct standin *s, const uint64_t *pfns, uint64_t n)
+void null_domain_dirty(struct null_domain *s, const uint64_t *pfns, uint64_t n)
 {
     for (uint64_t i = 0; i < n; i++)
         s->log[pfns[i] / 64] |= UINT64_C(1) << pfns[i] % 64;

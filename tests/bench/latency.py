@@ -1,4 +1,4 @@
-"""Measures how much longer requests take while the guest is protected: answers are held until their epoch is acked."""
+"""Measures the latency that output commit adds to a request."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from queue import SimpleQueue
 from statistics import fmean
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.guests import Guest
-from checkpointd.bench.interleave import Figure, Goal, Spread, compare
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.results import Goal, Measurement, Spread, compare
+from checkpointd.bench.runner import Size
+from tests.bench.embedded_guest import BenchGuest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
     from checkpointd.hypervisor.embedded.kv import KvClient
 
-TEXT = "what protection adds to a request's answer: half an interval, and what the epoch takes"
+TEXT = "the latency that protection adds to a request: half an interval plus the epoch's duration"
 
 # (memory, intervals in ms, turns, requests of each)
 SIZES = {Size.SMALL: ("16MiB", (25,), 1, 20), Size.FULL: ("256MiB", (5, 25, 100), 5, 200)}
@@ -32,21 +32,21 @@ LEAST = 100  # ms; its --interval
 SECONDS = {Size.SMALL: 1, Size.FULL: 100}  # s; how long requests are sent for each rate
 CLIENTS = 8  # as many requests may wait at once
 SETTLES = 7.0  # s; after that the interval of an idle guest is as long as it gets
-ONCE_A_SECOND = 1.05  # pauses a second of an idle guest; one at the edge of what is looked at may count twice
+ONCE_A_SECOND = 1.05  # pauses a second of an idle guest; one at the edge of the window may count twice
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     yield from at_fixed_intervals(size)
     yield from on_demand(size)
 
 
-def at_fixed_intervals(size: Size) -> Iterator[Figure]:
-    memory, intervals, turns, requests = SIZES[size]
+def at_fixed_intervals(size: Size) -> Iterator[Measurement]:
+    memory, intervals, rounds, requests = SIZES[size]
     for interval in intervals:
         means, added = [], []
-        with Guest("kv", memory) as guest:
+        with BenchGuest("kv", memory) as guest:
             client = guest.client()
-            for _ in range(turns):
+            for _ in range(rounds):
                 before = fmean(answers(client, requests, interval))
                 guest.protect(f"{interval}ms")
                 answers(client, FIRST, interval)
@@ -54,14 +54,14 @@ def at_fixed_intervals(size: Size) -> Iterator[Figure]:
                 guest.unprotect()
                 means.append(fmean(held))
                 added += held
-        yield Figure(
+        yield Measurement(
             f"added at {interval} ms, mean",
             "ms",
             Spread.of(means),
             goal=Goal(interval / 2 + BESIDE),
             notes={"interval_ms": interval},
         )
-        yield Figure(f"added at {interval} ms, each", "ms", Spread.of(added))
+        yield Measurement(f"added at {interval} ms, each", "ms", Spread.of(added))
 
 
 def answers(client: KvClient, requests: int, interval: int) -> list[float]:
@@ -71,16 +71,16 @@ def answers(client: KvClient, requests: int, interval: int) -> list[float]:
     found = []
     for i in range(requests):
         time.sleep(interval / 1000 * (i * 0.618 % 1))
-        began = time.monotonic()
+        started = time.monotonic()
         client.incr("bench")
-        found.append((time.monotonic() - began) * 1000)
+        found.append((time.monotonic() - started) * 1000)
     return found
 
 
-def on_demand(size: Size) -> Iterator[Figure]:
+def on_demand(size: Size) -> Iterator[Measurement]:
     """Measure --on-demand beside a fixed interval of the same length, with clients that come at random moments."""
     memory, seconds = SIZES[size][0], SECONDS[size]
-    with Guest("kv", memory) as guest:
+    with BenchGuest("kv", memory) as guest:
         clients = [guest.client() for _ in range(CLIENTS)]
         before = fmean(answers(clients[0], FIRST, 1))
 
@@ -97,9 +97,9 @@ def on_demand(size: Size) -> Iterator[Figure]:
         guest.unprotect()
     for rate, most in BUSY.items():
         name = f"added on demand, {rate} a second"
-        yield Figure(f"{name}, mean", "ms", Spread.of([found[rate]]), goal=Goal(most))
+        yield Measurement(f"{name}, mean", "ms", Spread.of([found[rate]]), goal=Goal(most))
         yield compare(f"{name}, beside", "ms", [found[rate]], f"every {LEAST} ms", [fixed[rate]], Goal(1.0))
-    yield Figure("pauses of an idle guest", "/s", Spread.of([idle]), goal=Goal(ONCE_A_SECOND))
+    yield Measurement("pauses of an idle guest", "/s", Spread.of([idle]), goal=Goal(ONCE_A_SECOND))
 
 
 def at_random(clients: list[KvClient], rate: float, seconds: float) -> list[float]:
@@ -113,9 +113,9 @@ def at_random(clients: list[KvClient], rate: float, seconds: float) -> list[floa
 
     def ask() -> float:
         client = free.get()
-        began = time.monotonic()
+        started = time.monotonic()
         client.incr("bench")
-        took = time.monotonic() - began
+        took = time.monotonic() - started
         free.put(client)
         return took * 1000
 
@@ -127,9 +127,9 @@ def at_random(clients: list[KvClient], rate: float, seconds: float) -> list[floa
         return [one.result() for one in asked]
 
 
-def pauses(guest: Guest, seconds: float) -> float:
-    """Return how often a second the guest is paused while nobody asks it anything."""
+def pauses(guest: BenchGuest, seconds: float) -> float:
+    """Return the pauses per second of an idle guest."""
     time.sleep(SETTLES)
-    first, began = guest.rig.status("primary")["epoch"], time.monotonic()
+    first, started = guest.rig.status("primary")["epoch"], time.monotonic()
     time.sleep(seconds)
-    return float((guest.rig.status("primary")["epoch"] - first) / (time.monotonic() - began))
+    return float((guest.rig.status("primary")["epoch"] - first) / (time.monotonic() - started))

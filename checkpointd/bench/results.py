@@ -1,12 +1,15 @@
-"""Measures several ways in turns, and judges their ratios by goals."""
+"""Interleaved measurements, their statistics, and goals for them."""
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +40,7 @@ def percentile(ordered: Sequence[float], share: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """A bound for the median of a ratio or a figure."""
+    """A bound for the median of a ratio or a measurement."""
 
     bound: float
     least: bool = False  # True: the median has to be at least `bound`; False: at most
@@ -50,10 +53,8 @@ class Goal:
 
 
 @dataclass(frozen=True, slots=True)
-class Figure:
-    """One row of a report: checkpointd's value, that of what it is compared with, and the ratio of the two, taken turn
-    by turn.
-    """
+class Measurement:
+    """One row of a report: checkpointd's value, the baseline's, and their ratio in each round."""
 
     what: str
     unit: str  # of ours and the other
@@ -66,7 +67,7 @@ class Figure:
 
     @property
     def judged(self) -> float:
-        """The value that is held against the goal: the median ratio or, without one, our median."""
+        """The value that is compared with the goal: the median ratio or, without one, our median."""
         return (self.ratio or self.ours).median
 
     @property
@@ -78,11 +79,11 @@ class Figure:
         return {**asdict(self), "goal": str(self.goal) if self.goal else None, "met": self.met}
 
 
-def in_turns(
+def interleave(
     ways: Mapping[str, Callable[[], float]], rounds: int, *, between: Callable[[], None] = lambda: None
 ) -> dict[str, list[float]]:
-    """Measure each way `rounds` times, in turns, so that other work on this machine disturbs all of them alike.
-    `between` is called before each. The first way changes from round to round.
+    """Measure each variant `rounds` times, alternately, so that other load on this machine affects all equally.
+    `between` is called before each. The first variant changes from round to round.
     """
     found: dict[str, list[float]] = {name: [] for name in ways}
     order = list(ways)
@@ -104,9 +105,9 @@ def compare(
     *,
     scale: float = 1.0,
     **notes: Any,
-) -> Figure:
-    """Make the figure that compares our values with the other's, turn by turn. `scale` converts both to `unit`."""
-    return Figure(
+) -> Measurement:
+    """Compare checkpointd's values with the baseline's, round by round. `scale` converts both to `unit`."""
+    return Measurement(
         what,
         unit,
         Spread.of([one * scale for one in ours]),
@@ -116,3 +117,24 @@ def compare(
         goal,
         notes,
     )
+
+
+# -------------------------------------------------------------------- background
+
+
+@contextmanager
+def repeating(do: Callable[[], object], every: float) -> Iterator[None]:
+    """Call `do` every `every` s on a separate thread until the block ends. Raises the error that ended it early."""
+    over = threading.Event()
+
+    def repeat() -> None:
+        while not over.wait(every):
+            do()
+
+    with ThreadPoolExecutor(1, "background") as thread:
+        repeated = thread.submit(repeat)
+        try:
+            yield
+        finally:
+            over.set()
+        repeated.result()

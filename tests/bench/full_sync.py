@@ -1,28 +1,28 @@
-"""Measures the first full copy of a guest: all pages are digested, encrypted, checked and put into the replica."""
+"""Measures the full sync of a guest: all pages are digested, encrypted, verified and written to the replica."""
 
 from __future__ import annotations
 
 import time
 from typing import TYPE_CHECKING
 
-from checkpointd.bench import sink
-from checkpointd.bench.guests import Guest
-from checkpointd.bench.interleave import Goal, compare
 from checkpointd.bench.lib import ffi, lib
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.results import Goal, compare
+from checkpointd.bench.runner import Size
+from tests.bench import sink
+from tests.bench.embedded_guest import BenchGuest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.interleave import Figure
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.bench.results import Measurement
 
-TEXT = "the first full copy, against what a connection of this machine takes that only reads and forgets; and beside it"
+TEXT = "the full sync, compared with bare connections, and its effect on a running guest"
 
 # (memory in MiB, pages that are not zero, rounds, seconds for which a guest's rate is measured)
 SIZES = {Size.SMALL: (16, 2_000, 1, 0.2), Size.FULL: (8192, 2_000_000, 3, 10.0)}
 PAGE = 4096
-LOOK_EVERY = 0.01  # s
+POLL_INTERVAL = 0.01  # s
 LIMITS = {
     "curve": ("CURVE alone", Goal(0.6, least=True)),
     "zmq": ("plain pyzmq", None),
@@ -34,18 +34,18 @@ FREE = Goal(0.05)  # time for a guest of zeros, to that for about as many pages 
 KEPT = Goal(0.9, least=True)  # share of its rate that a guest keeps during a copy
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     memory, pages, rounds, seconds = SIZES[size]
     nbytes = pages * PAGE
     ours: list[float] = []
     reduced: list[float] = []
     limits: dict[str, list[float]] = {kind: [] for kind in LIMITS}
     others: list[float] = []
-    with Guest(f"dirty:{pages // 2}@1", f"{memory}MiB") as guest:
+    with BenchGuest(f"dirty:{pages // 2}@1", f"{memory}MiB") as guest:
         rested = _beside(guest, pages // 2, rounds, seconds / 2)
-    with Guest(f"dirty:{pages}@1", f"{memory}MiB") as guest:
+    with BenchGuest(f"dirty:{pages}@1", f"{memory}MiB") as guest:
         alone, beside = _beside(guest, pages, rounds, seconds)
-        with Guest(f"dirty:{pages // 2}@1", f"{memory // 2}MiB") as other:
+        with BenchGuest(f"dirty:{pages // 2}@1", f"{memory // 2}MiB") as other:
             _fill(other, pages // 2)
             other.pause()
             for _ in range(rounds):
@@ -58,14 +58,14 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
             reduced.append(nbytes / _seconds(guest, "auto"))
             for kind, found in limits.items():
                 found.append(_memcpy(nbytes) if kind == "memcpy" else sink.rate(kind, nbytes))
-    with Guest("dirty:1@1", f"{memory}MiB") as empty:
+    with BenchGuest("dirty:1@1", f"{memory}MiB") as empty:
         empty.pause()
         zeros = [_seconds(empty, "auto") for _ in range(rounds)]
     what = f"{pages:,} pages"
     for kind, (name, goal) in LIMITS.items():
         yield compare(what, "GB/s", ours, name, limits[kind], goal, scale=1e-9)
     name, _ = LIMITS["curve"]
-    what_reduced = f"{pages:,} pages, a line in each, reduced"
+    what_reduced = f"{pages:,} pages, a line in each, compressed"
     yield compare(what_reduced, "GB/s", reduced, name, limits["curve"], scale=1e-9)
     yield compare(f"{memory:,} MiB of zeros", "s", zeros, what, [nbytes / rate for rate in ours], FREE)
     yield compare(
@@ -76,13 +76,13 @@ def run(size: Size, machine: Machine) -> Iterator[Figure]:
     yield compare(f"one that writes {pages:,}, beside another's copy", "steps/s", others, "unprotected", alone)
 
 
-def _fill(guest: Guest, pages: int) -> None:
+def _fill(guest: BenchGuest, pages: int) -> None:
     """Wait until the guest has written to each of its `pages` pages."""
     while guest.step() < 2 * pages:
-        time.sleep(LOOK_EVERY)
+        time.sleep(POLL_INTERVAL)
 
 
-def _beside(guest: Guest, pages: int, rounds: int, seconds: float) -> tuple[list[float], list[float]]:
+def _beside(guest: BenchGuest, pages: int, rounds: int, seconds: float) -> tuple[list[float], list[float]]:
     """Measure the guest's steps a second alone, and while it is copied."""
     _fill(guest, pages)
     alone, beside = [], []
@@ -102,13 +102,11 @@ def _memcpy(nbytes: int) -> float:
     return times * size * 1e9 / sum(int(lib.bench_copy(there, here, size)) for _ in range(times))
 
 
-def _seconds(guest: Guest, reduce: str) -> float:
-    """Return how many s a first copy takes, from an engine that is ready until the guest is protected. The guest is
-    paused.
-    """
+def _seconds(guest: BenchGuest, reduce: str) -> float:
+    """Return the duration in s of a paused guest's full sync, from the primary's readiness until it is protected."""
     engine = guest.begin("100ms", primary=("--compression", reduce))
-    began = time.monotonic()
+    started = time.monotonic()
     engine.state("protected", timeout=600.0)
-    taken = time.monotonic() - began
+    taken = time.monotonic() - started
     guest.unprotect()
     return taken

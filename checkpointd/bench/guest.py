@@ -1,4 +1,4 @@
-"""Measures a guest that runs on this host, with an engine's native half: for scenarios that are given a --domid."""
+"""Attaches to a running guest of this host, and takes checkpoints of it for a benchmark."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.engine import PAGE, SUSPEND_TIMEOUT_NS, BenchError, Engine
+from checkpointd.bench.engine import PAGE, SUSPEND_TIMEOUT_NS, BenchEngine, BenchError
 from checkpointd.bench.lib import ffi
 from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.hypervisor.base import EXTENT_PAGES, UnsafeOptions
@@ -21,33 +21,33 @@ if TYPE_CHECKING:
 
     from checkpointd.hypervisor.base import Domain, EndReason
 
-LOOKED_AT = 1 << 16  # only pfns below this are measured: 256 MiB are as good as all of a larger guest
-TYPES_AT_ONCE = 1024  # pfns that one call may ask for
+MAX_PFN = 1 << 16  # only lower pfns are measured; 256 MiB are representative of a larger guest
+TYPES_AT_ONCE = 1024  # pfns in one hypercall, at most
 
 
 @dataclass(frozen=True, slots=True)
-class Which:
-    """Names the guest to measure, as the user has done by --domid."""
+class Target:
+    """The guest to measure."""
 
     domid: int
     run_dir: Path
 
 
-class Guest:
+class MeasuredGuest:
     """The user's guest while it is measured."""
 
-    def __init__(self, which: Which) -> None:
+    def __init__(self, target: Target) -> None:
         """Find the guest. Raises NoSuchDomainError, HypervisorError."""
-        # Nothing is protected here, so that disks and networks are as they always are.
+        # Nothing is replicated, so disks and networks need no support.
         allow = UnsafeOptions(disk=True, output=True, untested=False)
-        self.hypervisor = choose_hypervisor("auto", which.run_dir, "primary", allow)
-        self.info = self.hypervisor.find(domid=which.domid)
-        self.run_dir = which.run_dir
+        self.hypervisor = choose_hypervisor("auto", target.run_dir, "primary", allow)
+        self.info = self.hypervisor.find(domid=target.domid)
+        self.run_dir = target.run_dir
         self.ended: EndReason | None = None
 
     @contextmanager
     def attached(self) -> Iterator[Domain]:
-        """Attach to the guest for a `with` block, as an engine does: however this process ends, the guest runs on."""
+        """Attach to the guest for a `with` block. The guest keeps running even if this process is killed."""
         domain = self.hypervisor.attach(self.info.domid)
         try:
             yield domain
@@ -57,11 +57,11 @@ class Guest:
 
 
 @contextmanager
-def measured(which: Which) -> Iterator[Guest]:
-    """Find a guest for a `with` block that measures it. If the guest ends meanwhile, do then what its toolstack would
-    do: destroy it, or create it anew. If it lives on, warn that xl will not do that any more.
+def measured(target: Target) -> Iterator[MeasuredGuest]:
+    """Find a guest for a `with` block that measures it. If the guest shuts down meanwhile, destroy or restart it as its
+    toolstack would. Otherwise warn that xl no longer does that.
     """
-    guest = Guest(which)
+    guest = MeasuredGuest(target)
     with exit_on_signal():
         try:
             yield guest
@@ -69,18 +69,18 @@ def measured(which: Which) -> Iterator[Guest]:
             guest.hypervisor.handle_shutdown(guest.info, guest.ended)
 
 
-class Calls:
+class HypervisorCalls:
     """Makes single calls of a domain's table (csrc/hypervisor.h). They raise BenchError if they fail."""
 
     def __init__(self, table: int) -> None:
         self._table = ffi.cast("struct ck_hypervisor *", table)
 
-    def stop_and_go(self) -> int:
+    def suspend_and_resume(self) -> int:
         """Suspend and resume the guest with nothing in between, and return how many ns that took."""
-        began = time.monotonic_ns()
+        started = time.monotonic_ns()
         _check("suspend", self._table.suspend(self._table.domain, SUSPEND_TIMEOUT_NS))
         _check("resume", self._table.resume(self._table.domain))
-        return time.monotonic_ns() - began
+        return time.monotonic_ns() - started
 
     def types(self, pfns: list[int]) -> list[int]:
         """Ask the hypervisor for the type of each page. Return one word for each, which holds type and pfn as in a
@@ -105,8 +105,8 @@ def _check(what: str, status: int) -> None:
         raise BenchError(f"the hypervisor's {what} failed: {os.strerror(-status)}")
 
 
-class Running(Engine):
-    """Takes epochs of a guest that runs. Each epoch also has the pages that the guest itself has written."""
+class GuestEngine(BenchEngine):
+    """Takes checkpoints of a running guest. Each also contains the pages that the guest itself has dirtied."""
 
     def __init__(self, domain: Domain, arena_pages: int) -> None:
         domain.enable_dirty_log()
@@ -117,7 +117,7 @@ class Running(Engine):
             min(arena_pages, info.nr_pfns),
             mapping_budget=mapping_limit(info.hypervisor, info.nr_pfns * PAGE, None),
         )
-        self.calls = Calls(domain.table)
+        self.calls = HypervisorCalls(domain.table)
         self._bases: dict[int, int] = {}  # addresses of the extents that map_again() has mapped, by their first pfn
         self.map_all()
         self.pfns = self._populated()  # pages that have memory, ascending
@@ -149,18 +149,18 @@ class Running(Engine):
     def mapping(self, at_once: int) -> float:
         """Map and unmap one extent, `at_once` pages with each call, and return the ns a page."""
         first = self.pfns[0] - self.pfns[0] % EXTENT_PAGES
-        began = time.monotonic_ns()
+        started = time.monotonic_ns()
         for pfn in range(first, first + EXTENT_PAGES, at_once):
             self.calls.unmap(self.calls.map(pfn, at_once), at_once)
-        return (time.monotonic_ns() - began) / EXTENT_PAGES
+        return (time.monotonic_ns() - started) / EXTENT_PAGES
 
-    def asking(self, at_once: int) -> float:
+    def type_query(self, at_once: int) -> float:
         """Ask for the types of TYPES_AT_ONCE pages, `at_once` with each call, and return the ns a page."""
         asked = self.pfns[:TYPES_AT_ONCE]
-        began = time.monotonic_ns()
+        started = time.monotonic_ns()
         for at in range(0, len(asked), at_once):
             self.calls.types(asked[at : at + at_once])
-        return (time.monotonic_ns() - began) / len(asked)
+        return (time.monotonic_ns() - started) / len(asked)
 
     def close(self) -> None:
         while self._bases:
@@ -172,10 +172,10 @@ class Running(Engine):
         return min(EXTENT_PAGES, self.nr_pfns - first)
 
     def _populated(self) -> list[int]:
-        looked_at = range(min(self.nr_pfns, LOOKED_AT))
+        candidates = range(min(self.nr_pfns, MAX_PFN))
         return [
             word
-            for at in range(0, len(looked_at), TYPES_AT_ONCE)
-            for word in self.calls.types(list(looked_at[at : at + TYPES_AT_ONCE]))
-            if word in looked_at  # NOTAB, an ordinary page, is 0; any other type stands above the pfn
+            for at in range(0, len(candidates), TYPES_AT_ONCE)
+            for word in self.calls.types(list(candidates[at : at + TYPES_AT_ONCE]))
+            if word in candidates  # NOTAB, an ordinary page, is 0; any other type stands above the pfn
         ]

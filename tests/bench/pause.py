@@ -6,16 +6,16 @@ import random
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.baselines import Copies, Evictor, scattered
-from checkpointd.bench.interleave import Figure, Goal, Spread, compare, in_turns
-from checkpointd.bench.null_domain import Standin
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.baselines import Evictor, PlainCopies, scattered
+from checkpointd.bench.results import Goal, Measurement, Spread, compare, interleave
+from checkpointd.bench.runner import Size
 from checkpointd.native.netbuf import NetBuffer
+from tests.bench.null_domain import NullDomain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from checkpointd.bench.machine import Machine
+    from checkpointd.bench.host_info import HostInfo
 
 TEXT = "the pause for each dirty page, mappings cached, against a cold memcpy of the same pages"
 
@@ -26,31 +26,31 @@ HOLD = Goal(5.0)  # us
 FROM = 2_000  # dirty pages from which on the goals hold; with fewer, the fixed cost of an epoch outweighs theirs
 
 
-def run(size: Size, machine: Machine) -> Iterator[Figure]:
+def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     nr_pfns, counts, rounds = SIZES[size]
     choose = random.Random(1)
-    evictor = Evictor(machine.eviction)
-    with Standin(nr_pfns, arena_pages=max(counts)) as domain:
+    evictor = Evictor(host.eviction)
+    with NullDomain(nr_pfns, arena_pages=max(counts)) as domain:
         domain.map_all()
-        copies = Copies(domain, max(counts))
+        copies = PlainCopies(domain, max(counts))
         try:
             for count in counts:
                 pfns = scattered(choose, nr_pfns, count)
-                yield _figure(domain, copies, evictor, pfns, rounds, contiguous=False)
+                yield _measurement(domain, copies, evictor, pfns, rounds, contiguous=False)
             for count in counts:
                 first = choose.randrange(nr_pfns - count)
                 pfns = list(range(first, first + count))
-                yield _figure(domain, copies, evictor, pfns, rounds, contiguous=True)
+                yield _measurement(domain, copies, evictor, pfns, rounds, contiguous=True)
         finally:
             copies.close()
         with closing(NetBuffer(limit_bytes=1 << 20)) as gate:
             closes = [domain.pause(gate.table).output_ns / 1e3 for _ in range(10 * rounds)]
-        yield Figure("closing the epoch of a network's held output", "us", Spread.of(closes), goal=HOLD)
+        yield Measurement("closing an epoch of the network buffer", "us", Spread.of(closes), goal=HOLD)
 
 
-def _figure(
-    domain: Standin, copies: Copies, evictor: Evictor, pfns: Sequence[int], rounds: int, *, contiguous: bool
-) -> Figure:
+def _measurement(
+    domain: NullDomain, copies: PlainCopies, evictor: Evictor, pfns: Sequence[int], rounds: int, *, contiguous: bool
+) -> Measurement:
     staged: list[int] = []
 
     def ours() -> float:
@@ -60,11 +60,11 @@ def _figure(
         staged.append(outcome.stage_ns)
         return outcome.pause_ns
 
-    def floor() -> float:
+    def baseline() -> float:
         evictor.evict()
         return copies.one(pfns[0], len(pfns)) if contiguous else copies.scattered(pfns)
 
-    taken = in_turns({"ours": ours, "floor": floor}, rounds)
+    taken = interleave({"ours": ours, "floor": baseline}, rounds)
     kind = "contiguous" if contiguous else "scattered"
     return compare(
         f"{len(pfns):,} pages, {kind}",

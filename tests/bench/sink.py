@@ -1,8 +1,8 @@
-"""The far end of a connection: a process that receives and forgets, run by process().
+"""The far end of a connection: a process that discards what it receives. process() starts it.
 
-`python -m checkpointd.bench.sink KIND BYTES [KEYS]` prints its port and its public key. KIND is one of:
+`python -m tests.bench.sink KIND BYTES [KEYS]` prints its port and its public key. KIND is one of:
 
-    ours   a secondary's ports, without a standby behind them; KEYS is the directory with the keys of both sides
+    ours   a secondary's ports, without a replica behind them; KEYS is the directory with the keys of both sides
     curve  a bare ROUTER socket of ZeroMQ, encrypted by CURVE
     zmq    a bare ROUTER socket, not encrypted
     tcp    a TCP socket
@@ -41,7 +41,10 @@ if TYPE_CHECKING:
 
 FRAME = 1 << 20  # bytes; as large as a frame of checkpointd
 PART = 32  # frames; as many as fit an arena, by default
-QUIET, ASKS = bytes(HEADER_BYTES), b"?" * HEADER_BYTES  # header of a bare message, and of one that is to be answered
+QUIET, ACK_REQUEST = (
+    bytes(HEADER_BYTES),
+    b"?" * HEADER_BYTES,
+)  # header of a bare message, and of one that is to be answered
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,20 +65,20 @@ def main(kind: str, nbytes: int, *keys: str) -> None:
         _zmq(nbytes, encrypted=kind == "curve")
 
 
-def _say(*words: object) -> None:
+def _print(*words: object) -> None:
     sys.stdout.write(" ".join(map(str, words)) + "\n")
     sys.stdout.flush()
 
 
 def _ours(nbytes: int, keys: KeyStore) -> None:
-    left, began = nbytes, 0
+    left, started = nbytes, 0
 
     def count(peer: Peer, header: Header, payload: memoryview) -> None:
-        nonlocal left, began
-        began = began or time.process_time_ns()
+        nonlocal left, started
+        started = started or time.process_time_ns()
         left -= len(payload)
         if left <= 0:
-            _say(time.process_time_ns() - began)
+            _print(time.process_time_ns() - started)
 
     def nothing(*_: object) -> None:
         pass
@@ -93,7 +96,7 @@ def _ours(nbytes: int, keys: KeyStore) -> None:
         on_tick=nothing,
         tick_s=1.0,
     )
-    _say(acceptor.bulk_port, keys.own().public.decode())
+    _print(acceptor.bulk_port, keys.own().public.decode())
 
     def stop() -> None:
         sys.stdin.read()  # until the near end is over
@@ -106,15 +109,15 @@ def _ours(nbytes: int, keys: KeyStore) -> None:
 
 def _tcp(nbytes: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        _say(server.getsockname()[1], "-")
+        _print(server.getsockname()[1], "-")
         connection, _ = server.accept()
     with connection:
-        began = time.process_time_ns()
+        started = time.process_time_ns()
         buffer = bytearray(FRAME)
         while nbytes > 0:
             nbytes -= connection.recv_into(buffer)
-        connection.sendall(ASKS)
-    _say(time.process_time_ns() - began)
+        connection.sendall(ACK_REQUEST)
+    _print(time.process_time_ns() - started)
 
 
 def _zmq(nbytes: int, *, encrypted: bool) -> None:
@@ -126,17 +129,17 @@ def _zmq(nbytes: int, *, encrypted: bool) -> None:
         public, secret = zmq.curve_keypair()
         router.setsockopt(zmq.CURVE_SECRETKEY, secret)
         router.setsockopt(zmq.CURVE_SERVER, 1)
-    _say(router.bind_to_random_port("tcp://127.0.0.1"), public.decode())
-    began = 0
+    _print(router.bind_to_random_port("tcp://127.0.0.1"), public.decode())
+    started = 0
     while nbytes > 0:
         peer, header, *payload = router.recv_multipart(copy=False)
         nbytes -= sum(map(len, payload))
-        if header.bytes == ASKS:
-            router.send_multipart([peer.bytes, ASKS])
-        began = began or time.process_time_ns()
+        if header.bytes == ACK_REQUEST:
+            router.send_multipart([peer.bytes, ACK_REQUEST])
+        started = started or time.process_time_ns()
     router.close(linger=5000)
     context.term()
-    _say(time.process_time_ns() - began)
+    _print(time.process_time_ns() - started)
 
 
 @contextmanager
@@ -145,7 +148,7 @@ def process(kind: str, nbytes: int, *keys: str) -> Iterator[tuple[int, str, IO[s
     what it prints next.
     """
     with subprocess.Popen(
-        module_command("checkpointd.bench.sink", kind, str(nbytes), *keys),
+        module_command("tests.bench.sink", kind, str(nbytes), *keys),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -159,9 +162,9 @@ def flow(kind: str, nbytes: int) -> Flow:
     """Measure how fast plain frames, which do not change, are sent to such a process. `kind`: any but `ours`."""
     frames = nbytes // FRAME
     with process(kind, frames * FRAME) as (port, key, printed):
-        began = time.process_time_ns()
+        started = time.process_time_ns()
         taken = _tcp_seconds(port, frames) if kind == "tcp" else _zmq_seconds(port, key, frames)
-        spent = time.process_time_ns() - began + int(printed.readline())
+        spent = time.process_time_ns() - started + int(printed.readline())
     return Flow(frames * FRAME / taken, spent / (frames * FRAME))
 
 
@@ -173,11 +176,11 @@ def rate(kind: str, nbytes: int) -> float:
 def _tcp_seconds(port: int, frames: int) -> float:
     frame = bytes(FRAME)
     with socket.create_connection(("127.0.0.1", port)) as near:
-        began = time.monotonic()
+        started = time.monotonic()
         for _ in range(frames):
             near.sendall(frame)
-        near.recv(len(ASKS))
-        return time.monotonic() - began
+        near.recv(len(ACK_REQUEST))
+        return time.monotonic() - started
 
 
 def _zmq_seconds(port: int, public: str, frames: int) -> float:
@@ -192,15 +195,15 @@ def _zmq_seconds(port: int, public: str, frames: int) -> float:
             near.setsockopt(zmq.CURVE_SECRETKEY, secret)
         near.connect(f"tcp://127.0.0.1:{port}")
         frame = bytes(FRAME)
-        near.send(ASKS)  # the handshake does not count
+        near.send(ACK_REQUEST)  # the handshake does not count
         near.recv()
-        began = time.monotonic()
+        started = time.monotonic()
         for number in range(1, frames + 1):
             asks = number % PART == 0 or number == frames
-            near.send_multipart([ASKS if asks else QUIET, frame])
+            near.send_multipart([ACK_REQUEST if asks else QUIET, frame])
             if asks:
                 near.recv()
-        return time.monotonic() - began
+        return time.monotonic() - started
 
 
 if __name__ == "__main__":

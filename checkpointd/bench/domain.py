@@ -7,20 +7,20 @@ import statistics
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.baselines import Copies, Evictor, scattered
-from checkpointd.bench.interleave import compare, in_turns
-from checkpointd.bench.running import TYPES_AT_ONCE, Running, measured
-from checkpointd.bench.scenarios import Size
+from checkpointd.bench.baselines import Evictor, PlainCopies, scattered
+from checkpointd.bench.guest import TYPES_AT_ONCE, GuestEngine, measured
+from checkpointd.bench.results import compare, interleave
+from checkpointd.bench.runner import Size
 from checkpointd.hypervisor.base import EXTENT_PAGES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.interleave import Figure
-    from checkpointd.bench.machine import Machine
-    from checkpointd.bench.running import Which
+    from checkpointd.bench.guest import Target
+    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.bench.results import Measurement
 
-TEXT = "with --domid, a guest of this host: its pause against suspend and resume, and a cold memcpy of the same pages"
+TEXT = "the pause, compared with a bare suspend and resume, and with a cold memcpy of the same pages"
 
 # (dirty pages, rounds)
 SIZES = {Size.SMALL: ((200,), 3), Size.FULL: ((200, 2_000, 10_000), 25)}
@@ -28,13 +28,13 @@ MOST = 4  # at most one page in so many is made dirty, so that they can be scatt
 OWN = 1 << 14  # pages of the arena for what the guest itself writes in an epoch
 
 
-def run(size: Size, machine: Machine, which: Which) -> Iterator[Figure]:
+def run(target: Target, size: Size, host: HostInfo) -> Iterator[Measurement]:
     counts, rounds = SIZES[size]
-    evictor = Evictor(machine.eviction)
-    with measured(which) as subject, subject.attached() as domain, Running(domain, max(counts) + OWN) as guest:
-        stops = in_turns({"ours": lambda: _stopped(guest), "floor": guest.calls.stop_and_go}, rounds)
+    evictor = Evictor(host.eviction)
+    with measured(target) as subject, subject.attached() as domain, GuestEngine(domain, max(counts) + OWN) as guest:
+        stops = interleave({"ours": lambda: _stopped(guest), "floor": guest.calls.suspend_and_resume}, rounds)
         yield compare(
-            "an epoch of its own writes, from the order to stop until it runs",
+            "checkpoint of the guest's own writes, from the suspend request to the resume",
             "ms",
             stops["ours"],
             "suspend and resume",
@@ -42,26 +42,26 @@ def run(size: Size, machine: Machine, which: Which) -> Iterator[Figure]:
             scale=1e-6,
         )
         guest.map_again()
-        with closing(Copies(guest, max(counts))) as copies:
+        with closing(PlainCopies(guest, max(counts))) as copies:
             for count in counts:
                 if count * MOST <= len(guest.pfns):
                     yield from _pages(guest, copies, evictor, count, rounds)
         for what, call, most in (
             ("mapping", guest.mapping, EXTENT_PAGES),
-            ("asking for types", guest.asking, TYPES_AT_ONCE),
+            ("page type query", guest.type_query, TYPES_AT_ONCE),
         ):
-            taken = in_turns({"ours": lambda: call(most), "single": lambda: call(1)}, rounds)  # noqa: B023
+            taken = interleave({"ours": lambda: call(most), "single": lambda: call(1)}, rounds)  # noqa: B023
             yield compare(
                 f"{what}, {most} pages a call", "us/page", taken["ours"], "one page a call", taken["single"], scale=1e-3
             )
 
 
-def _stopped(guest: Running) -> int:
+def _stopped(guest: GuestEngine) -> int:
     outcome = guest.pause()
     return outcome.suspend_ns + outcome.pause_ns
 
 
-def _pages(guest: Running, copies: Copies, evictor: Evictor, count: int, rounds: int) -> Iterator[Figure]:
+def _pages(guest: GuestEngine, copies: PlainCopies, evictor: Evictor, count: int, rounds: int) -> Iterator[Measurement]:
     pfns = [guest.pfns[at] for at in scattered(random.Random(1), len(guest.pfns), count)]
     places = guest.places(pfns)
     copying: list[float] = []
@@ -76,14 +76,14 @@ def _pages(guest: Running, copies: Copies, evictor: Evictor, count: int, rounds:
         copying.append(outcome.stage_ns / staged)
         return outcome.pause_ns / staged
 
-    def floor() -> float:
+    def baseline() -> float:
         evictor.evict()
         return copies.scattered(places) / count
 
-    taken = in_turns({"ours": ours, "floor": floor}, rounds)
+    taken = interleave({"ours": ours, "floor": baseline}, rounds)
     for what, series in (("", taken["ours"]), (", copying alone", copying)):
         yield compare(
-            f"{count:,} pages, scattered, and its own{what}",
+            f"{count:,} pages, scattered, plus the guest's own{what}",
             "us/page",
             series,
             "memcpy, page by page",

@@ -1,60 +1,51 @@
-"""Draws the figures that depend on a size: checkpointd and what it is compared with, over that size.
-
-Needs matplotlib, as nothing else does.
-"""
+"""Plots size-dependent benchmark results."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.util.errors import UsageError
-
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
 
-    from checkpointd.bench.interleave import Figure, Spread
+    from checkpointd.bench.results import Measurement, Spread
 
 SIZE = (7, 4.5)  # inches
 DPI = 110
 WIDE = 100  # the y axis is logarithmic if the largest median is more than so many times the smallest
-# Labels of the x axis. The keys are the notes of a figure (Figure.notes) that may have its x.
+# Labels of the x axis, by the key of Measurement.notes that has the x value.
 AXES = {"pages": "dirty pages", "frames": "frames of the guest's map"}
 
 
-def draw(directory: Path, results: Mapping[str, Sequence[Figure]]) -> list[Path]:
-    """Draw DIRECTORY/SCENARIO.png for each scenario whose figures depend on a size: medians, with quartiles as bands.
+def draw(directory: Path, results: Mapping[str, Sequence[Measurement]]) -> list[Path]:
+    """Draw DIRECTORY/SCENARIO.png for each scenario whose results depend on a size: medians, with quartiles as bands.
     Returns the files.
-
-    Raises UsageError without matplotlib.
     """
-    try:
-        import matplotlib as mpl
-    except ImportError:
-        raise UsageError("--plots needs matplotlib: pip install 'checkpointd[bench]'") from None
+    import matplotlib as mpl
+
     mpl.use("Agg")  # no display
     directory.mkdir(parents=True, exist_ok=True)
     made = []
-    for name, figures in results.items():
+    for name, measurements in results.items():
         for axis, label in AXES.items():
-            lines = _lines(figures, axis)
+            lines = _lines(measurements, axis)
             if lines:
                 made.append(directory / f"{name}.png")
-                _draw(made[-1], name, label, figures[0].unit, lines)
+                _draw(made[-1], name, label, measurements[0].unit, lines)
     return made
 
 
-def _lines(figures: Iterable[Figure], axis: str) -> dict[str, list[tuple[int, Spread]]]:
+def _lines(measurements: Iterable[Measurement], axis: str) -> dict[str, list[tuple[int, Spread]]]:
     """Return the points (x, y) of each line, by the line's name. Lines with a single point are left out."""
     lines: dict[str, list[tuple[int, Spread]]] = {}
-    for figure in figures:
-        if axis not in figure.notes:
+    for measurement in measurements:
+        if axis not in measurement.notes:
             continue
-        kind = str(figure.notes.get("kind", ""))
-        for line, y in ((f"checkpointd {kind}".strip(), figure.ours), (figure.against, figure.other)):
+        kind = str(measurement.notes.get("kind", ""))
+        for line, y in ((f"checkpointd {kind}".strip(), measurement.ours), (measurement.against, measurement.other)):
             points = lines.setdefault(line, [])
-            if y is not None and figure.notes[axis] not in (x for x, _ in points):
-                points.append((figure.notes[axis], y))
+            if y is not None and measurement.notes[axis] not in (x for x, _ in points):
+                points.append((measurement.notes[axis], y))
     return {name: sorted(points, key=lambda at: at[0]) for name, points in lines.items() if len(points) > 1}
 
 

@@ -1,4 +1,4 @@
-"""A domain without a guest, to measure the native pause on (csrc/null_domain.h)."""
+"""A domain without a guest, to measure the native pause on (tests/bench/csrc/null_domain.h)."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import os
 from typing import TYPE_CHECKING
 
 from checkpointd.bench.baselines import NOISE
-from checkpointd.bench.engine import PAGE, BenchError, Engine
-from checkpointd.bench.lib import ffi, lib
+from checkpointd.bench.engine import PAGE, BenchEngine, BenchError
 from checkpointd.native import Bitmap
+from tests.bench.lib import ffi, lib
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 
-class Standin(Engine):
+class NullDomain(BenchEngine):
     """A domain without a guest, and an engine that takes its epochs. Of its `nr_pfns` pages the first `memory_pages`
     have memory, all written once. Raises BenchError if the machine has too little.
     """
@@ -26,13 +26,13 @@ class Standin(Engine):
         self._populate()
         populated = Bitmap(nr_pfns)
         populated.add(0, self.memory_pages)
-        self._handle = lib.standin_new(self._fd, nr_pfns, ffi.from_buffer("uint64_t[]", bytes(populated)))
+        self._handle = lib.null_domain_new(self._fd, nr_pfns, ffi.from_buffer("uint64_t[]", bytes(populated)))
         if not self._handle:
             os.close(self._fd)
             raise BenchError(f"no domain of {nr_pfns} pages: {os.strerror(ffi.errno)}")
-        self.memory = lib.standin_memory(self._handle)
+        self.memory = lib.null_domain_memory(self._handle)
         super().__init__(
-            int(ffi.cast("uintptr_t", lib.standin_table(self._handle))), nr_pfns, arena_pages or self.memory_pages
+            int(ffi.cast("uintptr_t", lib.null_domain_table(self._handle))), nr_pfns, arena_pages or self.memory_pages
         )
 
     def _populate(self) -> None:
@@ -47,7 +47,7 @@ class Standin(Engine):
     def dirty(self, pfns: Iterable[int]) -> None:
         """Mark pages as written in the dirty log, for the next epoch."""
         listed = ffi.new("uint64_t[]", list(pfns))
-        lib.standin_dirty(self._handle, listed, len(listed))
+        lib.null_domain_dirty(self._handle, listed, len(listed))
 
     def clear(self, pfns: Iterable[int]) -> None:
         """Fill pages with zeros, and mark them as written."""
@@ -57,5 +57,5 @@ class Standin(Engine):
 
     def close(self) -> None:
         super().close()
-        lib.standin_free(self._handle)
+        lib.null_domain_free(self._handle)
         os.close(self._fd)

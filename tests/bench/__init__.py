@@ -1,0 +1,1 @@
+"""Benchmarks for developers. Run them with `deploy/bench`; docs/reports/performance.md has a recorded run."""
