@@ -371,7 +371,7 @@ class PrimaryService:
         if ended is not None:
             self._handle(e.GuestEnded(ended))
         elif self._ending is None and (trouble := self._domain.problem):
-            self._handle(e.Unprotectable(trouble))
+            self._handle(e.Unprotectable(str(trouble)))
         self._observe()
 
     def _allow_for(self, round_trip_ns: int) -> None:

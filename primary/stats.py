@@ -35,7 +35,11 @@ def about(options: PrimaryOptions, domain: Domain) -> dict[str, Any]:
         "domid": info.domid,
         "domain": info.name,
         "hypervisor": info.hypervisor,
-        "unsafe": [*options.unsafe, *domain.unsafe, *(f"faults armed: {rule.point}" for rule in failpoints.armed())],
+        "unsafe": [
+            *options.unsafe,
+            *map(str, domain.unsafe),
+            *(f"faults armed: {rule.point}" for rule in failpoints.armed()),
+        ],
     }
 
 

@@ -124,13 +124,13 @@ def answer(
         fence=_fence(check, options, hypervisor, address),
         guest_here=guest_here,
         starts_at_boot=hypervisor.starts_at_boot(check.uuid, check.name),
-        lacking=hypervisor.check_can_restore(check.config)
+        lacking=str(hypervisor.check_can_restore(check.config) or "")
         or _without_disks(check, options, hypervisor)
         or volume_error
         or replica_problem,
         unverified="; ".join(hypervisor.unverified(check.config)),
         clock_ns=time.time_ns(),
-        unannounced=hypervisor.check_can_announce(check.config),
+        unannounced=str(hypervisor.check_can_announce(check.config) or ""),
         protected_from=protected_from,
         split_brain=split_brain,
         emulator=capacity.emulator,

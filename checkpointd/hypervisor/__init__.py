@@ -1,1 +1,1 @@
-"""The hypervisor port (base.py), which says what checkpointd needs of a hypervisor, and its two adapters."""
+"""The hypervisor interface (base.py) and its two backends, xen and embedded."""

@@ -1,11 +1,11 @@
-"""The Python half of the hypervisor port: what primary and secondary need of a hypervisor, and no more.
+"""The interface that the primary and the secondary use to access a hypervisor.
 
-An engine uses a Domain and its Guard. A standby uses a Restorer, which reads a Replica. Domain and Restorer come from a
-Hypervisor.
+The primary uses a Domain and its EngineSupervisor. The secondary uses a Restorer, which reads a Replica. A Hypervisor
+creates both.
 
-The C half is csrc/hypervisor.h: the table of functions that the native pause calls. Nothing in this file is called
-during a pause. The adapters are `embedded` and `xen`, beside this file. The port's conformance tests run on both, on
-Xen without those that are marked `embedded_only` (tests/system/xen/test_inside.py).
+Nothing in this file is called while the guest is suspended: the native checkpoint code calls the function table in
+csrc/hypervisor.h instead. The conformance tests (tests/integration/hypervisor) run on both backends, except those
+marked `embedded_only`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-# Imported here for the users of the port, who need these classes, too.
+# Re-exported for the users of this interface.
 from checkpointd.util.domain import DomainInfo as DomainInfo  # noqa: TC001
 from checkpointd.util.domain import EndReason as EndReason  # noqa: TC001
 from checkpointd.util.domain import HostIdentity as HostIdentity  # noqa: TC001
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from checkpointd.native import Bitmap
     from checkpointd.native.write_log import WriteLog
     from checkpointd.net.base import OutputBuffer
+    from checkpointd.util.problem import Problem
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.messages import End, Invalidate
     from checkpointd.wire.sockets import Endpoint
@@ -43,17 +44,17 @@ EXTENT_PAGES = 512  # CK_EXTENT_PAGES in hypervisor.h
 
 @dataclass(frozen=True, slots=True)
 class UnsafeOptions:
-    """The dangers that the user accepts, each by an option."""
+    """The risks that the operator has accepted, one field per option."""
 
     disk: bool  # --unsafe-disk: writable disks, which are not replicated
-    output: bool  # --unsafe-output: networks whose output cannot be held
-    untested: bool  # --unsafe-untested-xen: a release of Xen that the adapter was never tested on
+    output: bool  # --unsafe-output: vifs whose output cannot be buffered
+    untested: bool  # --unsafe-untested-xen: a Xen release that the backend was not tested on
     settings: tuple[str, ...] = ()  # a secondary's allow-guest-settings (toolstack/permissions.py)
 
 
 @dataclass(frozen=True, slots=True)
 class PeerEndpoint:
-    """What a Guard needs to tell a session's secondary that the engine was lost (docs/wire-protocol.md, 4.8)."""
+    """What a supervisor needs to report a lost engine to the secondary (docs/wire-protocol.md, 4.8)."""
 
     session: int
     term: int
@@ -63,51 +64,45 @@ class PeerEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class SavedConfig:
-    """The description of a guest at the beginning of a saved stream, from which a toolstack builds the domain anew."""
+    """The guest configuration at the start of a saved stream, from which a toolstack recreates the domain."""
 
     text: str  # JSON
-    max_pages: int | None = None  # so many pages of memory the domain may have at most; None: no limit
+    max_pages: int | None = None  # memory limit of the recreated domain; None: no limit
 
 
 class EngineSupervisor(Protocol):
-    """Speaks to the secondary in the engine's name once the engine has ended or died. For a Xen guest this is the
-    watcher.
-    """
+    """Contacts the secondary on the engine's behalf after the engine has exited or crashed."""
 
     def set_peer(self, contact: PeerEndpoint) -> None:
-        """Remember the secondary of the engine's new session. If the engine dies, the guard tells this secondary."""
+        """Register the secondary of a new session. The supervisor notifies it if the engine dies."""
         ...
 
-    def hand_over(self, word: Invalidate | End) -> None:
-        """Take over the engine's last message, which the secondary has not answered. Once the domain is closed, the
-        guard repeats the message for a while.
-        """
+    def hand_over(self, message: Invalidate | End) -> None:
+        """Take over the engine's unacknowledged final message, and retransmit it for a while after Domain.close()."""
         ...
 
     def report_failure(self) -> None:
-        """Tell the secondary from now on, also after close(), that the engine ends because of an error of its own. If
-        the secondary heard nothing, it would fence this host.
+        """Report to the secondary, also after Domain.close(), that the engine is exiting on an internal error. Without
+        this report the secondary would fence this host.
         """
         ...
 
 
 class NullSupervisor:
-    """A Guard that does nothing. It is enough where the secondary can ask the guest's host whether an engine is
-    attached.
-    """
+    """No supervisor. Sufficient where the secondary can query the guest's host for an attached engine."""
 
     def set_peer(self, contact: PeerEndpoint) -> None: ...
 
-    def hand_over(self, word: Invalidate | End) -> None: ...
+    def hand_over(self, message: Invalidate | End) -> None: ...
 
     def report_failure(self) -> None: ...
 
 
 class Disks(Protocol):
-    """A guest's disks, whose writes are recorded for the engine (csrc/write_log.h).
+    """A guest's replicated disks, whose writes are logged for the engine (csrc/write_log.h).
 
-    What the guest writes goes to its disks as always, and never waits for the standby. The recorder is shared with
-    whoever serves the disks, and outlives the engine.
+    Guest writes go to the local disks as usual and never wait for the secondary. The write log is shared with the
+    process that serves the disks, and outlives the engine.
     """
 
     @property
@@ -115,26 +110,24 @@ class Disks(Protocol):
 
     @property
     def trackers(self) -> Mapping[int, Tracker]:
-        """The persistent change tracking of each disk that has any, by its place in DomainInfo.disks."""
+        """The persistent change tracker of each disk that has one, by index in DomainInfo.disks."""
         ...
 
     def watch(self) -> None:
-        """Have each write recorded from now on. Call Recorder.set_guest() first. Writes that were not recorded have
-        ended once this returns, so read() shows them; and `recorder` knows to which regions they went. A copy that is
-        under way goes on. Raises HypervisorError.
+        """Log every write from now on. The write log must have been started. On return, all unlogged writes have
+        completed, so read() includes them, and the write log has recorded their regions. A running copy() continues.
+        Raises HypervisorError.
         """
         ...
 
     def copy(self, disk: int, regions: Sequence[int]) -> None:
-        """Have some regions of a disk recorded, too. `disk`: its place in DomainInfo.disks. Returns at once;
-        `recorder.copy_left` says how much is left. The guest may write meanwhile. Raises HypervisorError.
+        """Start copying regions of a disk into the write log, without blocking; its `copy_left` reports the progress.
+        `disk`: index in DomainInfo.disks. The guest may write concurrently. Raises HypervisorError.
         """
         ...
 
     def read(self, disk: int, region: int) -> bytes:
-        """Return what a region of a disk is now. Any thread may call this. It takes as long as the disk does. Raises
-        OSError.
-        """
+        """Read a region of a disk. Thread-safe; blocks on disk I/O. Raises OSError."""
         ...
 
     def stall(self) -> Stall | None:
@@ -142,16 +135,15 @@ class Disks(Protocol):
         ...
 
     def fileno(self) -> int:
-        """Return a descriptor that becomes readable once the recorder is half full, so that an epoch has to end soon.
-        Read 8 bytes to make it unreadable again. The domain owns the descriptor.
+        """Return a descriptor that becomes readable when the write log is half full, which calls for an early
+        checkpoint. Read 8 bytes to reset it. The domain owns the descriptor.
         """
         ...
 
 
 class Domain(Protocol):
-    """One guest with the engine that is attached to it. close() detaches the engine, and so does the death of its
-    process. The guest's host then drops all mappings, ends the dirty log and resumes the guest if it was suspended. The
-    guest's output stays held or open, as it was.
+    """A guest with an attached engine. On close(), or if the engine dies, the guest's host drops all mappings, disables
+    the dirty log and resumes the guest if it is suspended. Output buffering stays as it was.
     """
 
     @property
@@ -167,60 +159,56 @@ class Domain(Protocol):
 
     @property
     def disks(self) -> Disks | None:
-        """The disks that are part of the guest's epochs, as `info.disks` lists them. None: there are none."""
+        """The replicated disks, as listed in `info.disks`. None if there are none."""
         ...
 
     @property
-    def unsafe(self) -> list[str]:
-        """Parts of the guest that the user has allowed to go unprotected, such as its disks. `status` shows them."""
+    def unsafe(self) -> list[Problem]:
+        """The risks to this guest that the operator has accepted, such as unreplicated disks. Shown in `status`."""
         ...
 
     @property
     def unlogged(self) -> frozenset[int]:
-        """Pfns of pages that programs of the host write to as well. The dirty log does not show their writes."""
+        """Pfns that host processes also write to. The dirty log misses those writes."""
         ...
 
     @property
     def supervisor(self) -> EngineSupervisor: ...
 
     def configuration(self) -> SavedConfig:
-        """Describe the guest for the beginning of a saved stream, so that a toolstack can build the domain anew."""
+        """Return the guest configuration for the start of a saved stream."""
         ...
 
     def static_records(self) -> bytes:
-        """Return how the guest's stream begins: image header, domain header, static records and STATIC_DATA_END."""
+        """Return the start of the guest's stream: image header, domain header, static records and STATIC_DATA_END."""
         ...
 
     def enable_dirty_log(self) -> None:
-        """Begin the dirty log, with no page dirty. The caller then has to send every page, because no earlier log is
-        trusted.
-        """
+        """Enable the dirty log, with all pages clean. No earlier log is trusted, so the caller must send every page."""
         ...
 
     def ended(self) -> EndReason | None:
-        """Return why the guest has ended. None: it has not, be it running, suspended or paused."""
+        """Return why the guest has terminated, or None if it is running, suspended or paused."""
         ...
 
     def is_alive(self) -> bool:
-        """Ask the guest's host whether the guest still runs or can run on. Call this right before telling the secondary
-        something that cannot be taken back. ended() is not enough then: it learns that the host was killed only once
-        the kernel has unmapped the guest, and never learns that the host was stopped.
+        """Query the guest's host for whether the guest can still run. Call this immediately before sending an
+        irreversible message to the secondary. ended() is not sufficient: it detects a killed host only after the kernel
+        has unmapped the guest, and never detects a stopped host.
         """
         ...
 
     @property
-    def problem(self) -> str | None:
-        """Why the guest, which lives, cannot be protected any longer, in one sentence. None: it can."""
+    def problem(self) -> Problem | None:
+        """Why the running guest can no longer be protected."""
         ...
 
     def fileno(self) -> int:
-        """Return a descriptor that becomes readable when the guest may have ended. Call ended() then to learn whether
-        it has.
-        """
+        """Return a descriptor that becomes readable when ended() or `problem` may have changed."""
         ...
 
     def pause(self) -> None:
-        """Pause the guest as an operator would. It stays paused until unpause(), even if this process dies."""
+        """Pause the guest, like `xl pause`. It stays paused until unpause(), even if this process dies."""
         ...
 
     def unpause(self) -> None: ...
@@ -229,15 +217,15 @@ class Domain(Protocol):
 
 
 class Hypervisor(Protocol):
-    """The hypervisor of one host, with its toolstack: finds, attaches to, ends and starts guests."""
+    """A host's hypervisor and toolstack: finds, attaches to, destroys and starts guests."""
 
     @property
     def name(self) -> str: ...
 
     @property
     def process_fence(self) -> Callable[[HostIdentity], Fence] | None:
-        """The function that makes the fence of a guest, where the guest's host is a process on this machine (embedded).
-        None: the guest's host is a whole machine (Xen), which only a command of the operator's can fence.
+        """The fence factory if the guest's host is a local process (embedded). None if the host is a machine (Xen),
+        which only the operator's fence command can power off.
         """
         ...
 
@@ -254,22 +242,22 @@ class Hypervisor(Protocol):
         """Return the path that each of `info.disks` has on this host, whether or not a volume exists there."""
         ...
 
-    # ------------------------------------------------------------ guests that run here
+    # ------------------------------------------------------------ local guests
 
     def domains(self) -> list[DomainInfo]:
-        """Describe every domain that has not ended. Raises HypervisorError."""
+        """List the domains that have not terminated. Raises HypervisorError."""
         ...
 
     def find(self, *, domid: int | None = None, uuid: str | None = None) -> DomainInfo:
-        """Find a domain by domid, UUID or both. Raises NoSuchDomainError, whose message lists the domains here."""
+        """Find a domain by domid, UUID or both. Raises NoSuchDomainError, whose message lists the local domains."""
         ...
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
-        """Return whether this domain is a guest that may run. False: it is a copy that the toolstack is still
-        receiving, or what is left of a guest that the toolstack has sent to another host.
+        """Return whether the domain is a runnable guest, as opposed to an incoming copy or the remains of a guest that
+        has migrated away.
 
-        `promoted`: this host has started the guest of that UUID from a replica. Raises HypervisorError while the
-        toolstack is creating or destroying the domain: ask again later.
+        `promoted`: this host has started the guest with that UUID from a replica. Raises HypervisorError while the
+        toolstack is creating or destroying the domain; retry later.
         """
         ...
 
@@ -277,51 +265,45 @@ class Hypervisor(Protocol):
         """Attach this process to a guest as its engine. Raises NoSuchDomainError, DomainBusyError (another engine is
         attached), HypervisorError.
 
-        `output_limit`: how many bytes of the guest's output the engine can hold. None: this engine holds none, and
-        leaves the output as it is, open or shut. The host of an embedded guest holds the output itself, and ignores the
-        limit.
+        `output_limit`: size of the output buffer in bytes. With None, this engine does not change the guest's output
+        buffering. The embedded backend buffers output in the guest's host, and ignores the limit.
         """
         ...
 
     def unblock_output(self, info: DomainInfo) -> None:
-        """Let out all output of the guest that a dead engine has left held, and hold nothing from now on. Call this
-        only once no standby can have a replica of the guest. Raises DomainBusyError while an engine is attached, and
-        HypervisorError.
+        """Release the output that a dead engine has left blocked, and stop buffering. Call this only when no secondary
+        can have a valid replica. Raises DomainBusyError while an engine is attached, and HypervisorError.
         """
         ...
 
     def ended(self, uuid: str) -> tuple[DomainInfo, EndReason] | None:
-        """Find a domain of this guest that has ended, and that the toolstack has still not destroyed. None: there is
-        none.
-        """
+        """Find a domain of this guest that has terminated but has not been destroyed yet."""
         ...
 
     def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
-        """Clean up after a domain that has ended: destroy it, and create it anew if its configuration says so. Does so
-        only if the toolstack itself does not. Call this once no engine is attached. `reason`: why the domain has ended;
-        None: it lives on. Raises HypervisorError. May take minutes.
+        """Destroy or restart a terminated domain according to its configuration, unless the toolstack does so. Call
+        this after detaching. `reason` is None if the domain is still running. May take minutes. Raises HypervisorError.
         """
         ...
 
     def destroy(self, info: DomainInfo) -> None:
-        """End the domain at once, as a power cut would. Raises HypervisorError."""
+        """Destroy the domain immediately, like a power failure. Raises HypervisorError."""
         ...
 
-    # ------------------------------------------------------------ guests that are to run here
+    # ------------------------------------------------------------ replicas
 
     def require_secondary_host(self) -> None:
-        """Raise UsageError if a setting of this host keeps it from being a standby."""
+        """Raise UsageError if this host's configuration is unsuitable for a secondary."""
         ...
 
-    def check_can_restore(self, config: str) -> str:
-        """Say why this host could not start a guest from a replica; "": it could, as far as can be tried without a
-        replica. `config`: the configuration of a Xen guest, as xl has it. Takes a second, or longer if the host's file
-        systems hang.
+    def check_can_restore(self, config: str) -> Problem | None:
+        """Check that this host can start the guest, as far as possible without a replica. `config`: libxl's JSON for a
+        Xen guest. Takes about a second; may block on file systems.
         """
         ...
 
     def unverified(self, config: str) -> list[str]:
-        """Name what a start of the guest needs and check_can_restore() cannot test. Performs no I/O."""
+        """List the requirements of the guest that check_can_restore() cannot test. Performs no I/O."""
         ...
 
     def require_allowed(self, info: DomainInfo) -> None:
@@ -331,49 +313,41 @@ class Hypervisor(Protocol):
         ...
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
-        """Return where this host has the guest's disks, by the names in `info.disks`: block devices or raw files. While
-        this host stands by for the guest, nobody else may write to them. Raises HypervisorError, which says what to do,
-        if there is none for a disk.
+        """Return the local block device or raw file for each of `info.disks`. The secondary must be their only writer.
+        Raises HypervisorError if a disk has no volume.
         """
         ...
 
-    def check_can_announce(self, config: str) -> str:
-        """Say why this host could not tell its network where the guest is once it runs here; "": it could, or the guest
-        has no network. `config`: see check_can_restore().
-        """
+    def check_can_announce(self, config: str) -> Problem | None:
+        """Check that this host can send gratuitous ARP for the guest after a failover, if the guest has a network."""
         ...
 
     def starts_at_boot(self, uuid: str, name: str) -> bool:
-        """Return whether this host starts the guest whenever the host boots. After a failover the guest would then run
-        twice.
-        """
+        """Return whether this host starts the guest at boot, which could cause a split brain after a failover."""
         ...
 
     def restorer(self, activations: FailoverLog) -> Restorer:
-        """Make the Restorer of one guest. It notes in `activations` how far the start of the guest has come. Raises
-        HypervisorError.
-        """
+        """Create the Restorer of one guest, which records its progress in the failover log. Raises HypervisorError."""
         ...
 
 
-# -------------------------------------------------------------------- the receiving half
+# -------------------------------------------------------------------- secondary
 
 
 class Replica(Protocol):
-    """A guest's memory and registers as of the last committed epoch, kept by a standby and read by a Restorer.
+    """A guest's memory and registers as of the last committed epoch. Kept by the secondary and read by a Restorer.
 
     Read the attributes under `lock`, or while no epoch can be committed. Pages may be read at any time, but a page that
-    is read during a commit may be half old and half new.
+    is read during a commit may be torn.
     """
 
     nr_pfns: int
-    epoch: int | None  # number of the last committed epoch; None: the image holds no whole epoch
+    epoch: int | None  # the last committed epoch; None: the image holds no complete epoch
     context: bytes  # the tail records of that epoch
-    devices: bytes  # the state of the guest's device model in that epoch, an EMULATOR_CONTEXT record; b"": it has none
-    populated: Bitmap  # pfns with memory behind them
+    devices: bytes  # device model state of that epoch, an EMULATOR_CONTEXT record; b"": no device model
+    populated: Bitmap  # pfns that are backed by memory
     lock: threading.Lock  # held by each commit
-    # Pages that commits have changed, for a restorer that follows the epochs. The restorer sets an empty bitmap, to
-    # which each commit adds its pages, and sets None when it stops to follow.
+    # Pages changed by commits. A restorer installs an empty bitmap to start tracking, and None to stop.
     changed: Bitmap | None
 
     @property
@@ -383,83 +357,84 @@ class Replica(Protocol):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the image is exactly one committed epoch: no commit is under way, and none was cut short."""
+        """Whether the image is exactly one committed epoch: no commit is in progress, and none was interrupted."""
         ...
 
     def page_data(self, pfns: Sequence[int]) -> bytes:
-        """Make a PAGE_DATA record of these pages, with their present content."""
+        """Build a PAGE_DATA record with the current content of these pages."""
         ...
 
 
 class NoCompleteCheckpointError(HypervisorError):
-    """An earlier process of the secondary has left no domain that certainly has the whole last acked epoch."""
+    """An interrupted failover has left no domain that is known to hold the complete last acknowledged epoch."""
+
+
+@dataclass(frozen=True, slots=True)
+class WarmDomainStatus:
+    """The state of the paused domain that a Restorer keeps ready for a failover."""
+
+    sent_epoch: int | None = None  # the last epoch sent to the toolstack
+    applied_epoch: int | None = None  # the last epoch that the toolstack has applied
+    sent_bytes: int = 0  # of pages
+    alarm: Problem | None = None  # why there is no warm domain
+    problem: Problem | None = None  # see Restorer.problem()
 
 
 class Restorer(Protocol):
-    """Starts one guest from its replica, and prepares the start while epochs still arrive.
+    """Starts one guest from its replica, and prepares for that while epochs arrive.
 
-    One thread at a time calls the methods, except status(), check_can_restore() and problem(), which any thread may
-    call.
+    Only status(), check_can_restore(), unverified() and problem() are thread-safe.
     """
 
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
-        """Take the guest's description and the records that begin its stream. Both hold for all epochs until the next
-        call.
-        """
+        """Set the guest's description and static records, which apply to all epochs until the next call."""
         ...
 
     def prepare(self, info: DomainInfo, replica: Replica) -> None:
-        """Do beforehand what makes start() quicker, such as building a domain. Called after a commit. Idempotent.
-        Raises HypervisorError.
+        """Prepare a fast start(), e.g. by building a domain. Called after a commit. Idempotent. Raises
+        HypervisorError.
         """
         ...
 
     def committed(self, replica: Replica) -> None:
-        """Let the prepared domain follow the replica, which has a new epoch. Returns at once and never fails, because
-        the next commit waits for this.
-        """
+        """Notify the restorer of a new epoch. Never blocks or fails, because the next commit waits for this call."""
         ...
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
-        """Start the guest from the replica, in the term that `info` bears, and return the description of its new
-        domain. Raises HypervisorError, and StateError if the replica is not whole.
+        """Start the guest from the replica, in the term of `info`, and describe its new domain. Raises HypervisorError,
+        and StateError if the replica is incomplete.
         """
         ...
 
     def resume(self, left: FailoverRecord) -> int:
-        """Finish an activation that an earlier process of this secondary began, and return the guest's domid. This side
-        must have stored the activation's term before. Raises NoCompleteCheckpointError unless a domain is here that
-        certainly has the whole last acked epoch, and HypervisorError, which says what to do, if no replica could help
-        either. May be called again.
+        """Finish a failover that an earlier secondary process started, and return the guest's domid. The failover's
+        term must already be stored. Raises NoCompleteCheckpointError unless a local domain is known to hold the
+        complete last acknowledged epoch, and HypervisorError if a replica would not help either. May be retried.
         """
         ...
 
-    def status(self) -> dict[str, object]:
-        """Say how far the prepared domain has come, for `checkpointd status`."""
+    def status(self) -> WarmDomainStatus | None:
+        """Return the state of the warm domain, or None if this backend has none to report."""
         ...
 
-    def check_can_restore(self, info: DomainInfo, in_memory: int) -> str:
-        """Try whether this host could run the guest, and say why not; "": it could. `in_memory`: bytes of this host's
-        memory that the replica takes; 0: none, or not known. Hangs as long as the host's file systems hang.
+    def check_can_restore(self, info: DomainInfo, in_memory: int) -> Problem | None:
+        """Check that this host can run the guest. `in_memory`: bytes of host memory that the replica occupies; 0: none
+        or unknown. May block on file systems.
         """
         ...
 
     def unverified(self, info: DomainInfo) -> list[str]:
-        """Name what start() needs and cannot be tested in advance. Performs no I/O; any thread may call this."""
+        """List the requirements of start() that cannot be tested in advance. Performs no I/O."""
         ...
 
-    def problem(self) -> str:
-        """Say why start() is likely to fail although the replica is whole; "": no lasting reason is known."""
+    def problem(self) -> Problem | None:
+        """Return a persistent reason why start() is likely to fail although the replica is complete."""
         ...
 
     def discard(self) -> None:
-        """Undo prepare(), because the guest will not be started from this replica, or the replica will change in
-        another way than by commits.
-        """
+        """Undo prepare(). Call this if the replica will not be started, or will change other than by commits."""
         ...
 
     def purge(self, uuid: str) -> None:
-        """Undo prepare(), and destroy what earlier processes of this secondary had prepared for this guest. None of it
-        will be started.
-        """
+        """Undo prepare(), and destroy what earlier secondary processes have prepared for this guest."""
         ...

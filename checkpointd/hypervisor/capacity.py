@@ -1,4 +1,4 @@
-"""Measures how much memory and which processor a host has for guests and for checkpointd. `checkpointd check` asks."""
+"""Measures a host's free memory and CPU features, for `checkpointd check`."""
 
 from __future__ import annotations
 
@@ -18,23 +18,22 @@ _MAP_COUNT: Final = Path("/proc/sys/vm/max_map_count")
 class Capacity:
     """Memory and processor of one host. Sizes are in bytes."""
 
-    memory_free: int  # a process on this host could take so much; on Xen: a process in dom0
-    guest_memory_free: int  # a new guest could take so much; on Xen: what no domain has; else memory_free
-    xen: str = ""  # version of the running Xen, such as "4.17"; empty: no Xen runs
-    cpu: CpuPolicy = field(default_factory=CpuPolicy)  # all that a guest on this host can be given
-    ballooned: bool = False  # dom0 is a PVH guest: each page that it maps of another guest takes one of its own
-    mappable: int | None = None  # one process can map so much of a guest; None: no limit
-    emulator: str = ""  # version of the device model (QEMU) that HVM guests get, such as "7.2.22"; "": there is none
+    memory_free: int  # available to a process; on Xen: to a process in dom0
+    guest_memory_free: int  # available to a new guest; on Xen: not assigned to any domain; otherwise memory_free
+    xen: str = ""  # running Xen version, such as "4.17"; "": not a Xen host
+    cpu: CpuPolicy = field(default_factory=CpuPolicy)  # the maximum CPU policy for guests
+    ballooned: bool = False  # dom0 is PVH: each mapped guest page consumes a page of dom0's memory
+    mappable: int | None = None  # the most guest memory that one process can map; None: no limit
+    emulator: str = ""  # version of the device model (QEMU) for HVM guests, such as "7.2.22"; "": not installed
 
 
-# Bytes of a guest that the engine keeps mapped by default where each mapped page takes a page of dom0's memory.
+# Default mapping limit, in bytes, where each mapped page consumes a page of dom0's memory.
 MAPPED_WITH_MEMORY: Final = 1 << 30
 
 
 def mapping_limit(hypervisor: str, guest_bytes: int, wanted: int | None) -> int:
-    """Return how many bytes of a guest the engine may keep mapped: `wanted`, or what suits this host if that is None.
-    It is never more than one process can map. For embedded guests their adapter keeps that limit, so it is not applied
-    here.
+    """Return how many bytes of a guest the engine may keep mapped: `wanted`, or a default for this host. The result is
+    capped at what one process can map, except for the embedded backend, which enforces that limit itself.
     """
     most = max(guest_bytes, EXTENT_PAGES * PAGE_SIZE) if wanted is None else wanted
     if hypervisor != "xen":
@@ -47,16 +46,14 @@ def mapping_limit(hypervisor: str, guest_bytes: int, wanted: int | None) -> int:
 
 
 def mappable() -> int:
-    """Return how many bytes of a Xen guest one process can map. Each extent of 2 MiB takes one of the mappings that a
-    process may have (vm.max_map_count). Half of them are left free, because Xen's libraries need some for hypercalls.
+    """Return how many bytes of a Xen guest one process can map. Each 2 MiB extent uses one of the vm.max_map_count
+    mappings. Half of those are left free, because Xen's libraries need some for hypercalls.
     """
     return int(_MAP_COUNT.read_text(encoding="ascii")) // 2 * EXTENT_PAGES * PAGE_SIZE
 
 
 def measure(hypervisor: str) -> Capacity:
-    """Find out how much memory this host has free, and which processor it has. `hypervisor` is "xen" or "embedded".
-    Raises HypervisorError.
-    """
+    """Measure this host. `hypervisor` is "xen" or "embedded". Raises HypervisorError."""
     memory = available_memory()
     if hypervisor != "xen":
         return Capacity(memory, memory)
@@ -81,4 +78,4 @@ def available_memory() -> int:
         name, _, value = line.partition(":")
         if name == "MemAvailable":
             return int(value.split()[0]) << 10
-    raise HypervisorError(f"{_MEMINFO} does not say how much memory is available")
+    raise HypervisorError(f"Cannot determine the available memory: {_MEMINFO} has no MemAvailable line.")

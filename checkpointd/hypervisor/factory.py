@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
 
 def choose_hypervisor(wanted: str, run_dir: Path, namespace: str, allow: UnsafeOptions | None = None) -> Hypervisor:
-    """Return the adapter for the hypervisor `wanted`; for "auto", Xen's on a Xen host and the embedded one elsewhere.
-    `allow`: the dangers of a Xen guest that the user accepts; None: no danger.
+    """Return the backend named `wanted`. "auto" selects Xen in dom0, and embedded elsewhere. `allow`: the risks that
+    the operator has accepted for Xen guests; None: no risks.
     """
     if wanted == "auto":
         wanted = "xen" if versions.is_dom0() else "embedded"

@@ -168,7 +168,7 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
         _state(described.flags, attached=attached),
         engine,
         says == "1",
-        look.log_trouble,
+        str(look.dirty_log_problem or ""),
         devices,
         look.pod_pages,
         int(described.max_vcpu_id) + 1,

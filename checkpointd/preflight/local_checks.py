@@ -12,7 +12,7 @@ from checkpointd.block.nbd_server import RING_BYTES
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY
 from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH, check_devices
-from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M, outdated_driver, reasons
+from checkpointd.hypervisor.xen.eligibility import CHECK_NAMES, SMALLER_P2M, outdated_driver, problems
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.preflight.peer_checks import judge_secondary
 from checkpointd.preflight.result import MIB, PER_PFN, Item, Verdict, failed, mib, refused, version_item
@@ -86,10 +86,12 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
     yield Item(
         "domain", Verdict.OK, f"{info.domid} ({info.name}), {info.ram_pages * PAGE_SIZE // MIB} MiB, UUID {info.uuid}"
     )
-    unfit = reasons(domain.build) if domain.build else []
-    if not any(reason.item == "type" for reason in unfit):
+    unfit = problems(domain.build) if domain.build else []
+    if not any(CHECK_NAMES[reason.code] == "type" for reason in unfit):
         yield Item("type", Verdict.OK, domain.build.kind.upper() if domain.build else "embedded")
-    yield from (refused(reason.item, reason.why, reason.remedy, UnsupportedGuestError) for reason in unfit)
+    yield from (
+        refused(CHECK_NAMES[reason.code], reason.message, reason.hint, UnsupportedGuestError) for reason in unfit
+    )
     if info.p2m_problem:
         yield refused("address space", info.p2m_problem, SMALLER_P2M, UnsupportedGuestError)
     yield _state(domain)
@@ -195,11 +197,10 @@ def _devices(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
     for device in domain.devices:
         name = _DEVICE_ITEMS.get(device.kind, "device")
         judgement = check_devices((device,), allow, domain.obstacles)
-        for text in judgement.refused:
-            risk, _, remedy = text.partition("; ")
-            yield refused(name, risk, remedy, UnsupportedGuestError)
-        for text in judgement.unprotected:
-            yield Item(name, Verdict.WARNING, text, "status shows it for as long as it holds")
+        for problem in judgement.refused:
+            yield refused(name, problem.message, problem.hint, UnsupportedGuestError)
+        for problem in judgement.unprotected:
+            yield Item(name, Verdict.WARNING, problem.message, "status shows it for as long as it holds")
         if not judgement.refused and not judgement.unprotected:
             yield Item(name, Verdict.OK, *_fitting(device))
     if domain.missing_modules and any(device.ours for device in domain.devices):

@@ -167,7 +167,7 @@ class SnapshotWriter:
         if ended is not None:
             raise GuestEndedError(f"the guest has ended ({ended})")
         if trouble := self._domain.problem:
-            raise HypervisorError(trouble)
+            raise HypervisorError(str(trouble))
 
     def close(self) -> None:
         with suppress(NativeError):
@@ -209,7 +209,7 @@ class SnapshotWriter:
     def _check(self, outcome: CaptureResult) -> None:
         if not outcome.status:
             if trouble := self._domain.problem:
-                raise HypervisorError(trouble)
+                raise HypervisorError(str(trouble))
             return
         ended = self._domain.ended()
         if ended is not None or outcome.status in (-errno.ESHUTDOWN, -errno.EHOSTDOWN):

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.arbiter import RefusalCode
@@ -89,7 +89,8 @@ class ReplicaWorker:
 
     def warm(self) -> dict[str, object]:
         """Return how far the restorer has prepared a domain, for people."""
-        return self._restorer.status()
+        status = self._restorer.status()
+        return asdict(status) if status else {}
 
     @property
     def in_memory(self) -> bool:
@@ -98,7 +99,8 @@ class ReplicaWorker:
 
     def look(self, info: DomainInfo) -> str:
         """Try whether this host could run the guest. Return why not; "": it could. May hang with the host's files."""
-        return self._restorer.check_can_restore(info, self.nbytes if self.in_memory else 0) or self._lacks_disk(info)
+        problem = self._restorer.check_can_restore(info, self.nbytes if self.in_memory else 0)
+        return str(problem or self._lacks_disk(info))
 
     def unverified(self, info: DomainInfo) -> list[str]:
         """Name what a failover needs and cannot be tested in advance."""
@@ -120,7 +122,7 @@ class ReplicaWorker:
         """Return why an activation is likely to fail though the replica is whole; "": nothing is known."""
         disks = self.disks
         of_disks = disks.changed or disks.trouble
-        return self._restorer.problem() or of_disks or next(iter([*disks.unreadable.values()]), "")
+        return str(self._restorer.problem() or "") or of_disks or next(iter([*disks.unreadable.values()]), "")
 
     # ------------------------------------------------------------ jobs of the replica's thread
 

@@ -8,7 +8,7 @@ import threading
 from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.base import DomainInfo, EndReason, NullSupervisor, SavedConfig
 from checkpointd.hypervisor.embedded import protocol, records
@@ -19,6 +19,9 @@ from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS, arm, ffi, lib
 from checkpointd.hypervisor.embedded.output import EmbeddedOutput
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
+
+if TYPE_CHECKING:
+    from checkpointd.util.problem import Problem
 
 # s that is_alive() waits for the host. A host answers within milliseconds. If it is stopped or gets no processor for
 # longer, its guest does not run either.
@@ -111,7 +114,7 @@ class EmbeddedDomain:
         return None
 
     @property
-    def unsafe(self) -> list[str]:
+    def unsafe(self) -> list[Problem]:
         return []
 
     @property

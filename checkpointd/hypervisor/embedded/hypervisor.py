@@ -16,6 +16,7 @@ from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
 from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
 from checkpointd.util.errors import NoSuchDomainError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -98,8 +99,8 @@ class EmbeddedHypervisor:
     def require_secondary_host(self) -> None:
         """Do nothing: no setting keeps a host from being a standby of embedded guests."""
 
-    def check_can_restore(self, config: str) -> str:
-        """Rehearse the start of a guest, and say why it failed; "": it did not. Callers that come while a rehearsal
+    def check_can_restore(self, config: str) -> Problem | None:
+        """Rehearse the start of a guest. Callers that come while a rehearsal
         runs share the next one, so that a secondary with many guests need not rehearse for each.
         """
         asked = time.monotonic()
@@ -107,7 +108,7 @@ class EmbeddedHypervisor:
             if self._rehearsed < asked:
                 self._rehearsed = time.monotonic()
                 self._lacks = incoming.rehearse(self.namespace)
-            return self._lacks
+            return Problem("guest-host-failed", self._lacks) if self._lacks else None
 
     def unverified(self, config: str) -> list[str]:
         return []
@@ -120,9 +121,8 @@ class EmbeddedHypervisor:
         paths.private(self.namespace)
         return {name: volume.make(self.namespace, info.uuid, size) for name, size in info.disks.items()}
 
-    def check_can_announce(self, config: str) -> str:
-        """Return "" always: an embedded guest has the addresses of its machine."""
-        return ""
+    def check_can_announce(self, config: str) -> None:
+        """Return None: an embedded guest has the addresses of its machine."""
 
     def starts_at_boot(self, uuid: str, name: str) -> bool:
         """Return False: no host starts an embedded guest when it boots."""

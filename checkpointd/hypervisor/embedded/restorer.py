@@ -8,6 +8,7 @@ from checkpointd.ha.failover_log import lost
 from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -65,28 +66,30 @@ class EmbeddedRestorer:
                 return info.domid
         raise NoCompleteCheckpointError(lost(left))
 
-    def status(self) -> dict[str, object]:
-        return {}
+    def status(self) -> None:
+        return None
 
-    def check_can_restore(self, info: DomainInfo, in_memory: int) -> str:
+    def check_can_restore(self, info: DomainInfo, in_memory: int) -> Problem | None:
         """Rehearse a start, and check that this host has enough memory left for pages that are all zero in the replica:
-        they take memory once the guest writes to them. Says what is wrong; "": nothing.
+        they take memory once the guest writes to them.
         """
         if lack := self._hypervisor.check_can_restore(""):
             return lack
         more, free = info.ram_pages * PAGE_SIZE - in_memory, available_memory()
         if in_memory and more > free:
-            return (
-                f"this host has {free >> 20} MiB of memory left, and the guest may come to take {more >> 20} MiB "
-                "more than its replica has"
+            return Problem(
+                "insufficient-memory",
+                f"This host has {free >> 20} MiB of memory left, and the guest may need {more >> 20} MiB "
+                "more than its replica occupies.",
+                "Free memory on this host.",
             )
-        return ""
+        return None
 
     def unverified(self, info: DomainInfo) -> list[str]:
         return []
 
-    def problem(self) -> str:
-        return ""
+    def problem(self) -> None:
+        return None
 
     def discard(self) -> None:
         if self._incoming is not None:

@@ -1,1 +1,1 @@
-"""Xen: the adapter of the hypervisor port for real guests."""
+"""The Xen backend of the hypervisor interface."""

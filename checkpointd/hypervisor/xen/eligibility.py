@@ -1,27 +1,23 @@
-"""Says which Xen guests cannot be protected, and why: one row for each reason (pure).
+"""Decides from its configuration whether a Xen guest can be protected (pure). Used by the engine and by `check`.
 
-The engine refuses to attach to such a guest, and `checkpointd check` shows the same reasons.
+Not every device appears in xenstore (devices.py): QEMU arguments, host USB devices, I/O ports and interrupts exist only
+in the configuration. The lists here are allow-lists. An unlisted setting is refused unless it is disabled, so that a
+later Xen release cannot add a way around the checkpoint unnoticed.
+
+The keys are those of libxl's JSON (tools/libs/light/libxl_types.idl of Xen 4.17 to 4.20), as printed by `xl list -l`
+and `xl -N create`.
 """
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
+
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-
-# -------------------------------------------------------------------- supported_settings
-# Finds the settings in a guest's libxl configuration that protection does not support (pure).
-#
-# Not every device appears in xenstore (devices.py): QEMU arguments, host USB devices, I/O ports and interrupts exist
-# only in the configuration. The lists here are allow-lists. A setting that they do not name is refused unless it is
-# switched off, so that a later release of Xen cannot add a way around the checkpoint unnoticed.
-#
-# The keys are those of libxl's JSON (tools/libs/light/libxl_types.idl of Xen 4.17 to 4.20), as `xl list -l` and
-# `xl -N create` print it.
 
 
 def _names(*lines: str) -> frozenset[str]:
@@ -31,7 +27,7 @@ def _names(*lines: str) -> frozenset[str]:
 # How libxl prints a setting that is off or unset.
 _OFF: Final[tuple[object, ...]] = (None, 0, "", [], {}, "False", "<default>", "none", "disabled")
 
-# The settings of each section that are supported with any value, or that eligibility.py checks separately.
+# The settings of each section that are supported with any value, or that rules() checks separately.
 _ALLOWED: Final = {
     "": _names("vfbs vkbs on_poweroff on_reboot on_watchdog on_crash on_soft_reset"),
     "c_info": _names(
@@ -165,125 +161,124 @@ _VALUE_CHECKS: Final[dict[str, Callable[[Sequence[str]], str | None]]] = {
 }
 
 
-# How the PV drivers of a Windows guest name themselves in xenstore: maker, module, version.
+# How Windows PV drivers register in xenstore: vendor, module, version.
 _XENBUS: Final = re.compile(r"\bXENBUS (\d+)\.(\d+)\.")
-_KNOWS_CANCELLED: Final = (8, 2)  # the first release of that driver that knows a suspend that was cancelled
+_SUSPEND_CANCEL_SINCE: Final = (8, 2)  # the first XENBUS release that handles a cancelled suspend
 
-# The remedy for DomainInfo.p2m_problem.
-SMALLER_P2M: Final = "restart the guest, and find out which driver or firmware in it maps a page at such a high address"
+# The hint for DomainInfo.p2m_problem.
+SMALLER_P2M: Final = "Restart the guest, and find the driver or firmware that maps a page at such a high address."
+
+# The line of `checkpointd check` that shows each problem.
+CHECK_NAMES: Final = {
+    "pv-guest": "type",
+    "unknown-guest-type": "type",
+    "stub-domain": "device model",
+    "qemu-traditional": "device model",
+    "vnuma": "vNUMA",
+    "nested-virtualization": "nested virtualization",
+    "altp2m": "altp2m",
+    "unsupported-settings": "settings",
+    "no-start-gate": "start gate",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class BuildInfo:
-    """How a domain is built, as far as that decides whether it can be protected."""
+    """The build parameters that decide whether a domain can be protected."""
 
     kind: str  # "pvh", "hvm" or "pv"
     vnuma_nodes: int = 0
-    nested: bool = False  # the guest may run guests of its own
-    altp2m: bool = False  # the guest may have several maps of its memory
-    stubdomain: bool = False  # the device model of an HVM guest runs in a domain of its own
-    traditional: bool = False  # the device model of an HVM guest is the old one of Xen's own, before QEMU 1.0
-    unsupported: tuple[str, ...] = ()  # devices and settings that are not on the allow-list (eligibility.py)
+    nested: bool = False  # nested virtualization is enabled
+    altp2m: bool = False  # alternate p2m views are enabled
+    stubdomain: bool = False  # the device model runs in a stub domain
+    traditional: bool = False  # the device model is qemu-xen-traditional
+    unsupported: tuple[str, ...] = ()  # devices and settings that are not on the allow-list
     ungated: bool = False  # the guest has a network, and none of its hotplug scripts calls the start gate
 
 
-class Unfit(NamedTuple):
-    """One reason why a guest cannot be protected."""
-
-    item: str  # name of its line in `checkpointd check`
-    why: str
-    remedy: str
+def problems(build: BuildInfo) -> list[Problem]:
+    """Return every reason why this guest cannot be protected."""
+    return [problem for applies, problem in rules(build) if applies]
 
 
-def reasons(build: BuildInfo) -> list[Unfit]:
-    """Return every reason why this guest cannot be protected. Empty: it can be."""
-    return [reason for applies, reason in rows(build) if applies]
+def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
+    """Return each known problem, with whether it applies to this guest."""
 
+    def rule(applies: bool, code: str, message: str, hint: str) -> tuple[bool, Problem]:
+        return applies, Problem(code, message, hint)
 
-def rows(build: BuildInfo) -> tuple[tuple[bool, Unfit], ...]:
-    """Return every reason that this adapter knows, each after a bool that says whether it applies to this guest."""
+    def remove(settings: str) -> str:
+        return f"Remove {settings} from the guest's configuration, and restart the guest."
+
     return (
-        (
+        rule(
             build.kind == "pv",
-            Unfit(
-                "type",
-                "a PV guest: its page tables hold addresses of the machine's own memory, and current releases of Xen "
-                "have no dirty log for it",
-                'write type="pvh" in its configuration, and create it anew. Linux since 4.20 runs so; for any other '
-                "kernel add pvshim=1, and some 32 MiB of memory",
-            ),
+            "pv-guest",
+            "PV guests are not supported: their page tables contain machine addresses, and current Xen releases have "
+            "no dirty log for them.",
+            'Set type="pvh" in the guest\'s configuration, and restart the guest. For kernels other than Linux 4.20 or '
+            "later, also set pvshim=1 and add about 32 MiB of memory.",
         ),
-        (
+        rule(
             build.kind not in ("pv", "hvm", "pvh"),
-            Unfit("type", f"{build.kind}: not known", "protect PVH and HVM guests"),
+            "unknown-guest-type",
+            f"Guest type {build.kind} is unknown.",
+            "Use a PVH or HVM guest.",
         ),
-        (
+        rule(
             build.stubdomain,
-            Unfit(
-                "device model",
-                "its device model runs in a domain of its own (stub domain), where its state cannot be reached",
-                "take `device_model_stubdomain_override` out of the guest's configuration, and create it anew",
-            ),
+            "stub-domain",
+            "The device model runs in a stub domain, where its state cannot be read.",
+            remove("`device_model_stubdomain_override`"),
         ),
-        (
+        rule(
             build.traditional,
-            Unfit(
-                "device model",
-                "its device model is the old qemu-xen-traditional, which does not give its state away in an epoch",
-                "take `device_model_version` out of the guest's configuration, and create it anew",
-            ),
+            "qemu-traditional",
+            "The device model is qemu-xen-traditional, whose state cannot be checkpointed.",
+            remove("`device_model_version`"),
         ),
-        (
+        rule(
             build.vnuma_nodes > 0,
-            Unfit(
-                "vNUMA",
-                f"{build.vnuma_nodes} virtual NUMA nodes: the stream has no place for them",
-                "take `vnuma` out of the guest's configuration",
-            ),
+            "vnuma",
+            f"The guest has {build.vnuma_nodes} virtual NUMA nodes, which the migration stream cannot represent.",
+            remove("`vnuma`"),
         ),
-        (
+        rule(
             build.nested,
-            Unfit(
-                "nested virtualization",
-                "it may run a hypervisor itself, with guests whose state the stream does not have",
-                "take `nestedhvm` out of the guest's configuration",
-            ),
+            "nested-virtualization",
+            "Nested virtualization is enabled. The migration stream does not include the state of nested guests.",
+            remove("`nestedhvm`"),
         ),
-        (
+        rule(
             build.altp2m,
-            Unfit(
-                "altp2m",
-                "it may have several maps of its memory, and the stream has one",
-                "take `altp2m` and `altp2mhvm` out of the guest's configuration",
-            ),
+            "altp2m",
+            "The guest may have several memory maps (altp2m). The migration stream holds only one.",
+            remove("`altp2m` and `altp2mhvm`"),
         ),
-        (
+        rule(
             bool(build.unsupported),
-            Unfit(
-                "settings",
-                f"its configuration has {', '.join(build.unsupported)}: their I/O or state would bypass the "
-                "checkpoints, or their behaviour in a failover is unknown",
-                "remove these settings from the guest's configuration, and restart the guest",
-            ),
+            "unsupported-settings",
+            f"The guest's configuration has {', '.join(build.unsupported)}. The I/O or state of these settings would "
+            "bypass the checkpoints, or their behaviour in a failover is unknown.",
+            remove("these settings"),
         ),
-        (
+        rule(
             build.ungated,
-            Unfit(
-                "start gate",
-                "none of its hotplug scripts calls the start gate, so it could be booted while the standby runs it",
-                "on Open vSwitch, set script=vif-openvswitch-checkpointd for a vif, and restart the guest. For a "
-                "custom script see docs/ownership.md",
-            ),
+            "no-start-gate",
+            "None of the guest's hotplug scripts calls the start gate. The guest could be booted here while it runs "
+            "on the secondary.",
+            "On Open vSwitch, set script=vif-openvswitch-checkpointd for a vif, and restart the guest. For a custom "
+            "script, see docs/ownership.md.",
         ),
     )
 
 
-def outdated_driver(drivers: Iterable[str]) -> str:
-    """Return the name of a Windows driver that takes the end of each pause for a start on another host; "": there is
-    none. `drivers`: what the guest says of its PV drivers in xenstore.
+def outdated_driver(drivers: Iterable[str]) -> str | None:
+    """Return the name of a Windows driver that treats every resume as a migration, if there is one. `drivers`: the
+    guest's PV driver entries in xenstore.
     """
     for driver in drivers:
         found = _XENBUS.search(driver)
-        if found and (int(found[1]), int(found[2])) < _KNOWS_CANCELLED:
-            return "".join(filter(str.isprintable, driver)).strip()  # the guest wrote it, and it goes to a terminal
-    return ""
+        if found and (int(found[1]), int(found[2])) < _SUSPEND_CANCEL_SINCE:
+            return "".join(filter(str.isprintable, driver)).strip()  # guest-controlled, and printed to a terminal
+    return None

@@ -24,6 +24,7 @@ from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.net.checks import check_host
 from checkpointd.util.domain import MAX_PAGES
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, machine_boot
 
 if TYPE_CHECKING:
@@ -33,20 +34,18 @@ if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import UnsafeOptions
 
-VOLUMES: Final = "volumes"  # the field of DomainInfo.config by which the other host compares its volumes
+VOLUMES: Final = "volumes"  # the field of DomainInfo.config against which the secondary checks its volumes
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices
 
 
 class XenHypervisor:
     """Finds the guests of this Xen host, attaches engines to them, and starts guests from replicas. Runs in dom0."""
 
-    process_fence = None  # a guest's host is a whole machine, which only a command of the operator's stops
+    process_fence = None  # only the operator's fence command can power off a Xen host
     creates_volumes = False
 
     def __init__(self, run_dir: Path, allow: UnsafeOptions) -> None:
-        """Open Xen's libraries. Raises HypervisorError if no Xen runs here, or a release that this adapter was never
-        tested on and that `allow` does not permit.
-        """
+        """Open Xen's libraries. Raises HypervisorError outside dom0, or on an untested release unless it is allowed."""
         self._run_dir = run_dir
         self._allow = allow
         self._version = versions.running()
@@ -66,9 +65,7 @@ class XenHypervisor:
         return {disk: paths[disk] for disk in info.disks if disk in paths}
 
     def domains(self) -> list[DomainInfo]:
-        """Describe every domain except dom0 that has not ended. Their configurations, which only xl knows, are missing:
-        find() adds them.
-        """
+        """List the running domains except dom0, without their xl configurations. find() adds those."""
         store = Xenstore(self._libs)
         try:
             return [self._describe(info, store) for info in self._list()]
@@ -76,8 +73,8 @@ class XenHypervisor:
             store.close()
 
     def find(self, *, domid: int | None = None, uuid: str | None = None) -> DomainInfo:
-        """Describe the guest with this domid or UUID. Waits until xl knows the domain's configuration, because Xen can
-        describe only a part of a domain that is still being created.
+        """Find the guest with this domid or UUID. Waits for its xl configuration, because Xen's data on a domain under
+        construction is incomplete.
         """
         found = self._search(domid, uuid)
         known = xl.configuration(found.domid)
@@ -89,28 +86,29 @@ class XenHypervisor:
             if domid in (None, info.domid) and uuid in (None, info.uuid):
                 return info
         wanted = f"UUID {uuid}" if domid is None else f"domid {domid}"
-        there = ", ".join(f"{info.domid} ({info.name}, {info.uuid})" for info in domains) or "none"
+        local = ", ".join(f"{info.domid} ({info.name}, {info.uuid})" for info in domains) or "none"
         raise NoSuchDomainError(
-            f"no guest with {wanted} runs on this Xen host (guests here: {there}): create it with xl"
+            f"No guest with {wanted} is running on this Xen host. Running guests: {local}. "
+            "Start the guest with `xl create`."
         )
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
-        """Tell a guest from a copy: one that xl is bringing here or has sent away, or one that a secondary had prepared
-        before it died.
-        """
+        """See Hypervisor. The warm domain of a dead secondary process also counts as a copy."""
         if not migration_detect.is_guest(info.name, promoted=promoted):
             return False
         return promoted or not IncomingFiles(self._run_dir / "xen").has_left(self._xl_domains(), info)
 
     def attach(self, domid: int, *, output_limit: int | None = None) -> XenDomain:
         if domid == 0:
-            raise HypervisorError("dom0 protects others and cannot be protected itself")
+            raise HypervisorError("Cannot protect dom0. Specify a guest domain.")
         lock = states.DomainLock(self._run_dir, domid)
         try:
             late = self._release(domid)
             info = self.find(domid=domid)
-            if info.name.endswith(migration_detect.INCOMING):  # a copy of a guest that still lives elsewhere
-                raise HypervisorError(f"xl is still bringing domain {domid} ({info.name}) here: begin once it runs")
+            if info.name.endswith(migration_detect.INCOMING):  # the guest itself still runs on another host
+                raise HypervisorError(
+                    f"Domain {domid} ({info.name}) is still being migrated to this host. Try again when it is running."
+                )
             self._refuse(info, late=bool(late))
             return XenDomain(info, self._libs, self._run_dir, lock, self._allow, output_limit=output_limit, late=late)
         except BaseException:
@@ -140,7 +138,7 @@ class XenHypervisor:
     def require_secondary_host(self) -> None:
         requirements.require_fixed_dom0()
 
-    def check_can_restore(self, config: str) -> str:
+    def check_can_restore(self, config: str) -> Problem | None:
         return requirements.check_can_restore(config, self._allow.settings)
 
     def unverified(self, config: str) -> list[str]:
@@ -154,15 +152,18 @@ class XenHypervisor:
         theirs = specs.parse(str(info.config.get(VOLUMES, "{}")))
         return specs.find_replica_volumes(str(info.config["xl"]), theirs) if theirs else {}
 
-    def check_can_announce(self, config: str) -> str:
-        missing = check_host() if requirements.has_network(config) else None
-        if missing:
-            return str(missing)
-        return "; ".join(
-            f"bridge {name} runs STP, so the guest is unreachable for twice its forward delay (30 s by default). "
-            f"If the bridge cannot form a loop, run `ip link set {name} type bridge stp_state 0`"
-            for name in requirements.slow_bridges(config)
-        )
+    def check_can_announce(self, config: str) -> Problem | None:
+        if requirements.has_network(config) and (problem := check_host()):
+            return problem
+        if bridges := requirements.slow_bridges(config):
+            commands = " and ".join(f"`ip link set {name} type bridge stp_state 0`" for name in bridges)
+            return Problem(
+                "bridge-runs-stp",
+                f"STP is enabled on bridge {', '.join(bridges)}. After a failover, the guest is unreachable for twice "
+                "the forward delay (30 s by default).",
+                f"If the bridge cannot form a loop, run {commands}.",
+            )
+        return None
 
     def starts_at_boot(self, uuid: str, name: str) -> bool:
         return autostart.starts_at_boot(uuid, name) is not None
@@ -177,19 +178,15 @@ class XenHypervisor:
         )
 
     def _xl_domains(self) -> LocalXenDomains:
-        """Return the Domains that the restorers of all guests share, with its one connection to xenstored. It is made
-        when it is first needed.
-        """
+        """Return the LocalXenDomains that all restorers share. Connects to xenstored on first use."""
         if self._domains is None:
             self._domains = LocalXenDomains(self._libs)
         return self._domains
 
-    # ------------------------------------------------------------ what is behind it
+    # ------------------------------------------------------------ internals
 
     def _list(self, *, ended: bool = False) -> Iterator[Any]:
-        """Yield the `struct xen_dominfo *` of each living domain except dom0. With `ended`, yield those of the domains
-        that have ended instead.
-        """
+        """Yield the `struct xen_dominfo *` of each running domain except dom0; with `ended`, of each terminated one."""
         return (info for info in each_domain(self._libs) if (end_reason(info.flags) is not None) == ended)
 
     def _describe(self, info: Any, store: Xenstore) -> DomainInfo:
@@ -200,10 +197,10 @@ class XenHypervisor:
             uuid=str(uuids.UUID(bytes=bytes(ffi.buffer(info.handle)))),
             domid=domid,
             name=store.read(f"/local/domain/{domid}/name") or migration_detect.NAMELESS,
-            nr_pfns=int(nr_pfns[0]) if rc == 0 else 0,  # the domain is just being destroyed
+            nr_pfns=int(nr_pfns[0]) if rc == 0 else 0,  # 0: the domain is being destroyed
             ram_pages=int(info.tot_pages),
             hypervisor=self.name,
-            # The guest's host is this whole machine, not a process that others could watch: no pid, no start time.
+            # The guest's host is a machine and not a process, so it has no pid or start time.
             host=HostIdentity(machine_boot(), 0, 0),
             config={"xen": str(self._version)},
         )
@@ -217,11 +214,10 @@ class XenHypervisor:
         return replace(info, config=config, disks={disk: volume.size for disk, volume in volumes.items()})
 
     def _release(self, domid: int) -> float:
-        """Undo what an earlier engine has left of its work on the domain. That engine is dead, because this one holds
-        the domain's lock.
+        """Clean up after an earlier engine, which must be dead because this process holds the domain's lock.
 
-        Returns for how many seconds the guest may still suspend for the dead engine. Waits for that suspend only
-        briefly (LATE_SUSPEND), and not at all if the dead engine's watcher lives and does so.
+        Returns the seconds during which the guest may still act on that engine's suspend request. Waits for the suspend
+        for at most LATE_SUSPEND, and not at all if the dead engine's supervisor is still running.
         """
         left = states.load(self._run_dir, domid)
         if left is None:
@@ -238,31 +234,27 @@ class XenHypervisor:
             ops.close()
 
     def _refuse(self, info: DomainInfo, *, late: bool) -> None:
-        """Raise UnsupportedGuestError for a guest that this adapter cannot protect (docs/xen.md says why),
-        HypervisorError for one that it cannot protect now. `late`: the guest may have suspended for a dead engine, so a
-        suspended guest is not refused.
+        """Raise UnsupportedGuestError if the guest can never be protected (docs/xen.md), and HypervisorError if it
+        cannot be protected now. With `late`, a suspended guest is accepted, because a dead engine may have suspended
+        it.
         """
-        for reason in eligibility.reasons(xl.XlConfig.of(str(info.config["xl"]))):
-            raise UnsupportedGuestError(
-                f"domain {info.domid} ({info.name}) cannot be protected: {reason.why}. To protect it, {reason.remedy}"
-            )
-        why = ""
+        prefix = f"Cannot protect domain {info.domid} ({info.name})."
+        for problem in eligibility.problems(xl.XlConfig.of(str(info.config["xl"]))):
+            raise UnsupportedGuestError(f"{prefix} {problem}")
         if inspection.inspect_domain(info.domid, engine_attached=True).pod_pages:
-            why = (
-                "parts of its memory are populated on demand, and looking at them would do it: "
-                "let memory and maxmem be equal, or wait until its balloon driver has settled"
+            raise HypervisorError(
+                f"{prefix} Part of its memory is populated on demand, and reading that memory would populate it. "
+                "Set memory equal to maxmem, or wait until the balloon driver has reached its target."
             )
-        elif saver := migration_detect.helper_of(info.domid):
-            why = f"it is being saved or migrated (process {saver}): wait for the end of that"
-        elif self._is_suspended(info.domid) and not late:
-            why = (
-                "it is suspended, and not by an engine of ours: a save or a migration is under way, or was broken off. "
-                f"If none is, `checkpointd recover --domid {info.domid} --force` lets it run on"
+        if saver := migration_detect.helper_of(info.domid):
+            raise HypervisorError(f"{prefix} It is being saved or migrated (process {saver}). Try again afterwards.")
+        if self._is_suspended(info.domid) and not late:
+            raise HypervisorError(
+                f"{prefix} It was suspended by another program: a save or migration is running, or was interrupted. "
+                f"If none is running, resume the guest with `checkpointd recover --domid {info.domid} --force`."
             )
-        if why:
-            raise HypervisorError(f"domain {info.domid} ({info.name}) cannot be protected: {why}")
 
     def _is_suspended(self, domid: int) -> bool:
         state = ffi.new("struct xen_dominfo *")
-        check(lib.xen_domain_state(self._libs, domid, state), f"Xen does not describe domain {domid}")
+        check(lib.xen_domain_state(self._libs, domid, state), f"Cannot query domain {domid}")
         return bool(lib.xen_is_suspended(state))

@@ -1,10 +1,9 @@
-"""Surveys this Xen host and its domains, to tell whether a guest can be protected. Leaves them as they were.
+"""Inspects this Xen host and its domains for the preflight checks, without lasting side effects.
 
-Xen's libraries are called through declarations of this module's own. The adapter's compiled half is not used, because
-`checkpointd check` has to say what is wrong when that does not load. Only what releases 4.17 and 4.20 declare alike is
-used (xenctrl.h, xenguest.h, public/sysctl.h), and the libraries are opened by the name of the running release. Ctypes
-is enough for a handful of calls that need not be fast: cffi would parse C at each start, or need one more compiled
-module.
+This module calls Xen's libraries directly, because `checkpointd check` must work when the compiled extension does not
+load. It uses only declarations that are identical in 4.17 and 4.20 (xenctrl.h, xenguest.h, public/sysctl.h), and opens
+the libraries of the running release. ctypes suffices for a few slow calls; cffi would parse C at each start, or need
+another compiled module.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ from checkpointd.hypervisor.xen import versions
 from checkpointd.hypervisor.xen.toolstack import migration_detect
 from checkpointd.util.domain import CpuPolicy
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -49,20 +49,19 @@ _LEAF_WORDS: Final = (  # leaf, subleaf and register of CPUID for each feature w
     (0x7, 1, "c"),
     (0x7, 1, "d"),
 )
-# After these words a policy has two from this MSR, and then one from _LAST_LEAF. Xen emulates all else that a policy
-# has, alike on every host.
+# These words are followed by two from this MSR, and one from _LAST_LEAF. Xen emulates the rest of a policy identically
+# on every host.
 _ARCH_CAPS: Final = 0x10A
 _LAST_LEAF: Final = (0x80000021, 0, "c")
 _RANGES: Final = ((0x0, 0), (0x7, 0), (0x80000000, 0))  # leaves whose eax names the last leaf of their kind
 
 # Bits that AMD's leaf 0x80000001 repeats from leaf 1 in edx; Xen's feature sets have them once.
 _REPEATED_1D: Final = 0x0183F3FF
-_SAVED: Final = "a save or a migration of this guest is under way"
 _NO_SUBLEAF: Final = 0xFFFFFFFF  # XEN_CPUID_NO_SUBLEAF: marks a leaf that has no subleaves
 
 
 class _Physinfo(ctypes.Structure):
-    """Xen's xc_physinfo_t, with room for what a later release may have added."""
+    """Xen's xc_physinfo_t, padded for fields of later releases."""
 
     _fields_ = (
         ("counts", ctypes.c_uint32 * 7),
@@ -75,7 +74,7 @@ class _Physinfo(ctypes.Structure):
         ("outstanding_pages", ctypes.c_uint64),
         ("max_mfn", ctypes.c_uint64),
         ("hw_cap", ctypes.c_uint32 * 8),
-        ("room", ctypes.c_uint8 * 256),
+        ("reserved", ctypes.c_uint8 * 256),
     )
 
 
@@ -121,17 +120,17 @@ class XenHostFacts:
 
     guest_memory_free: int  # bytes
     xen: str  # version of the running Xen
-    cpu: CpuPolicy  # the most that a guest can see here
-    ballooned: bool  # to map a guest's page takes a page of dom0's memory
+    cpu: CpuPolicy  # the maximum CPU policy for guests
+    ballooned: bool  # each mapped guest page consumes a page of dom0's memory
 
 
 @dataclass(frozen=True, slots=True)
 class XenDomainFacts:
     """Facts about one domain that DomainInfo does not have."""
 
-    pod_pages: int  # pages that the domain was promised and has no memory for (populate on demand)
-    log_trouble: str  # why the dirty log cannot begin; empty: it can, or an engine of checkpointd has it
-    cpu: CpuPolicy  # what the guest sees
+    pod_pages: int  # outstanding populate-on-demand entries
+    dirty_log_problem: Problem | None  # None: the log can be enabled, or an engine is attached
+    cpu: CpuPolicy
 
 
 class _Xen:
@@ -144,12 +143,12 @@ class _Xen:
             self.guest = _load(f"libxenguest.so.{version}", _GUEST)
         except (OSError, AttributeError) as error:
             raise HypervisorError(
-                f"Xen {version} runs here, and its libraries cannot be used: {error}; install them (Debian: "
-                f"libxenmisc{version}), or boot the Xen that is installed"
+                f"Cannot load the libraries of the running Xen {version}: {error}. Install them (Debian: "
+                f"libxenmisc{version}), or boot the installed Xen release."
             ) from None
         self.handle = self.ctrl.xc_interface_open(None, None, 0)
         if not self.handle:
-            raise HypervisorError(f"Xen cannot be called: {_reason()}; run as root in dom0")
+            raise HypervisorError(f"Cannot open the hypercall interface: {_reason()}. Run as root in dom0.")
 
 
 def _load(name: str, functions: dict[str, tuple[Any, ...]]) -> ctypes.CDLL:
@@ -174,11 +173,11 @@ def _opened() -> Iterator[_Xen]:
 
 
 def inspect_host() -> XenHostFacts:
-    """Survey this host. Raises HypervisorError."""
+    """Inspect this host. Raises HypervisorError."""
     with _opened() as xen:
         info = _Physinfo()
         if xen.ctrl.xc_physinfo(xen.handle, ctypes.byref(info)) < 0:
-            raise HypervisorError(f"Xen does not describe this machine: {_reason()}")
+            raise HypervisorError(f"Cannot query Xen for the host's physical memory: {_reason()}.")
         cpu = _policy(xen, xen.guest.xc_cpu_policy_get_system, _HVM_MAX)
     return XenHostFacts(
         max(0, info.free_pages - info.outstanding_pages) * PAGE_SIZE,
@@ -192,11 +191,11 @@ def is_pv_dom0() -> bool:
     try:
         return _GUEST_TYPE.read_text(encoding="ascii").strip() == "PV"
     except OSError:
-        return False  # the safe guess: it only ever asks for more memory
+        return False  # the safe default: it only raises the memory estimate
 
 
 def inspect_domain(domid: int, *, engine_attached: bool) -> XenDomainFacts:
-    """Survey a domain. Also tries its dirty log, except while an engine is attached. Raises HypervisorError."""
+    """Inspect a domain. Also probes its dirty log, unless an engine is attached. Raises HypervisorError."""
     with _opened() as xen:
         total, cached, entries = (ctypes.c_uint64() for _ in range(3))
         status = xen.ctrl.xc_domain_get_pod_target(
@@ -204,42 +203,56 @@ def inspect_domain(domid: int, *, engine_attached: bool) -> XenDomainFacts:
         )
         return XenDomainFacts(
             entries.value if status >= 0 else 0,  # a PV guest has none: EINVAL
-            "" if engine_attached else _log_trouble(xen, domid),
+            None if engine_attached else _probe_dirty_log(xen, domid),
             _policy(xen, xen.guest.xc_cpu_policy_get_domain, domid),
         )
 
 
-def _log_trouble(xen: _Xen, domid: int) -> str:
-    """Try the dirty log: begin it and end it. Returns why it cannot begin, or "".
+def _probe_dirty_log(xen: _Xen, domid: int) -> Problem | None:
+    """Enable and disable the dirty log, to check that it is available.
 
-    If somebody has begun it already, ENABLE fails and nothing changes. An engine that begins in between is refused by
-    Xen, says so, and loses nothing. A save or a migration would not be refused: on EINVAL libxenguest ends the log and
-    begins its own (xg_sr_save.c, enable_logdirty()), which is not ours to end. So the log is not tried beside a save,
-    and not ended once one has come. What is left is the moment between that look and OFF.
+    If the log is in use, ENABLE fails without effect. An engine that starts during the probe gets an error and loses
+    nothing. A save or migration does not: on EINVAL, libxenguest disables the log and enables its own (xg_sr_save.c,
+    enable_logdirty()), which must stay enabled. So check for a save both before ENABLE and before OFF. A small race
+    remains between the second check and OFF.
     """
     if saver := migration_detect.helper_of(domid):
-        return f"{_SAVED} (process {saver})"
+        return _in_use_by(saver)
     if xen.ctrl.xc_shadow_control(xen.handle, domid, _LOG_ENABLE, None, 0) >= 0:
         if saver := migration_detect.helper_of(domid):
-            return f"{_SAVED} (process {saver})"
+            return _in_use_by(saver)
         if xen.ctrl.xc_shadow_control(xen.handle, domid, _LOG_OFF, None, 0) < 0:
             raise HypervisorError(
-                f"the dirty log of domain {domid} was tried and cannot be ended again: {_reason()}; "
-                f"`checkpointd recover --domid {domid} --force` does it"
+                f"Cannot disable the dirty log of domain {domid} after probing it: {_reason()}. "
+                f"Run `checkpointd recover --domid {domid} --force`."
             )
-        return ""
+        return None
     match ctypes.get_errno():
         case errno.EOPNOTSUPP:
-            return "this Xen has no dirty log for a guest of this type: for PV it must be built with shadow paging"
+            return Problem(
+                "dirty-log-unsupported",
+                "This Xen has no dirty log for this guest type. PV guests need a Xen built with shadow paging.",
+                "Use a PVH or HVM guest.",
+            )
         case errno.EINVAL:
-            return f"somebody has it already: {_SAVED}, or was broken off"
+            return Problem(
+                "dirty-log-in-use",
+                "The dirty log is in use: a save or migration of this guest is running, or was interrupted.",
+                f"If none is running, run `checkpointd recover --domid {domid} --force`.",
+            )
         case number:
-            return os.strerror(number)
+            message = f"Cannot enable the dirty log: {os.strerror(number)}."
+            return Problem("dirty-log-failed", message, "See `xl dmesg` for the cause.")
+
+
+def _in_use_by(pid: int) -> Problem:
+    message = f"The dirty log is in use by a save or migration of this guest (process {pid})."
+    return Problem("dirty-log-in-use", message, "Try again afterwards.")
 
 
 def _policy(xen: _Xen, get: Callable[..., int], whose: int) -> CpuPolicy:
-    """Return the CPU policy that `get`, a function of libxenguest, finds for `whose`: a domid, or the number of one of
-    the host's own policies. Empty if Xen has none: for example, a Xen built without HVM has none for HVM guests.
+    """Return the CPU policy that the libxenguest function `get` reports for `whose`: a domid, or the index of a system
+    policy. Empty if there is none; for example, a Xen built without HVM has no HVM policy.
     """
     policy = xen.guest.xc_cpu_policy_init()
     if not policy:

@@ -112,7 +112,7 @@ def warm_up(restorer: XlRestorer, guest: Guest) -> None:
     """Commit one more epoch, and wait until the domain that is kept ready has it."""
     guest.run()
     restorer.committed(guest.replica)
-    until(lambda: restorer.status()["applied_epoch"] == guest.epoch, "not warm")
+    until(lambda: restorer.status().applied_epoch == guest.epoch, "not warm")
 
 
 def same(xen: FakeDomains, guest: Guest) -> None:
@@ -148,7 +148,7 @@ def live_and_die(folder: Path) -> None:
     guest.run(NR_PFNS)
     for _ in range(2):
         restorer.committed(guest.replica)
-        until(lambda: restorer.status()["applied_epoch"] == guest.epoch, "not applied")
+        until(lambda: restorer.status().applied_epoch == guest.epoch, "not applied")
         guest.run(30)
     activations.begin(fenced(guest.epoch))
     restorer.start(INFO, guest.replica, paused=(folder / "paused").exists())

@@ -30,6 +30,7 @@ from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
@@ -119,8 +120,8 @@ class FakeHypervisor:
         """In a host of their own, which is none that they were replicated from."""
         return [replace(info, host=replace(info.host, pid=info.host.pid + 1)) for info, _, _ in self.started]
 
-    def check_can_restore(self, config: str) -> str:
-        return self.lack
+    def check_can_restore(self, config: str) -> Problem | None:
+        return Problem("requirements-missing", self.lack) if self.lack else None
 
     def require_allowed(self, info: DomainInfo) -> None:
         pass

@@ -1,9 +1,8 @@
-"""Starts a Xen guest from its replica, for which xl keeps a paused domain ready that follows the committed epochs.
+"""Starts a Xen guest from its replica. xl keeps a paused *warm* domain that tracks the committed epochs.
 
-An ack promises that the epoch will be in the replica's image. The paused domain, called *warm*, only shortens an
-activation, so nothing here ever holds up a commit. A feeder thread reads the image while it changes, as a live
-migration reads a guest. If xl dies or hangs, that is an alarm, another xl is started later, and an activation in
-between builds the domain from the image.
+An ack guarantees only that the epoch will be in the replica image. The warm domain merely shortens a failover, so
+nothing here ever delays a commit. If xl dies or hangs, an alarm is raised and another xl is started later. A failover
+in the meantime builds the domain from the image.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.ownership import FailoverPhase
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, WarmDomainStatus
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MOST_ROUNDS, Feed
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation
@@ -23,6 +22,7 @@ from checkpointd.hypervisor.xen.restore.receiver import LAST_WORDS, XlReceiver, 
 from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, StateError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -35,39 +35,32 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# s; from the failure of one xl to the start of the next: a first feed costs as much as a live migration.
-RESTART = 30.0
-# Feeds in a row of which xl applied no epoch, after which an activation counts as likely to fail. One may have lacked
-# memory for a moment. A second one 30 s later has a cause that lasts, such as a Xen that refuses the guest's CPU
-# policy.
+RESTART = 30.0  # s; delay before restarting a failed xl, because an initial feed costs as much as a live migration
+# After this many consecutive feeds without an applied epoch, a failover is reported as likely to fail. One failure may
+# be a brief memory shortage. A second one 30 s later has a persistent cause, such as a rejected CPU policy.
 BARREN = 2
-# Domains that are built from images at the same time, for all guests together. Each build has time limits, and sixty
-# builds that share a disk would all exceed them, and begin again.
+# Concurrent builds from images, across all guests. Sixty builds that share a disk would all time out and restart.
 BUILDERS = 4
-
-
-# s; for an `xl destroy` that has exceeded its limit and was killed to be gone (KILL in domains.py).
-AFTER_DESTROY = 1.0
+AFTER_DESTROY = 1.0  # s; for a timed-out `xl destroy` to exit after SIGKILL (KILL_TIMEOUT in domains.py)
 
 
 def longest_begin(limits: XlTimeouts) -> float:
-    """Return after how many seconds a new xl takes pages at the latest, even if an earlier process has left an xl and a
-    domain that must go first.
-    """
+    """Return the maximum seconds until a new xl accepts pages, including the removal of an orphaned xl and domain."""
     return limits.kill + limits.destroy + AFTER_DESTROY + limits.banner + limits.domain
 
 
 def longest_feed(limits: XlTimeouts, memory: int, rounds: int) -> float:
-    """Return how many seconds xl may need to take in `rounds` times the guest's `memory` (bytes)."""
+    """Return the maximum seconds for xl to receive `rounds` times the guest's `memory` (bytes)."""
     return limits.stall + rounds * memory / APPLY_RATE
 
 
 def longest_start(limits: XlTimeouts, memory: int) -> float:
-    """Return how many seconds may pass from the order to activate a guest until it runs or an error is raised, whatever
-    xl does. `memory`: the guest's, in bytes.
+    """Return the maximum seconds from the start of a promotion until the guest runs or an error is raised. `memory`:
+    the guest's size in bytes.
 
-    In the worst case the warm domain has hardly begun and is lost at its last moment, and so is the one built from the
-    image. Waiting for a place among the BUILDERS, and writing keep-images, come on top. docs/xen.md states this limit.
+    In the worst case the warm domain has just been started and fails at the last moment, and so does the domain built
+    from the image. This excludes waiting for one of the BUILDERS, and writing keep-images. docs/xen.md states the
+    limit.
     """
     undo = limits.kill + 2 * LAST_WORDS + limits.destroy + AFTER_DESTROY
     one = longest_begin(limits) + limits.exit + undo
@@ -75,18 +68,15 @@ def longest_start(limits: XlTimeouts, memory: int) -> float:
 
 
 class XlRestorer:
-    """Starts one guest from its replica when the secondary takes over.
+    """Starts one guest from its replica at failover, by finishing the warm domain or by building one from the image.
 
-    Until then xl keeps a paused domain that follows the committed epochs, the *warm* domain. It becomes the guest. If
-    there is none, or it fails, a domain is built from the replica's image, which takes longer.
+    There are never two domains of one guest: none is built while another local domain has its UUID. The exception is
+    a paused domain that an earlier secondary process left behind, which is destroyed first. The *incoming* file
+    identifies such a domain. It is written before xl starts, and removed before the guest is unpaused.
 
-    There are never two domains of one guest. None is built while another one with its UUID is here, except one that an
-    earlier process of this secondary left paused: that one is destroyed first. It is known by the *incoming* note,
-    which is written before xl is started, and removed before the guest is let run.
-
-    The *activation* note on stable storage says how far an activation has come. SEALED: xl has applied the last acked
-    epoch; written before xl's input ends. FINISHED: xl has finished the domain; written before the guest is let run.
-    FEEDING: written again before a domain that had come further is destroyed.
+    The failover record on stable storage tracks the progress. SEALED: xl has applied the last acknowledged epoch;
+    written before xl's input is closed. FINISHED: xl has finished the domain; written before the guest is unpaused.
+    FEEDING: written again before a domain in a later phase is destroyed.
     """
 
     def __init__(
@@ -100,7 +90,7 @@ class XlRestorer:
         builders: threading.Semaphore | None = None,
         allowed: Sequence[str] = (),
     ) -> None:
-        """`notes`: a folder that a reboot of the host empties. `builders`: limits the builds of all guests together.
+        """`notes`: a directory that is emptied at boot. `builders`: limits concurrent builds across all guests.
         `allowed`: the secondary's allow-guest-settings.
         """
         self._domains = domains
@@ -114,22 +104,22 @@ class XlRestorer:
         self._static = b""
         self._feed: Feed | None = None  # the warm domain's
         self._not_before = 0.0  # when the next xl may be started, on self._clock
-        self._barren = 0  # feeds in a row that have ended before xl had applied an epoch
-        self._last_error = ""  # of the last feed that has ended
-        self.alarm = ""  # why there is no warm domain; "" from the next feed on
+        self._barren = 0  # consecutive feeds that failed before xl had applied an epoch
+        self._last_error = ""  # of the last failed feed
+        self.alarm: Problem | None = None  # why there is no warm domain; cleared by the next feed
 
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         if (info, static_records) != (self._info, self._static):
             self.discard()
-            self._barren = 0  # xl may accept this guest though it refused the one described before
+            self._barren = 0  # xl may accept the new description although it rejected the previous one
         self._info, self._static = info, static_records
 
     def prepare(self, info: DomainInfo, replica: Replica) -> None:
         self.committed(replica)
 
     def committed(self, replica: Replica) -> None:
-        """Wake the feeder, or start one if there is none and RESTART has passed since the last one failed. Raises
-        nothing: the epoch is committed, whatever becomes of xl.
+        """Wake the feed thread, or start one if RESTART has passed since the last failure. Never raises: the epoch is
+        committed regardless of xl.
         """
         feed = self._feed
         if feed is not None and not feed.alive:
@@ -139,15 +129,15 @@ class XlRestorer:
         elif self._clock() >= self._not_before:
             try:
                 self._feed = self._begin_feed(replica)
-            except (OSError, RuntimeError) as error:  # the system has no descriptor or no thread left
-                self._alarm(f"no warm domain, so an activation would take longer: {error}")
+            except (OSError, RuntimeError) as error:  # out of descriptors or threads
+                self._alarm(_no_warm_domain(error))
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
         """Start the guest: finish the warm domain, or build one from the image if that fails. Takes longest_start() at
         most.
         """
         if not replica.is_complete:
-            raise StateError("the replica is not one whole epoch: it is not started")
+            raise StateError("Cannot start the guest: the replica does not hold a complete epoch.")
         self._activations.advance(info.uuid, FailoverPhase.FEEDING, domid=None)
         memory = max(info.ram_pages, replica.populated.count()) * PAGE_SIZE
         warm = self._feed
@@ -158,7 +148,7 @@ class XlRestorer:
             try:
                 return self._finish(warm, info, limit, paused=paused)
             except (CheckpointdError, OSError) as error:
-                log.error("%s: the warm domain is lost, building anew: %s", info.uuid, error)
+                log.error("%s: The warm domain failed. Building a domain from the replica image. %s", info.uuid, error)
                 self._begin_again()
         limit = longest_begin(self._limits) + longest_feed(self._limits, memory, 1)
         with self._builders:
@@ -172,37 +162,31 @@ class XlRestorer:
     def resume(self, left: FailoverRecord) -> int:
         return FailoverResumer(self._domains, self._notes, self._activations, self._limits).resume(left)
 
-    def status(self) -> dict[str, object]:
-        feed = self._feed
-        return {
-            "sent_epoch": feed.epoch if feed else None,
-            "applied_epoch": feed.applied if feed else None,
-            "sent_bytes": feed.sent if feed else 0,
-            "alarm": self.alarm or None,
-            "trouble": self.problem() or None,
-        }
+    def status(self) -> WarmDomainStatus:
+        if (feed := self._feed) is None:
+            return WarmDomainStatus(alarm=self.alarm, problem=self.problem())
+        return WarmDomainStatus(feed.epoch, feed.applied, feed.sent, self.alarm, self.problem())
 
-    def check_can_restore(self, info: DomainInfo, in_memory: int) -> str:
-        """Say why xl could not start the guest here; "": it could. Xl gives the guest memory of Xen's, not of dom0's,
-        so `in_memory` does not matter.
-        """
+    def check_can_restore(self, info: DomainInfo, in_memory: int) -> Problem | None:
+        """See Restorer. `in_memory` is irrelevant, because the guest's memory comes from Xen and not from dom0."""
         return requirements.check_can_restore(str(info.config["xl"]), self._allowed)
 
     def unverified(self, info: DomainInfo) -> list[str]:
         return requirements.unverified(str(info.config["xl"]))
 
-    def problem(self) -> str:
+    def problem(self) -> Problem | None:
         feed = self._feed
         if feed is not None and feed.applied is not None:
-            return ""
+            return None
         failed = feed is not None and not feed.alive and feed.error is not None
         barren = self._barren + int(failed)
         if barren < BARREN:
-            return ""
-        why = feed.error if feed is not None and failed else self._last_error
-        return (
-            f"xl has taken in no epoch in {barren} tries, so an activation is likely to fail; acks stand on the image, "
-            f"and it is tried again every {RESTART:g} s: {why}"
+            return None
+        cause = feed.error if feed is not None and failed else self._last_error
+        return Problem(
+            "restore-failing",
+            f"xl has applied no epoch in {barren} attempts, so a failover is likely to fail. Replication continues, "
+            f"and xl is restarted every {RESTART:g} s. Last error: {cause}",
         )
 
     def discard(self) -> None:
@@ -216,25 +200,25 @@ class XlRestorer:
             if feed.claimed and not any(found.paused for found in self._domains.all_of(uuid)):
                 self._notes.remove(uuid)
         except (CheckpointdError, OSError) as error:
-            self._alarm(f"an incoming domain is left behind: {error}")
+            self._alarm(_not_destroyed(error))
 
     def purge(self, uuid: str) -> None:
         self.discard()
         try:
             UuidReservation(self._domains, self._notes, uuid, self._limits).give_up()
         except (CheckpointdError, OSError) as error:
-            self._alarm(f"an incoming domain is left behind: {error}")
+            self._alarm(_not_destroyed(error))
 
     def _begin_again(self) -> None:
-        """Destroy the domain of a failed start, after noting that the activation begins anew."""
+        """Reset the failover record to FEEDING, and then destroy the domain of the failed attempt."""
         if self._info is not None:
             self._activations.advance(self._info.uuid, FailoverPhase.FEEDING, domid=None)
         self.discard()
 
     def _begin_feed(self, replica: Replica) -> Feed:
-        assert self._info is not None, "a session has begun"
+        assert self._info is not None, "set_guest() was called"
         uuid = self._info.uuid
-        self.alarm = ""
+        self.alarm = None
         return Feed(
             lambda stop: XlReceiver(self._domains, uuid, interrupt=stop, limits=self._limits),
             UuidReservation(self._domains, self._notes, uuid, self._limits),
@@ -246,8 +230,8 @@ class XlRestorer:
         )
 
     def _finish(self, feed: Feed, info: DomainInfo, limit: float, *, paused: bool) -> DomainInfo:
-        """Have xl take in what it lacks, within `limit` seconds, and let the guest run unless `paused`. Returns `info`
-        with the new domid.
+        """Bring xl up to date within `limit` seconds, and unpause the guest unless `paused`. Returns `info` with the
+        new domid.
         """
         feed.catch_up(limit)
         self._activations.advance(info.uuid, FailoverPhase.SEALED, domid=feed.receive.domid, paused=paused)
@@ -261,26 +245,30 @@ class XlRestorer:
         if not paused:
             garp.announce(self._domains, domid)
             feed.receive.release()
-        self._feed = None  # the domain is the guest from here on: nothing may destroy it
+        self._feed = None  # the domain is now the guest, and must not be destroyed
         feed.close()
         failpoints.point("xl.after-release")
         return replace(info, domid=domid)
 
     def _gone(self, feed: Feed) -> None:
-        """Forget a feed that has failed, and raise the alarm. The guest's incoming note stays, by which the next feed
-        destroys what may be left.
-        """
+        """Drop a failed feed, and raise the alarm. The incoming file stays, so that the next feed can clean up."""
         self._feed = None
         self._barren = self._barren + 1 if feed.applied is None else 0
         self._last_error = str(feed.error)
-        self._alarm(f"no warm domain, so an activation would take longer: {feed.error}")
+        self._alarm(_no_warm_domain(feed.error))
         feed.close()
 
-    def _alarm(self, text: str) -> None:
-        """Show `text` as the alarm in `checkpointd status`, and log it if it is new. For RESTART seconds, committed()
-        starts no xl.
-        """
+    def _alarm(self, problem: Problem) -> None:
+        """Show `problem` in `status`, log it if it is new, and delay the next xl by RESTART."""
         self._not_before = self._clock() + RESTART
-        if text != self.alarm:
-            log.error("%s: %s", self._info.uuid if self._info else "", text)
-        self.alarm = text
+        if problem != self.alarm:
+            log.error("%s: %s", self._info.uuid if self._info else "", problem)
+        self.alarm = problem
+
+
+def _no_warm_domain(cause: Exception | None) -> Problem:
+    return Problem("no-warm-domain", f"There is no warm domain, so a failover would take longer. {cause}")
+
+
+def _not_destroyed(cause: Exception) -> Problem:
+    return Problem("warm-domain-not-destroyed", f"Could not destroy the warm domain. {cause}")

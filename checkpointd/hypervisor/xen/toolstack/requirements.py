@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.hypervisor.xen.toolstack import permissions
 from checkpointd.hypervisor.xen.toolstack import xl as commands
 from checkpointd.util.errors import HypervisorError, UsageError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -424,54 +425,55 @@ def _has_state_space(root: Path) -> bool:
     return not found.f_flag & os.ST_RDONLY and found.f_bfree * found.f_frsize >= STATE_SPACE  # root may use the reserve
 
 
-# -------------------------------------------------------------------- needs
-# Tells whether xl could build a guest here: all that its configuration names is there, and dom0 has fixed memory.
+# -------------------------------------------------------------------- host checks
 
 
 _SETTINGS: Final = "etc/xen/xl.conf"
 _VERSION: Final = re.compile(rb"\bversion (\d+(?:\.\d+)*)")
-# Xl looks for this option of Xen's to learn that dom0's memory is fixed, and then takes none of it (xl.conf(5),
-# autoballoon): sizes or shares, joined by commas. Xl ignores what it does not understand.
+# With this option on Xen's command line, xl does not balloon dom0 (xl.conf(5), autoballoon). Its value is a
+# comma-separated list of sizes or percentages. xl ignores a value that it cannot parse.
 _SIZE: Final = r"-?\d+[bBkKmMgGtT]?"
 _DOM0_MEM: Final = re.compile(rf"(^| )dom0_mem=((min:|max:)?({_SIZE}|({_SIZE}\+)?\d{{1,2}}%),?)+($| )")
 
 
 def check_can_restore(
     config: str, allowed: Sequence[str] = (), *, xl: str = "xl", timeout: float = commands.TIMEOUT, root: str = "/"
-) -> str:
-    """Say why the guest of this configuration could not be built here; "": it could, as far as can be tried. Xl is
-    really run, for `timeout` s at most: `xl list 0` needs its libraries, xenstored and Xen, and changes nothing.
-    `allowed`: see permissions.require_allowed(). An empty `config` tests only xl.
+) -> Problem | None:
+    """Check that xl can build the guest of `config` on this host. Runs `xl list 0` for at most `timeout` s, which
+    exercises xl's libraries, xenstored and Xen without side effects. `allowed`: see permissions.require_allowed(). An
+    empty `config` tests only xl.
     """
     try:
         permissions.require_allowed(config or "{}", allowed)  # first: missing() executes the device model
     except HypervisorError as error:
-        return str(error)
+        return Problem("guest-settings-denied", str(error))
     if absent := missing(config, root):
-        return f"this host lacks what the guest's configuration names: {', '.join(absent)}; provide it here"
+        return Problem(
+            "requirements-missing",
+            f"The guest's configuration requires what this host does not have: {', '.join(absent)}.",
+            "Provide the missing items on this host.",
+        )
     try:
         commands.run(xl, "list", "0", timeout=timeout)
     except HypervisorError as error:
-        return str(error)
-    return ""
+        return Problem("xl-failed", str(error))
+    return None
 
 
 def device_model_version(root: str = "/") -> str:
-    """Return the version of the device model that HVM guests get here, such as "7.2.22"; "": there is none, or it does
-    not say.
-    """
+    """Return the version of the default device model, such as "7.2.22", or "" if it is missing or unknown."""
     if not (qemu := first(Path(root), QEMU)):
         return ""
     try:
-        said = subprocess.run([qemu, "--version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=RUN_TIMEOUT)
+        result = subprocess.run([qemu, "--version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=RUN_TIMEOUT)
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    found = _VERSION.search(said.stdout)
+    found = _VERSION.search(result.stdout)
     return found[1].decode() if found else ""
 
 
 def has_network(config: str) -> bool:
-    """Return whether the guest of `config` (JSON, as `xl list -l` has it) has a network. False if that is not clear."""
+    """Return whether the guest of `config` (libxl's JSON) has a network. False if `config` is malformed."""
     try:
         return bool(json.loads(config).get("nics"))
     except (ValueError, AttributeError, RecursionError):
@@ -479,9 +481,9 @@ def has_network(config: str) -> bool:
 
 
 def require_fixed_dom0(*, xl: str = "xl", timeout: float = commands.TIMEOUT, root: str = "/") -> None:
-    """Raise UsageError if xl takes memory from dom0 for each domain that it builds. Xl would hold its lock meanwhile
-    (xl_vmcontrol.c, create_domain()): on a standby that is as long as the guest is protected, and nobody could create
-    another domain. Raises HypervisorError if xl cannot be asked.
+    """Raise UsageError if xl autoballoons dom0. xl would then hold its global lock while it builds a domain
+    (xl_vmcontrol.c, create_domain()), which for a warm domain is as long as the guest is protected. Raises
+    HypervisorError if xl fails.
     """
     try:
         with open(os.path.join(root, _SETTINGS), encoding="utf-8", errors="replace") as file:
@@ -496,7 +498,7 @@ def require_fixed_dom0(*, xl: str = "xl", timeout: float = commands.TIMEOUT, roo
     ):
         return
     raise UsageError(
-        "xl takes memory from dom0 for each domain that it builds here, and nobody could create another for as long as "
-        "a guest is replicated to this host: boot Xen with dom0_mem=SIZE,max:SIZE (Debian: GRUB_CMDLINE_XEN_DEFAULT in "
-        '/etc/default/grub.d/xen.cfg), and have no autoballoon="on" in /etc/xen/xl.conf'
+        "xl autoballooning is enabled on this host. No other domain could be created while a guest is replicated here. "
+        "Boot Xen with dom0_mem=SIZE,max:SIZE (Debian: GRUB_CMDLINE_XEN_DEFAULT in /etc/default/grub.d/xen.cfg), and "
+        'do not set autoballoon="on" in /etc/xen/xl.conf.'
     )

@@ -368,5 +368,5 @@ def test_guests_that_ask_together_share_a_rehearsal(tmp_path: Path, monkeypatch:
         others = [pool.submit(hypervisor.check_can_restore, "") for _ in range(7)]
         until(lambda: repr(clock) == "count(10)", "all of them to have asked")  # the first has looked twice
         going_on.set()
-        assert first.result() == "not yet"
-        assert {other.result() for other in others} == {""}
+        assert str(first.result()) == "not yet"
+        assert {other.result() for other in others} == {None}

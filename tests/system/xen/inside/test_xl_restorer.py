@@ -139,7 +139,7 @@ class Recorded:
     def applied(self) -> None:
         def so() -> bool:
             assert not self.restorer.alarm, self.restorer.alarm
-            return self.restorer.status()["applied_epoch"] == self.replica.epoch
+            return self.restorer.status().applied_epoch == self.replica.epoch
 
         until(so, "not applied")
 

@@ -1,6 +1,4 @@
-"""Parts of the Xen adapter that need no Xen: which Xen it is, xl's answers, the flags of a domain, missing libraries,
-and the order in which a guest is attached to and let go.
-"""
+"""Parts of the Xen backend that run without Xen: version detection, xl queries, domain flags and library loading."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ from checkpointd.net.base import NullOutput
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 from tests.support.fakes.scripts import script
 
-# -------------------------------------------------------------------- which Xen
+# -------------------------------------------------------------------- version detection
 
 
 def sysfs(directory: Path, **files: str) -> Path:
@@ -31,29 +29,29 @@ def sysfs(directory: Path, **files: str) -> Path:
     return directory
 
 
-def test_the_running_release_is_read_from_sysfs(tmp_path: Path) -> None:
+def test_running_release_is_read_from_sysfs(tmp_path: Path) -> None:
     version = versions.running(sysfs(tmp_path))
     assert (str(version), version.tested) == ("4.17", True)
 
 
 @pytest.mark.parametrize(("features", "dom0"), [("8c5", True), ("00000705", False), ("?", False)])
-def test_a_dom0_is_known_by_what_xen_says_to_its_kernel(tmp_path: Path, features: str, *, dom0: bool) -> None:
+def test_is_dom0_follows_xen_feature_flag(tmp_path: Path, features: str, *, dom0: bool) -> None:
     assert versions.is_dom0(sysfs(tmp_path, **{"properties/features": features})) is dom0
 
 
-def test_a_machine_without_xen_is_no_dom0(tmp_path: Path) -> None:
+def test_is_dom0_without_xen_is_false(tmp_path: Path) -> None:
     assert not versions.is_dom0(tmp_path / "nowhere")
 
 
 @pytest.mark.parametrize("files", [{"type": "kvm"}, {"version/minor": "unstable"}, {"version/major": ""}])
-def test_what_is_no_xen_is_said(tmp_path: Path, files: dict[str, str]) -> None:
+def test_running_without_xen_raises(tmp_path: Path, files: dict[str, str]) -> None:
     with pytest.raises(HypervisorError, match="dom0 of a Xen host"):
         versions.running(sysfs(tmp_path, **files))
     with pytest.raises(HypervisorError, match="dom0 of a Xen host"):
         versions.running(tmp_path / "nowhere")
 
 
-def test_an_untested_release_is_a_demand() -> None:
+def test_untested_release_needs_unsafe_option() -> None:
     unknown = versions.XenVersion(4, 99)
     with pytest.raises(HypervisorError, match=r"4\.17 and 4\.20.*--unsafe-untested-xen"):
         versions.require_tested(unknown, untested=False)
@@ -63,7 +61,7 @@ def test_an_untested_release_is_a_demand() -> None:
 
 
 @pytest.mark.parametrize("missing", ["libxenctrl.so.4.17", "xc_interface_open"])
-def test_a_missing_library_or_function_is_named(tmp_path: Path, missing: str) -> None:
+def test_libs_open_names_missing_library_or_function(tmp_path: Path, missing: str) -> None:
     if missing.startswith("xc_"):
         for name in [
             "libxenctrl.so.4.17",
@@ -73,14 +71,14 @@ def test_a_missing_library_or_function_is_named(tmp_path: Path, missing: str) ->
             "libxendevicemodel.so.1",
             "libxenstore.so.4",
         ]:
-            # Any library will do: it is one that can be opened, and has none of Xen's functions.
+            # Any loadable library without Xen's functions will do.
             (tmp_path / name).symlink_to(_cffi_backend.__file__)
     error = ffi.new("char[512]")
     assert lib.xen_libs_open(4, 17, str(tmp_path).encode(), error, len(error)) == ffi.NULL
     assert missing in ffi.string(error).decode()
 
 
-# -------------------------------------------------------------------- what xl says
+# -------------------------------------------------------------------- xl queries
 
 LISTING: list[dict[str, Any]] = [
     {
@@ -93,14 +91,14 @@ LISTING: list[dict[str, Any]] = [
 ]
 
 
-def test_the_configuration_is_xls_own(tmp_path: Path) -> None:
+def test_configuration_is_read_from_xl_list(tmp_path: Path) -> None:
     program = script(tmp_path / "xl", f"[ \"$*\" = 'list -l 3' ] && echo '{json.dumps(LISTING)}'")
     found = xl.configuration(3, xl=program)
     assert json.loads(found.text) == LISTING[0]["config"]
     assert (found.kind, found.vnuma_nodes, found.nested) == ("pvh", 0, False)
 
 
-def test_what_cannot_be_protected_is_found_in_it() -> None:
+def test_parse_extracts_unsupported_settings() -> None:
     config = json.loads(json.dumps(LISTING))
     config[0]["config"]["b_info"] |= {"vnuma_nodes": [{}, {}], "nested_hvm": "True"}
     found = xl.XlConfig.parse(json.dumps(config), 3)
@@ -109,13 +107,13 @@ def test_what_cannot_be_protected_is_found_in_it() -> None:
 
 
 @pytest.mark.parametrize("listing", ["", '{"domid": 3}', '[{"domid": 3}]', '[{"domid": 3, "config": {}}]'])
-def test_a_description_that_is_none_is_refused(listing: str) -> None:
+def test_parse_of_malformed_listing_raises(listing: str) -> None:
     with pytest.raises(HypervisorError, match="xl list -l 3"):
         xl.XlConfig.parse(listing, 3)
 
 
-def test_a_domain_that_is_being_created_is_waited_for(tmp_path: Path) -> None:
-    """xl lists it once it is complete. So it is met after a reboot, which protection follows at once."""
+def test_configuration_waits_for_domain_under_construction(tmp_path: Path) -> None:
+    """xl lists a domain only when it is complete. Protection restarts earlier than that after a reboot."""
     program = script(
         tmp_path / "xl", f"[ -e {tmp_path}/complete ] || {{ echo '[]'; exit 0; }}; echo '{json.dumps(LISTING)}'"
     )
@@ -130,39 +128,39 @@ def test_a_domain_that_is_being_created_is_waited_for(tmp_path: Path) -> None:
     assert waits == [xl.CREATION_POLL] * 2
 
 
-def test_a_domain_that_xl_never_knows_is_given_up(tmp_path: Path) -> None:
+def test_configuration_of_unlisted_domain_times_out(tmp_path: Path) -> None:
     times = iter([0.0, 1.0, xl.CREATION])
     with pytest.raises(HypervisorError, match="not created by xl"):
         xl.configuration(3, xl=script(tmp_path / "xl", "echo '[]'"), clock=lambda: next(times), sleep=lambda _: None)
 
 
 @pytest.mark.parametrize(
-    ("body", "kind", "said"),
+    ("body", "kind", "message"),
     [
-        ("echo 'libxl: error: Domain 3 does not exist.' >&2; exit 1", NoSuchDomainError, "no domain 3"),
+        ("echo 'libxl: error: Domain 3 does not exist.' >&2; exit 1", NoSuchDomainError, "Domain 3 does not exist"),
         ("echo 'cannot open privcmd' >&2; exit 2", HypervisorError, "cannot open privcmd"),
         ("exit 7", HypervisorError, "exit code 7"),
         ("exec cat /proc/self/fd/0 /dev/zero > /dev/null", HypervisorError, "within"),
     ],
 )
-def test_what_xl_says_is_passed_on(tmp_path: Path, body: str, kind: type, said: str) -> None:
-    limit = 0.5 if said == "within" else 20
-    with pytest.raises(kind, match=said):
+def test_configuration_reports_xl_error(tmp_path: Path, body: str, kind: type, message: str) -> None:
+    limit = 0.5 if message == "within" else 20
+    with pytest.raises(kind, match=message):
         xl.configuration(3, xl=script(tmp_path / "xl", body), timeout=limit, patience=limit)
 
 
-def test_an_xl_that_answers_late_is_waited_for_as_long_as_a_domain_is(tmp_path: Path) -> None:
-    """xl answers late on a host that starts sixty guests at once."""
+def test_configuration_waits_for_slow_xl(tmp_path: Path) -> None:
+    """xl is slow on a host that starts sixty guests simultaneously."""
     program = script(tmp_path / "xl", f"sleep 0.3; echo '{json.dumps(LISTING)}'")
     assert xl.configuration(3, xl=program, timeout=0.01).kind == "pvh"
 
 
-def test_a_missing_xl_is_said(tmp_path: Path) -> None:
+def test_configuration_without_xl_names_package(tmp_path: Path) -> None:
     with pytest.raises(HypervisorError, match="xen-utils"):
         xl.configuration(3, xl=str(tmp_path / "xl"))
 
 
-# -------------------------------------------------------------------- what flags mean
+# -------------------------------------------------------------------- domain flags
 
 DYING, SHUTDOWN = lib.XEN_STATE_DYING, lib.XEN_STATE_SHUTDOWN
 
@@ -183,15 +181,15 @@ DYING, SHUTDOWN = lib.XEN_STATE_DYING, lib.XEN_STATE_SHUTDOWN
         (SHUTDOWN | 200 << 16, EndReason.CRASH),
     ],
 )
-def test_why_a_domain_is_no_more(flags: int, end: EndReason | None) -> None:
+def test_end_reason_follows_domain_flags(flags: int, end: EndReason | None) -> None:
     assert end_reason(flags) is end
     info = ffi.new("struct xen_dominfo *", {"flags": flags})
-    assert lib.xen_is_ended(info) == (end is not None)  # C has the same opinion
+    assert lib.xen_is_ended(info) == (end is not None)  # the C code agrees
     suspended = bool(flags & SHUTDOWN) and flags >> 16 & 0xFF == lib.XEN_SHUTDOWN_SUSPEND
     assert lib.xen_is_suspended(info) == (suspended and not flags & DYING)
 
 
-def test_output_that_is_left_alone_is_not_held() -> None:
+def test_null_output_buffers_nothing() -> None:
     output = NullOutput()
     output.release(1)
     output.unplug()

@@ -1,4 +1,4 @@
-"""The devices of a Xen domain, from a xenstore that is a dictionary: what refuses protection, what is shown."""
+"""Device listing and device checks of a Xen domain, on a dictionary in place of xenstore."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ EVERYTHING = UnsafeOptions(disk=True, output=True, untested=True)
 BACKEND = "/local/domain/0/backend"
 
 
-class Store:
+class FakeStore:
     """A xenstore as a dictionary of paths."""
 
     def __init__(self, nodes: dict[str, str]) -> None:
@@ -38,7 +38,7 @@ class Store:
 
 
 def device(kind: str, ident: str, backend: dict[str, str], frontend: dict[str, str] | None = None) -> dict[str, str]:
-    """The nodes that libxl, a backend and a frontend make for one device of domain 4."""
+    """Return the nodes that libxl, the backend and the frontend create for one device of domain 4."""
     behind, front = f"{BACKEND}/{kind}/4/{ident}", f"/local/domain/4/device/{kind}/{ident}"
     entry = f"/libxl/4/device/{kind}/{ident}"
     return {
@@ -67,31 +67,31 @@ ELSEWHERE = {
     path.replace("/domain/0/", "/domain/3/"): value.replace("/domain/0/", "/domain/3/") for path, value in VIF.items()
 }
 BUFFERED = {**VIF, "/libxl/4/remus/netbuf/0/ifb": "ifb0"}
-MODULE = Problem("redirect-unsupported", "the kernel has no module cls_bpf", "load it")
+MODULE = Problem("module-missing", "The kernel has no module cls_bpf.", "Load the module.")
 
 
 def found(*parts: dict[str, str]) -> tuple[Device, ...]:
-    return devices_of(Store({key: value for part in parts for key, value in part.items()}), 4)
+    return devices_of(FakeStore({key: value for part in parts for key, value in part.items()}), 4)
 
 
-def test_a_guest_without_devices_has_none() -> None:
+def test_devices_of_guest_without_devices_is_empty() -> None:
     assert found({"/libxl/5/device/vif/0/backend": "another's"}) == ()
 
 
-def test_devices_are_named_as_a_person_knows_them() -> None:
+def test_device_str_has_name_and_target() -> None:
     disk_there, console, vif = sorted(found(disk(), VIF, CONSOLE), key=lambda each: each.kind != "vbd")
     assert str(disk_there) == "xvda (phy:/dev/vg/web)"
     assert str(vif) == "vif0 (bridge xenbr0)"
     assert console.kind == "console"
 
 
-def test_disks_are_in_the_order_of_their_numbers() -> None:
+def test_devices_of_sorts_disks_numerically() -> None:
     parts = [device("vbd", number, {"mode": "r"}) for number in ("51728", "768", "51712")]
     assert [each.ident for each in found(*parts)] == ["768", "51712", "51728"]
 
 
-class Detached(Store):
-    """A xenstore from which the toolstack takes a device away, at once, before the read number `when`."""
+class RacingStore(FakeStore):
+    """A xenstore from which the toolstack removes a device atomically, before read number `when`."""
 
     def __init__(self, kept: dict[str, str], going: dict[str, str], when: int) -> None:
         super().__init__({**kept, **going})
@@ -112,36 +112,36 @@ class Detached(Store):
         return super().list(path)
 
 
-def test_a_device_that_goes_while_it_is_read_is_there_or_not() -> None:
+def test_devices_of_with_concurrent_removal_returns_consistent_list() -> None:
     whole = found(VIF, disk())
     for when in range(1, 100):
-        store = Detached(VIF, disk(), when)
+        store = RacingStore(VIF, disk(), when)
         assert devices_of(store, 4) in (whole, found(VIF)), f"before read {when}"
         if store.left > 0:
             return
-    pytest.fail("it never has its fill")
+    pytest.fail("the scan does not terminate")
 
 
-def test_console_is_harmless() -> None:
+def test_console_is_accepted() -> None:
     assert require_supported(found(CONSOLE), NOTHING, {}) == []
 
 
-def test_a_writable_disk_is_refused_and_says_what_to_do() -> None:
+def test_writable_disk_is_refused_with_hint() -> None:
     with pytest.raises(HypervisorError, match=r"xvda .*writable.*read-only.*--unsafe-disk"):
         require_supported(found(disk()), NOTHING, {})
 
 
-def served_by_us(mode: str = "w") -> dict[str, str]:
+def replicated_disk(mode: str = "w") -> dict[str, str]:
     return {**disk(mode), f"{BACKEND}/vbd/4/51712/script": "/etc/xen/scripts/block-checkpointd"}
 
 
-def test_a_disk_of_our_script_is_no_problem_unless_the_guest_is_only_saved() -> None:
-    assert require_supported(found(served_by_us()), NOTHING, {}) == []
-    with pytest.raises(HypervisorError, match=r"not replicated.*; make it read-only, or accept"):
-        require_supported(found(served_by_us()), NOTHING, None)
+def test_replicated_disk_is_accepted_except_for_save() -> None:
+    assert require_supported(found(replicated_disk()), NOTHING, {}) == []
+    with pytest.raises(HypervisorError, match=r"not replicated.*\. Make the disk read-only, or accept"):
+        require_supported(found(replicated_disk()), NOTHING, None)
 
 
-COPY = "shut the guest down, copy the disk's contents to a local volume or raw file VOLUME, "
+COPY = "Shut down the guest, and copy the disk's contents to a local volume or raw file VOLUME. "
 
 
 # `type`, `params` and `script` as libxl writes them (libxl_disk.c, device_disk_add). A raw image for QEMU is "aio:".
@@ -174,12 +174,12 @@ def test_hint_for_unreplicated_disk_is_usable(
     backend = {"dev": "xvda", "type": driver, "params": params, "mode": "w"}
     if script:
         backend["script"] = f"/etc/xen/scripts/{script}"
-    (text,) = check_devices(found(device("vbd", "51712", backend)), NOTHING, {}).refused
-    assert re.match(f"{preparation}write it .* script=block-checkpointd, target={target}'", text.partition("; ")[2])
+    (problem,) = check_devices(found(device("vbd", "51712", backend)), NOTHING, {}).refused
+    assert re.match(f"{preparation}Configure the disk .* script=block-checkpointd, target={target}'", problem.hint)
 
 
 def test_device_scan_with_guest_toggling_a_node_terminates() -> None:
-    class Toggling(Store):
+    class Toggling(FakeStore):
         toggles = 0
 
         def read(self, path: str) -> str | None:
@@ -192,14 +192,14 @@ def test_device_scan_with_guest_toggling_a_node_terminates() -> None:
     assert len(devices_of(Toggling(disk("r", ours="1")), 4)) == 1
 
 
-def test_a_writable_disk_that_is_allowed_is_shown_with_what_will_happen() -> None:
+def test_writable_disk_with_unsafe_disk_is_listed_as_risk() -> None:
     (shown,) = require_supported(found(disk()), EVERYTHING, {})
-    assert "xvda" in shown
-    assert "databases may be lost at the next boot" in shown
-    assert "--unsafe-disk" in shown
+    assert "xvda" in shown.message
+    assert "databases may be lost at the next boot" in shown.message
+    assert "--unsafe-disk" in shown.message
 
 
-def test_a_disk_is_read_only_only_if_its_backend_says_so() -> None:
+def test_disk_without_mode_r_counts_as_writable() -> None:
     assert require_supported(found(disk("r")), NOTHING, {}) == []
     for mode in ("w", "", "R"):
         assert check_devices(found(disk(mode)), NOTHING, {}).refused, mode
@@ -207,7 +207,7 @@ def test_a_disk_is_read_only_only_if_its_backend_says_so() -> None:
     assert check_devices(found(entry), NOTHING, {}).refused
 
 
-def test_a_vif_is_known_by_its_name_in_dom0() -> None:
+def test_vif_interface_is_its_dom0_name() -> None:
     (vif,) = found(VIF)
     assert (vif.interface, vif.mac) == ("vif4.0", "00:16:3e:00:00:01")
     (renamed,) = found(VIF, {f"{BACKEND}/vif/4/0/vifname": "web0"})
@@ -216,7 +216,7 @@ def test_a_vif_is_known_by_its_name_in_dom0() -> None:
     assert elsewhere.interface == ""
 
 
-def test_a_vif_that_can_be_held_is_no_problem() -> None:
+def test_bufferable_vif_is_accepted() -> None:
     for allow in (NOTHING, EVERYTHING):
         assert require_supported(found(VIF), allow, {"vif5.0": MODULE}) == []
 
@@ -224,29 +224,29 @@ def test_a_vif_that_can_be_held_is_no_problem() -> None:
 @pytest.mark.parametrize(
     ("nodes", "why"),
     [
-        (VIF, "module cls_bpf; load it"),
-        (ELSEWHERE, "driver domain.* Give the vif"),
-        (BUFFERED, "`xl remus` .* Stop `xl"),
+        (VIF, "module cls_bpf.*Load the module"),
+        (ELSEWHERE, "driver domain.*`backend=`"),
+        (BUFFERED, "`xl remus` .*Stop `xl"),
     ],
 )
-def test_a_vif_that_cannot_be_held_is_refused_or_shown(nodes: dict[str, str], why: str) -> None:
+def test_unbufferable_vif_is_refused_or_listed_as_risk(nodes: dict[str, str], why: str) -> None:
     obstacles = {"vif4.0": MODULE} if nodes is VIF else {}
     with pytest.raises(HypervisorError, match=rf"vif0 .*{why}.*--unsafe-output"):
         require_supported(found(nodes), NOTHING, obstacles)
     (shown,) = require_supported(found(nodes), UnsafeOptions(disk=False, output=True, untested=False), obstacles)
-    assert "vif0" in shown
-    assert "--unsafe-output" in shown
+    assert "vif0" in shown.message
+    assert "--unsafe-output" in shown.message
 
 
-def test_no_vif_is_a_problem_for_one_who_holds_nothing() -> None:
+def test_unbufferable_vif_without_buffering_is_accepted() -> None:
     assert require_supported(found(ELSEWHERE), NOTHING, None) == []
 
 
-def test_a_buffer_of_xl_remus_is_no_other_device() -> None:
+def test_device_changes_ignores_xl_remus_buffer() -> None:
     assert device_changes(found(VIF), found(BUFFERED)) == []
 
 
-def test_no_allowance_stands_for_another() -> None:
+def test_unsafe_option_allows_only_its_risk() -> None:
     with pytest.raises(HypervisorError, match="vif0"):
         require_supported(found(ELSEWHERE), UnsafeOptions(disk=True, output=False, untested=True), {})
     with pytest.raises(HypervisorError, match="xvda"):
@@ -254,7 +254,7 @@ def test_no_allowance_stands_for_another() -> None:
 
 
 @pytest.mark.parametrize("mode", ["r", "w"])
-def test_persistent_grants_are_refused_in_any_case(mode: str) -> None:
+def test_persistent_grants_are_always_refused(mode: str) -> None:
     with pytest.raises(HypervisorError, match=r"persistent grants.*feature_persistent=0"):
         require_supported(found(disk(mode, theirs="1", ours="1")), EVERYTHING, {})
 
@@ -265,44 +265,41 @@ def test_persistent_grants_need_both_ends(theirs: str | None, ours: str | None) 
 
 
 @pytest.mark.parametrize("kind", ["pci", "dtdev", "vusb", "9pfs", "vtpm", "virtio", "invented"])
-def test_passthrough_and_the_unknown_are_refused_in_any_case(kind: str) -> None:
+def test_passthrough_and_unknown_devices_are_always_refused(kind: str) -> None:
     with pytest.raises(HypervisorError, match=f"{kind} 0"):
         require_supported(found(device(kind, "0", {})), EVERYTHING, {})
 
 
-def test_what_an_hvm_guest_has_for_a_person_is_in_nobodys_way() -> None:
+def test_keyboard_and_framebuffer_are_accepted() -> None:
     assert require_supported(found(device("vkbd", "0", {}), device("vfb", "0", {})), NOTHING, {}) == []
 
 
-def test_an_emulated_card_that_cannot_be_held_is_refused_with_its_vif() -> None:
-    """An HVM guest sends by it until its own drivers run."""
-    with pytest.raises(HypervisorError, match="somebody's filter"):
-        require_supported(
-            found(VIF),
-            NOTHING,
-            {"vif4.0-emu": Problem("foreign-filter", "somebody's filter comes first", "take it away")},
-        )
+def test_vif_with_unbufferable_emulated_nic_is_refused() -> None:
+    """An HVM guest uses the emulated NIC until its PV drivers load."""
+    obstacle = Problem("foreign-filter", "Another filter comes first.", "Remove the filter.")
+    with pytest.raises(HypervisorError, match="Another filter"):
+        require_supported(found(VIF), NOTHING, {"vif4.0-emu": obstacle})
 
 
-def test_every_reason_is_told_at_once() -> None:
+def test_refusal_lists_every_problem() -> None:
     with pytest.raises(HypervisorError) as refusal:
         require_supported(found(disk(), ELSEWHERE, device("pci", "0", {})), NOTHING, {})
     assert all(name in str(refusal.value) for name in ("xvda", "vif0", "pci 0"))
 
 
-def test_a_disk_whose_backend_qemu_has_removed_is_refused_in_any_case() -> None:
-    """QEMU 7.2 does that to a read-only image of an HVM guest. The guest runs, and its failover fails."""
+def test_disk_without_qemu_backend_is_always_refused() -> None:
+    """QEMU 7.2 drops a read-only image of an HVM guest. The guest runs, but its failover fails."""
     copy = {"dev": "sdc", "type": "qdisk", "params": "aio:/srv/boot.img", "mode": "r"}
     entry = {f"/libxl/4/device/vbd/2080/{key}": value for key, value in copy.items()}
     (refused,) = check_devices(found(device("vbd", "2080", {}), entry), EVERYTHING, {}).refused
-    assert refused.startswith("sdc (qdisk:aio:/srv/boot.img): QEMU could not make a backend")
+    assert refused.message.startswith("QEMU could not create a backend for disk sdc (qdisk:aio:/srv/boot.img).")
     assert not check_devices(found(device("vbd", "2080", copy), entry), NOTHING, {}).refused
 
 
-def test_the_interfaces_of_a_guest_are_named_as_in_dom0() -> None:
+def test_interfaces_of_returns_dom0_names_with_emulated_nics_last() -> None:
     named = device("vif", "1", {"vifname": "shop0", "mac": "00:16:3e:00:00:02"})
     half_made = device("vif", "2", {})
-    store = Store({**CONSOLE, **VIF, **named, **half_made})
+    store = FakeStore({**CONSOLE, **VIF, **named, **half_made})
     first, second = "00:16:3e:00:00:01", "00:16:3e:00:00:02"
     names = {"vif4.0": first, "shop0": second, "vif4.0-emu": first, "shop0-emu": second}
     assert list(interfaces_of(store, 4).items()) == list(names.items()), "emulated cards last"

@@ -1,4 +1,4 @@
-"""The Xen adapter's attach and detach on fake libraries: what is found of a domain, and how it is left."""
+"""Finding, attaching to and detaching from a Xen domain, on fake Xen libraries."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from checkpointd.native import Mappings
 from checkpointd.secondary.admission import Admission
 from checkpointd.util.domain import CpuPolicy
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, identify
 from checkpointd.wire.messages import End
 from tests.support import ROOT
@@ -52,13 +53,11 @@ def attached(attach: Callable[..., Attached]) -> Attached:
     return attach()
 
 
-# -------------------------------------------------------------------- found and described
+# -------------------------------------------------------------------- lookup and attach
 
 
-def test_a_guest_that_has_ended_is_found_until_somebody_has_seen_to_it(
-    dom0: Dom0, hypervisor: hypervisors.XenHypervisor
-) -> None:
-    assert hypervisor.ended(UUID) is None, "it lives"
+def test_ended_finds_terminated_domain_until_it_is_destroyed(dom0: Dom0, hypervisor: hypervisors.XenHypervisor) -> None:
+    assert hypervisor.ended(UUID) is None, "it is running"
     dom0.stop(SUSPEND)
     assert hypervisor.ended(UUID) is None
     dom0.reset()
@@ -76,14 +75,14 @@ def hypervisor(dom0: Dom0, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> h
     monkeypatch.setattr(versions, "running", lambda: VERSION)
     monkeypatch.setattr(hypervisors, "open_libs", lambda **_: dom0.libs)
     monkeypatch.setattr(xl, "configuration", lambda domid: CONFIG)
-    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: inspection.XenDomainFacts(0, "", CpuPolicy()))
+    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: inspection.XenDomainFacts(0, None, CpuPolicy()))
     return hypervisors.XenHypervisor(tmp_path, NOTHING)
 
 
-def test_a_domain_is_described_once_xl_has_created_it(
+def test_find_describes_domain_after_xl_has_created_it(
     dom0: Dom0, hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A guest that is still being built has hardly any memory. Protection of it would fail at its first look."""
+    """A domain under construction has almost no memory, so protection based on that description would fail."""
     dom0.guest.nr_pfns = dom0.guest.tot_pages = 1
     dom0.put(f"/local/domain/{DOMID}/name", "")
 
@@ -96,7 +95,7 @@ def test_a_domain_is_described_once_xl_has_created_it(
     assert (info.name, info.nr_pfns, info.ram_pages) == ("shop", NR_PFNS, RAM)
 
 
-def test_a_domain_that_goes_while_xl_is_asked_is_not_there(
+def test_find_with_domain_destroyed_during_xl_query_raises(
     dom0: Dom0, hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def vanish(domid: int) -> xl.XlConfig:
@@ -104,24 +103,24 @@ def test_a_domain_that_goes_while_xl_is_asked_is_not_there(
         return CONFIG
 
     monkeypatch.setattr(xl, "configuration", vanish)
-    with pytest.raises(NoSuchDomainError, match=f"no guest with domid {DOMID}"):
+    with pytest.raises(NoSuchDomainError, match=f"No guest with domid {DOMID}"):
         hypervisor.find(domid=DOMID)
 
 
-def test_the_next_domain_is_not_taken_for_one_that_is_gone(dom0: Dom0) -> None:
-    """Xen describes the first one from a domid on."""
+def test_domain_state_of_missing_domid_does_not_return_next_domain(dom0: Dom0) -> None:
+    """Xen returns the first domain at or above the domid."""
     info = xen.ffi.new("struct xen_dominfo *")
     assert xen.lib.xen_domain_state(dom0.libs, DOMID - 1, info) == -errno.ESRCH
     assert info.domain == DOMID
 
 
-# One guest for each reason of fitness.py: its configuration, as xl tells it, and a word of the reason.
-UNFIT = (
+# One guest for each rule in eligibility.py: its libxl configuration, and a part of the message.
+UNSUPPORTED = (
     ('{"c_info": {"type": "pv"}}', "PV guest"),
-    ('{"c_info": {"type": "new"}}', "not known"),
+    ('{"c_info": {"type": "new"}}', "is unknown"),
     ('{"c_info": {"type": "pvh"}, "b_info": {"vnuma_nodes": [{}]}}', "NUMA"),
-    ('{"c_info": {"type": "pvh"}, "b_info": {"nested_hvm": "True"}}', "hypervisor itself"),
-    ('{"c_info": {"type": "pvh"}, "b_info": {"altp2m": "external"}}', "several maps"),
+    ('{"c_info": {"type": "pvh"}, "b_info": {"nested_hvm": "True"}}', "Nested virtualization"),
+    ('{"c_info": {"type": "pvh"}, "b_info": {"altp2m": "external"}}', "several memory maps"),
     ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_stubdomain": "True"}}', "device model"),
     ('{"c_info": {"type": "hvm"}, "b_info": {"device_model_version": "qemu_xen_traditional"}}', "device model"),
     ('{"c_info": {"type": "pvh"}, "b_info": {"irqs": [3]}}', "has irqs"),
@@ -130,8 +129,8 @@ UNFIT = (
 )
 
 
-@pytest.mark.parametrize(("config", "why"), UNFIT)
-def test_what_cannot_be_protected_is_not_attached_to(
+@pytest.mark.parametrize(("config", "why"), UNSUPPORTED)
+def test_attach_to_unsupported_guest_is_refused(
     hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch, config: str, why: str
 ) -> None:
     """The engine refuses what `check` would have refused."""
@@ -150,30 +149,30 @@ def test_what_cannot_be_protected_is_not_attached_to(
     ],
 )
 def test_guest_with_one_gated_device_is_eligible(devices: str) -> None:
-    assert eligibility.reasons(xl.XlConfig.of(f'{{"c_info": {{"type": "pvh"}}, {devices}}}')) == []
+    assert eligibility.problems(xl.XlConfig.of(f'{{"c_info": {{"type": "pvh"}}, {devices}}}')) == []
 
 
-def test_each_reason_to_refuse_a_guest_has_an_example_and_is_documented() -> None:
-    tables = [eligibility.rows(xl.XlConfig.of(config)) for config, _ in UNFIT]
+def test_every_eligibility_rule_has_example_and_is_documented() -> None:
+    tables = [eligibility.rules(xl.XlConfig.of(config)) for config, _ in UNSUPPORTED]
     by_reason = list(zip(*tables, strict=True))
-    assert [row[0][1].why for row in by_reason if not any(applies for applies, _ in row)] == [], "not in UNFIT"
+    assert [row[0][1].code for row in by_reason if not any(applies for applies, _ in row)] == [], "not in UNFIT"
     text = (ROOT / "docs" / "xen.md").read_text(encoding="utf-8")
     table = text.partition("**At the start:**")[2].partition("**Later:**")[0]
     documented = " ".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE))
-    assert [reason.item for _, reason in tables[0] if reason.item not in documented] == []
+    assert [each.code for _, each in tables[0] if eligibility.CHECK_NAMES[each.code] not in documented] == []
 
 
-def test_a_guest_populated_on_demand_is_not_attached_to(
+def test_attach_to_guest_with_populate_on_demand_is_refused(
     hypervisor: hypervisors.XenHypervisor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    found = inspection.XenDomainFacts(1, "", CpuPolicy())
+    found = inspection.XenDomainFacts(1, None, CpuPolicy())
     monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: found)
     with pytest.raises(HypervisorError, match="on demand"):
         hypervisor.attach(DOMID)
 
 
-def test_a_domain_is_not_attached_to_as_it_was_once(attach: Callable[..., Attached]) -> None:
-    with pytest.raises(HypervisorError, match="memory map of domain 4 has 1000 pages now and had 10"):
+def test_attach_with_outdated_description_is_refused(attach: Callable[..., Attached]) -> None:
+    with pytest.raises(HypervisorError, match="memory map of domain 4 changed from 10 to 1000 pages"):
         attach(info=info_of(nr_pfns=10))
 
 
@@ -186,9 +185,9 @@ def test_attach_with_page_at_high_frame_is_refused(dom0: Dom0, hypervisor: hyper
 def test_attach_with_frame_mapped_after_description_allocates_nothing(
     dom0: Dom0, attach: Callable[..., Attached]
 ) -> None:
-    """The native half reads the size again, and allocates the buffer of the dirty log by it."""
+    """The C code reads the size again, and allocates the dirty log buffer accordingly."""
     dom0.guest.nr_pfns = 1 << 29
-    with pytest.raises(HypervisorError, match=f"cannot attach.*{os.strerror(errno.ERANGE)}"):
+    with pytest.raises(HypervisorError, match=f"Cannot attach.*{os.strerror(errno.ERANGE)}"):
         attach()
 
 
@@ -202,26 +201,28 @@ def test_p2m_limit_of_ballooned_guest_follows_maxmem(
     assert (info.ram_pages, info.max_pages, info.p2m_problem) == (RAM, 64 << 18, "")
 
 
-def test_what_other_guests_do_is_not_kept_while_no_epoch_is_taken(dom0: Dom0, attach: Callable[..., Attached]) -> None:
-    """An epoch of any guest fires a watch of every engine. libxenstore keeps watch events until they are read."""
+def test_watch_events_of_other_guests_are_drained_between_checkpoints(
+    dom0: Dom0, attach: Callable[..., Attached]
+) -> None:
+    """A checkpoint of any guest fires a watch of every engine. libxenstore queues events until they are read."""
     mappings = Mappings(attach().domain.table, NR_PFNS, EXTENT_PAGES * PAGE_SIZE)
     dom0.guest.prompt = 50
     for _ in range(20):
         dom0.put("@releaseDomain", "")
     assert dom0.lib.fake_unheard()
     mappings.refresh()
-    until(lambda: dom0.lib.fake_unheard() == 0, "the onlooker, who has a connection of his own")
+    until(lambda: dom0.lib.fake_unheard() == 0, "the monitor thread to drain its connection")
     mappings.close()
 
 
-# -------------------------------------------------------------------- its devices
+# -------------------------------------------------------------------- devices
 
 BACKEND = f"/local/domain/0/backend/vbd/{DOMID}/51712"
 FRONTEND = f"/local/domain/{DOMID}/device/vbd/51712"
 
 
 def plug(dom0: Dom0, kind: str = "vbd", ident: str = "51712") -> None:
-    """A read-only disk, or another device, as libxl makes it."""
+    """Add a read-only disk, or another device, as libxl does."""
     entry = f"/libxl/{DOMID}/device/{kind}/{ident}"
     behind, front = (part.replace("vbd/", f"{kind}/") for part in (BACKEND, FRONTEND))
     for key, value in {"dev": "xvda", "mode": "r", "type": "phy", "params": "/dev/vg/web"}.items():
@@ -230,21 +231,19 @@ def plug(dom0: Dom0, kind: str = "vbd", ident: str = "51712") -> None:
     dom0.put(f"{entry}/frontend", front.replace("51712", ident))
 
 
-def trouble(attached: Attached) -> str | None:
-    """The trouble with the guest, once its domain has news."""
-    assert select.select([attached.domain.fileno()], [], [], TIMEOUT)[0], "nothing is told"
+def reported(attached: Attached) -> Problem | None:
+    """Wait for the domain's descriptor to become readable, and return its problem."""
+    assert select.select([attached.domain.fileno()], [], [], TIMEOUT)[0], "no event"
     return attached.domain.problem
 
 
-def test_persistent_grants_of_a_disk_that_connects_later_are_refused(
-    dom0: Dom0, attach: Callable[..., Attached]
-) -> None:
+def test_persistent_grants_negotiated_after_attach_end_protection(dom0: Dom0, attach: Callable[..., Attached]) -> None:
     plug(dom0)
     attached = attach()
     dom0.put(f"{FRONTEND}/feature-persistent", "1")
     dom0.put(f"{BACKEND}/feature-persistent", "1")
     dom0.put(f"{FRONTEND}/state", "4")
-    assert "persistent grants" in (trouble(attached) or "")
+    assert "persistent grants" in str(reported(attached))
 
 
 def test_xenstore_writes_of_guest_reach_no_watch(
@@ -264,7 +263,7 @@ def test_xenstore_writes_of_guest_reach_no_watch(
     for node in (f"{FRONTEND}/state", f"{FRONTEND}/feature-persistent", f"/local/domain/{DOMID}/device/junk"):
         dom0.put(node, "1")
     dom0.put(f"{BACKEND}/feature-persistent", "1")  # events arrive in order, so this one is the last
-    assert trouble(attached)
+    assert reported(attached)
     assert [path for path in paths if path.startswith(f"/local/domain/{DOMID}/")] == []
 
 
@@ -273,7 +272,7 @@ def test_device_scan_without_token_waits_and_close_still_returns(
 ) -> None:
     acquire, scan = Mock(return_value=3600.0), Mock(return_value=False)
     monkeypatch.setattr(Throttle, "acquire", acquire)
-    monkeypatch.setattr(domains.XenDomain, "_look_at_devices", scan)
+    monkeypatch.setattr(domains.XenDomain, "_scan_devices", scan)
     plug(dom0)
     attached = attach()
     dom0.put(f"{BACKEND}/feature-persistent", "0")
@@ -292,10 +291,10 @@ def test_throttle_under_flood_admits_burst_and_then_fixed_rate() -> None:
 
 @pytest.mark.parametrize(("kind", "ident"), [("vbd", "51728"), ("vif", "0")])
 @pytest.mark.parametrize("comes", [True, False])
-def test_devices_that_come_or_go_end_protection(
+def test_device_change_ends_protection(
     dom0: Dom0, attach: Callable[..., Attached], kind: str, ident: str, *, comes: bool
 ) -> None:
-    """The other side has heard of other devices, and would build a domain with those."""
+    """The secondary would build the domain with the previous devices."""
     plug(dom0)
     if not comes:
         plug(dom0, kind, ident)
@@ -305,34 +304,34 @@ def test_devices_that_come_or_go_end_protection(
         plug(dom0, kind, ident)
     else:
         dom0.drop(f"/libxl/{DOMID}/device/{kind}/{ident}")
-    assert "have changed (" in (trouble(attached) or "")
+    assert getattr(reported(attached), "code", None) == "devices-changed"
     assert attached.domain.ended() is None
 
 
-def test_an_error_of_xen_s_is_a_fault_of_the_engine_and_no_verdict_on_the_guest(
+def test_xen_error_in_monitor_is_engine_failure_and_not_guest_problem(
     dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next engine may well protect the guest. No engine is started only if the guest itself cannot be protected."""
+    """The engine is restarted after an internal failure, but not if the guest itself cannot be protected."""
     attached = attach()
     monkeypatch.setattr(domains, "devices_of", Mock(side_effect=HypervisorError("no memory for a hypercall")))
     plug(dom0)
-    assert trouble(attached) is None
+    assert reported(attached) is None
     with pytest.raises(HypervisorError, match="no memory for a hypercall"):
         attached.domain.ended()
 
 
-def test_a_domain_that_xl_destroys_loses_its_devices_first(dom0: Dom0, attach: Callable[..., Attached]) -> None:
+def test_device_removal_during_xl_destroy_is_no_problem(dom0: Dom0, attach: Callable[..., Attached]) -> None:
     plug(dom0)
     attached = attach()
     dom0.guest.flags |= xen.lib.XEN_STATE_PAUSED
     dom0.drop(f"/libxl/{DOMID}/device")
     dom0.guest.gone = True
     dom0.put("@releaseDomain", "")
-    assert trouble(attached) is None
+    assert reported(attached) is None
     assert attached.domain.ended() is EndReason.DESTROYED
 
 
-def test_a_paused_domain_is_looked_at_again(
+def test_device_change_on_paused_domain_is_reported_after_unpause(
     dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(domains, "PAUSED_POLL", 0.01)
@@ -341,50 +340,50 @@ def test_a_paused_domain_is_looked_at_again(
     dom0.guest.flags |= xen.lib.XEN_STATE_PAUSED
     dom0.drop(f"/libxl/{DOMID}/device")
     dom0.guest.flags = 0
-    assert "xvda (phy:/dev/vg/web) is gone" in (trouble(attached) or "")
+    assert "xvda (phy:/dev/vg/web) was removed" in str(reported(attached))
 
 
-# -------------------------------------------------------------------- how it is left
+# -------------------------------------------------------------------- detach
 
-SHORT = 1  # ns: a timeout that has passed at the first look
+SHORT = 1  # ns; expires before the first poll
 
 
-def left_in_order(attached: Attached) -> bool:
-    """Nothing is left for a watcher to do."""
+def detached_cleanly(attached: Attached) -> bool:
+    """Detach, and return whether nothing is left for the supervisor to clean up."""
     attached.domain.close()
     assert attached.watcher.gone == (attached.state is None)
     return attached.state is None
 
 
-def test_an_engine_that_ends_in_order_leaves_nothing(dom0: Dom0, attached: Attached) -> None:
+def test_close_undoes_all_changes(dom0: Dom0, attached: Attached) -> None:
     attached.domain.enable_dirty_log()
     assert attached.suspend() == 0
-    assert left_in_order(attached)
+    assert detached_cleanly(attached)
     assert attached.watcher.rested_with, "no other one was started, and noted, after the state was gone"
     assert not dom0.suspended
     assert not dom0.guest.log_on
     assert not dom0.guest.server
 
 
-def test_a_last_word_is_left_to_the_watcher(attached: Attached) -> None:
+def test_final_message_is_handed_to_supervisor(attached: Attached) -> None:
     attached.domain.supervisor.hand_over(End(EndReason.MOVED))
-    assert left_in_order(attached)
+    assert detached_cleanly(attached)
     assert attached.watcher.word == End(EndReason.MOVED)
 
 
-def test_a_fault_is_left_to_the_watcher_to_tell_of(attached: Attached) -> None:
+def test_engine_failure_is_reported_to_supervisor_immediately(attached: Attached) -> None:
     attached.domain.supervisor.report_failure()
     assert attached.watcher.abandoned, "at once: to detach may take long"
 
 
-def test_a_request_that_is_not_obeyed_yet_is_left_to_the_watcher(dom0: Dom0, attached: Attached) -> None:
+def test_close_with_pending_suspend_leaves_cleanup_to_supervisor(dom0: Dom0, attached: Attached) -> None:
     dom0.guest.manner = ANSWERS_ONLY
     assert attached.suspend(SHORT) == -errno.EINPROGRESS
-    assert not left_in_order(attached)
+    assert not detached_cleanly(attached)
 
 
 @pytest.mark.parametrize("saver", [None, 4711])
-def test_a_log_that_is_doubted_is_anothers_if_somebody_saves_the_guest(
+def test_suspect_dirty_log_means_moved_only_if_save_is_running(
     attached: Attached, monkeypatch: pytest.MonkeyPatch, saver: int | None
 ) -> None:
     signs = SimpleNamespace(
@@ -396,7 +395,7 @@ def test_a_log_that_is_doubted_is_anothers_if_somebody_saves_the_guest(
 
 
 @pytest.mark.parametrize("noticed", [True, False])
-def test_a_late_guest_that_somebody_else_suspended_is_his(dom0: Dom0, attached: Attached, *, noticed: bool) -> None:
+def test_late_suspend_with_foreign_request_is_not_resumed(dom0: Dom0, attached: Attached, *, noticed: bool) -> None:
     dom0.guest.manner = ANSWERS_ONLY
     assert attached.suspend(SHORT) == -errno.EINPROGRESS
     dom0.put(NODE, "suspend")  # xl save
@@ -406,29 +405,29 @@ def test_a_late_guest_that_somebody_else_suspended_is_his(dom0: Dom0, attached: 
         assert attached.suspend() == 0
         assert attached.resume() == -errno.ESHUTDOWN
         assert attached.domain.ended() is EndReason.MOVED
-    assert left_in_order(attached)
+    assert detached_cleanly(attached)
     assert dom0.suspended
     assert dom0.guest.resumes == 0
 
 
-def test_an_ioreq_server_that_stays_is_left_to_the_watcher_though_the_guest_has_moved(
+def test_close_after_move_with_undestroyable_ioreq_server_leaves_it_to_supervisor(
     dom0: Dom0, attached: Attached
 ) -> None:
-    """The guest's vcpus would wait for ever, whoever has the guest now."""
+    """The guest's vCPUs would block indefinitely, regardless of who controls the guest."""
     dom0.stop(SUSPEND)  # by xl save
     assert attached.suspend() == -errno.EBUSY
     dom0.guest.fail_destroy = errno.EPERM
-    assert not left_in_order(attached)
+    assert not detached_cleanly(attached)
     assert dom0.suspended
 
 
-def test_a_log_that_somebody_else_has_begun_is_his(dom0: Dom0, attached: Attached) -> None:
-    """xl migrate, while no epoch is taken and so nobody has noticed."""
+def test_close_keeps_dirty_log_of_another_process(dom0: Dom0, attached: Attached) -> None:
+    """`xl migrate` starts between checkpoints, so the engine has not detected it yet."""
     attached.domain.enable_dirty_log()
     xen.lib.xen_log_off(dom0.libs, DOMID)
     xen.lib.xen_log_enable(dom0.libs, DOMID)
     ended = dom0.guest.logs_ended
-    assert left_in_order(attached)
+    assert detached_cleanly(attached)
     assert attached.domain.ended() is EndReason.MOVED
     assert dom0.guest.log_on
     assert dom0.guest.logs_ended == ended
@@ -437,13 +436,13 @@ def test_a_log_that_somebody_else_has_begun_is_his(dom0: Dom0, attached: Attache
 # -------------------------------------------------------------------- after a dead engine
 
 
-def test_a_guest_is_let_go_though_xenstored_is_dead(
+def test_cleanup_without_xenstored_resumes_guest(
     dom0: Dom0, ops: XenDomainOps, dead: states.EngineState, tmp_path: Path
 ) -> None:
-    """Nothing that is asked of xenstored comes first."""
+    """The resume must precede every xenstore access."""
     dom0.stop()
     dom0.guest.no_store = True
-    for _ in range(2):  # also the second time there is no way to end it well
+    for _ in range(2):  # the second attempt fails as well
         with pytest.raises(HypervisorError, match=r"Broken pipe"):
             releases.clean_up(tmp_path, dead, ops)
         assert not dom0.suspended
@@ -459,14 +458,14 @@ def dead(tmp_path: Path, ops: XenDomainOps) -> states.EngineState:
     return state
 
 
-def test_a_guest_that_stops_for_a_dead_engine_is_resumed_by_the_next(
+def test_late_suspend_for_dead_engine_is_resumed_by_next_engine(
     dom0: Dom0,
     hypervisor: hypervisors.XenHypervisor,
     dead: states.EngineState,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The guest stops only after the attach has waited for it."""
+    """The guest suspends only after attach() has stopped waiting."""
     monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
     domain = hypervisor.attach(DOMID)
     assert states.pending_suspend(tmp_path, DOMID) == 60.0
@@ -476,13 +475,13 @@ def test_a_guest_that_stops_for_a_dead_engine_is_resumed_by_the_next(
     assert table.resume(table.domain) == 0
     assert domain.ended() is None
     assert states.pending_suspend(tmp_path, DOMID) == 0.0
-    dom0.stop(SUSPEND)  # by somebody else
+    dom0.stop(SUSPEND)  # by another process
     assert table.suspend(table.domain, 10**10) == -errno.EBUSY
     assert domain.ended() is EndReason.MOVED
     domain.close()
 
 
-def test_or_at_once_if_it_stops_while_the_next_looks_at_it(
+def test_late_suspend_during_xl_query_is_resumed_immediately(
     dom0: Dom0, hypervisor: hypervisors.XenHypervisor, dead: states.EngineState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
@@ -497,7 +496,7 @@ def test_or_at_once_if_it_stops_while_the_next_looks_at_it(
     assert not dom0.suspended
 
 
-def test_or_while_the_next_attaches(
+def test_late_suspend_during_attach_is_resumed(
     dom0: Dom0,
     hypervisor: hypervisors.XenHypervisor,
     dead: states.EngineState,
@@ -517,7 +516,7 @@ def test_or_while_the_next_attaches(
     domain.close()
 
 
-def test_that_a_guest_may_stop_late_outlives_what_was_undone_at_once(
+def test_pending_suspend_survives_cleanup_and_failed_attach(
     dom0: Dom0,
     hypervisor: hypervisors.XenHypervisor,
     ops: XenDomainOps,
@@ -525,7 +524,7 @@ def test_that_a_guest_may_stop_late_outlives_what_was_undone_at_once(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The watcher has been there within milliseconds, and looks on; an attach fails; the next one has the guest."""
+    """The supervisor cleans up immediately and keeps polling. One attach fails, and the next one succeeds."""
     monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
     with states.DomainLock(tmp_path, DOMID):
         assert releases.clean_up(tmp_path, dead, ops).late == 60.0
@@ -549,7 +548,7 @@ def test_that_a_guest_may_stop_late_outlives_what_was_undone_at_once(
     assert states.load(tmp_path, DOMID) is None
 
 
-def test_a_guest_that_others_save_is_not_attached_to(
+def test_attach_during_save_is_refused(
     dom0: Dom0, hypervisor: hypervisors.XenHypervisor, ops: XenDomainOps, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migration_detect, "helper_of", lambda domid: 4711)
@@ -570,7 +569,7 @@ def test_withdrawal_with_endless_transaction_conflicts_returns(dom0: Dom0, ops: 
     assert dom0.guest.broken_in > 900
 
 
-def test_watcher_poll_drains_watch_events_and_keeps_their_count(dom0: Dom0, ops: XenDomainOps) -> None:
+def test_supervisor_poll_drains_watch_events_and_keeps_their_count(dom0: Dom0, ops: XenDomainOps) -> None:
     assert not ops.foreign_suspend_requested(DOMID)
     dom0.guest.prompt = 50
     for _ in range(20):
@@ -580,7 +579,7 @@ def test_watcher_poll_drains_watch_events_and_keeps_their_count(dom0: Dom0, ops:
     assert ops.foreign_suspend_requested(DOMID)
 
 
-def test_watcher_pid_reused_by_another_process_is_not_the_watcher() -> None:
+def test_supervisor_pid_reused_by_another_process_is_not_running() -> None:
     own = identify()
     state = states.EngineState(UUID, DOMID, own, supervisor_pid=own.pid, supervisor_started=own.start_time)
     assert state.supervisor_running
@@ -594,7 +593,7 @@ def test_admission_privileged_setting_needs_the_secondary_option(
     info = DomainInfo(UUID, 4, "db", 1, 1, "xen", HostIdentity("another boot", 0, 0), config, disks={"xvda": 1 << 20})
     with pytest.raises(HypervisorError, match=r"restart it: script=/opt/vif$"):
         Admission(hypervisor, in_memory=True).require(info, 0)
-    assert "script=/opt/vif" in hypervisor.check_can_restore(config["xl"]), "`check` reports it"
+    assert "script=/opt/vif" in str(hypervisor.check_can_restore(config["xl"])), "`check` reports it"
     admission = Admission(
         hypervisors.XenHypervisor(tmp_path, replace(NOTHING, settings=("script=/opt/*",))), in_memory=True
     )

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.xen.eligibility import outdated_driver, reasons, unsupported
+from checkpointd.hypervisor.xen.eligibility import outdated_driver, problems, unsupported
 from checkpointd.hypervisor.xen.toolstack.xl import XlConfig
 from tests.support import DATA
 
@@ -20,7 +20,7 @@ SAMPLES = [json.loads(line) for line in (DATA / "xl_configurations.jsonl").read_
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample["refused"] or "accepted")
 def test_configuration_from_real_xl_is_refused_only_if_unsupported(sample: dict[str, Any]) -> None:
-    found = [reason.why for reason in reasons(XlConfig.of(json.dumps(sample["json"])))]
+    found = [problem.message for problem in problems(XlConfig.of(json.dumps(sample["json"])))]
     if sample["refused"]:
         assert any(sample["refused"] in why for why in found), (sample["cfg"], found)
     else:

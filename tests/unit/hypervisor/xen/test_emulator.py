@@ -313,7 +313,7 @@ def test_a_guest_runs_on_though_its_device_model_dies(
     assert engine.resume() == 0
     assert dom0.guest.resumes == resumes, "it is not stopped in vain"
     assert engine.domain.ended() is None
-    assert "device model" in (engine.domain.problem or "")
+    assert "device model" in str(engine.domain.problem)
 
 
 def test_a_guest_waits_for_a_device_model_that_answers_and_does_not_run(

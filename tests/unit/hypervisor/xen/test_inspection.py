@@ -1,4 +1,4 @@
-"""The parts of a preflight's look at a Xen host that need no such host."""
+"""The parts of the Xen host inspection that run without Xen."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ import pytest
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.inspection import cpu_policy
 from checkpointd.hypervisor.xen.toolstack.autostart import starts_at_boot
+from checkpointd.util.problem import Problem
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 
 
-def test_features_are_in_the_order_of_xens_feature_sets() -> None:
+def test_cpu_policy_orders_words_like_xen_feature_sets() -> None:
     leaves = {
         (0x0, 0): {"a": 0xD},
         (0x80000000, 0): {"a": 0x80000021},
@@ -35,7 +36,7 @@ def test_features_are_in_the_order_of_xens_feature_sets() -> None:
     assert policy.leaves == (0xD, 2, 0x80000021)
 
 
-def test_what_amd_repeats_counts_once() -> None:
+def test_cpu_policy_masks_bits_that_amd_repeats() -> None:
     """Xen 4.17 gave these bits for a guest on a QEMU CPU. The word's own feature set is 0x20100800."""
     assert cpu_policy({(0x80000001, 0): {"d": 0x2193FBFD}}, 0).features[2] == 0x20100800
 
@@ -54,28 +55,28 @@ def test_what_amd_repeats_counts_once() -> None:
         ("  <name>web2</name>", False),
     ],
 )
-def test_guests_that_start_at_boot_are_found_by_name_or_uuid(tmp_path: Path, line: str, found: bool) -> None:
+def test_starts_at_boot_matches_name_or_uuid(tmp_path: Path, line: str, found: bool) -> None:
     (tmp_path / "a.cfg").write_text('name = "other"\n')
     entry = tmp_path / "b.cfg"
     entry.write_text(f"memory = 160\n{line}\n")
     assert starts_at_boot(UUID, "web", [tmp_path / "missing", tmp_path]) == (entry if found else None)
 
 
-def test_a_guest_that_was_saved_when_the_host_was_shut_down_starts_at_boot(tmp_path: Path) -> None:
+def test_starts_at_boot_finds_xendomains_save_file(tmp_path: Path) -> None:
     assert starts_at_boot(UUID, "web", [], tmp_path) is None
     (tmp_path / "web").touch()
     assert starts_at_boot(UUID, "web", [], tmp_path) == tmp_path / "web"
     assert starts_at_boot(UUID, "", [], tmp_path) is None
 
 
-def test_nothing_starts_at_boot_where_there_is_nothing(tmp_path: Path) -> None:
+def test_starts_at_boot_without_matching_file_is_none(tmp_path: Path) -> None:
     assert starts_at_boot(UUID, "web", [tmp_path / "missing"]) is None
     (tmp_path / "a.cfg").write_text('name = ""\n')
     assert starts_at_boot(UUID, "", [tmp_path]) is None
 
 
 class Log:
-    """A domain's dirty log, as Xen has it; and what is called meanwhile."""
+    """A fake of a domain's dirty log, which records the calls."""
 
     def __init__(self, then: Callable[[], None] = lambda: None, error: int = 0) -> None:
         self.on = False
@@ -92,9 +93,9 @@ class Log:
         self._then()
         return 0
 
-    def trouble(self) -> str:
+    def probe(self) -> Problem | None:
         xen = SimpleNamespace(ctrl=SimpleNamespace(xc_shadow_control=self.control), handle=None)
-        return inspection._log_trouble(cast("inspection._Xen", xen), 4)
+        return inspection._probe_dirty_log(cast("inspection._Xen", xen), 4)
 
 
 @pytest.fixture
@@ -107,36 +108,36 @@ def savers(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
-def test_the_dirty_log_is_tried_and_ended_again(savers: list[int]) -> None:
+def test_dirty_log_probe_disables_log_again(savers: list[int]) -> None:
     log = Log()
-    assert log.trouble() == ""
+    assert log.probe() is None
     assert not log.on
     assert savers == []
 
 
 @pytest.mark.usefixtures("savers")
-def test_a_log_that_somebody_has_stays_his() -> None:
+def test_dirty_log_probe_keeps_log_in_use() -> None:
     log = Log()
     log.on = True
-    assert "broken off" in log.trouble()
+    assert "was interrupted" in str(log.probe())
     assert log.on
 
 
 @pytest.mark.usefixtures("savers")
-def test_a_xen_that_has_no_log_for_pv_guests_is_told() -> None:
-    """Xen answers so where it was built without shadow paging."""
-    assert "built with shadow paging" in Log(error=errno.EOPNOTSUPP).trouble()
+def test_dirty_log_probe_reports_missing_support() -> None:
+    """The error of a Xen without shadow paging, for a PV guest."""
+    assert "built with shadow paging" in str(Log(error=errno.EOPNOTSUPP).probe())
 
 
-def test_the_log_of_a_guest_that_is_saved_is_not_tried(savers: list[int]) -> None:
+def test_dirty_log_probe_during_save_makes_no_call(savers: list[int]) -> None:
     savers.append(77)
     log = Log()
-    assert "process 77" in log.trouble()
+    assert "process 77" in str(log.probe())
     assert log.calls == []
 
 
-def test_a_save_that_begins_meanwhile_keeps_its_log(savers: list[int]) -> None:
+def test_dirty_log_probe_keeps_log_of_save_that_starts_concurrently(savers: list[int]) -> None:
     log = Log(then=lambda: savers.append(77))
-    assert "process 77" in log.trouble()
+    assert "process 77" in str(log.probe())
     assert log.calls == [inspection._LOG_ENABLE]
     assert log.on

@@ -1,6 +1,4 @@
-"""The output of a Xen guest is held at its vifs, from their first packet to the guest's end. Xen is a fake, and the
-guest's network is one of network namespaces.
-"""
+"""Output buffering on the vifs of a Xen guest, with fake Xen libraries and network namespaces."""
 
 from __future__ import annotations
 
@@ -27,13 +25,13 @@ from tests.support.rigs.backends import Table
 from tests.support.rigs.network import CLIENT, Network, attach_program, network
 
 T = TypeVar("T")
-LIMIT = 1 << 20  # bytes of held output
+LIMIT = 1 << 20  # bytes of buffered output
 VIF = "vif1.0"  # the guest's, in the host of network_rig
-FRAME = bytes.fromhex("ffffffffffff 00163e000009 88b5") + bytes(46)  # to all, of a protocol for experiments
+FRAME = bytes.fromhex("ffffffffffff 00163e000009 88b5") + bytes(46)  # a broadcast with the experimental EtherType
 
 
-def test_a_vif_is_found_by_either_name_and_so_is_the_emulated_card_beside_it() -> None:
-    """The toolstack's script renames both after the kernel has made them."""
+def test_vifs_among_matches_both_names_and_emulated_nics() -> None:
+    """The hotplug script renames both interfaces after the kernel has created them."""
     web = Device("vif", "1", "vif1", interface="web0")
     present = ["lo", "vif4.1", "vif41.0", "vif4.0-emu", "web0", "web0-emu", "web1", "web1-emu", "vif5.1", "vif5.1-emu"]
     assert vifs_among(4, [web], present) == ["vif4.1", "vif4.0-emu", "web0", "web0-emu"]
@@ -49,31 +47,31 @@ def net() -> Iterator[Network]:
 
 @pytest.fixture
 def attach(dom0: Dom0, net: Network, tmp_path: Path) -> Iterator[Callable[..., Attached]]:
-    """Attach an engine that holds the guest's output."""
+    """Attach an engine that buffers the guest's output."""
     with ExitStack() as made:
 
         def make(**options: Any) -> Attached:
-            with net.dom0.entered():  # so that the threads of the domain are there, too
+            with net.dom0.entered():  # the domain's threads inherit the namespace
                 return made.enter_context(closing(Attached(dom0, tmp_path, **{"output_limit": LIMIT, **options})))
 
         yield make
 
 
 def plug(dom0: Dom0, ident: int, *, backend: int = 0, **more: str) -> None:
-    """Note a vif of the guest in xenstore, as libxl does before the kernel makes the interface."""
+    """Add a vif to xenstore, as libxl does before the kernel creates the interface."""
     behind = f"/local/domain/{backend}/backend/vif/{DOMID}/{ident}"
     for key, value in {"mac": "00:16:3e:00:00:01", "bridge": "br0", **more}.items():
         dom0.put(f"{behind}/{key}", value)
     dom0.put(f"/libxl/{DOMID}/device/vif/{ident}/backend", behind)
 
 
-def links_in(net: Network, look: Callable[[], T]) -> T:
-    """Look at interfaces of the guest's host."""
+def in_dom0(net: Network, call: Callable[[], T]) -> T:
+    """Run `call` in the network namespace of the guest's host."""
     with net.dom0.entered():
-        return look()
+        return call()
 
 
-class Talk:
+class Datagrams:
     """Datagrams from the guest to its client."""
 
     def __init__(self, net: Network) -> None:
@@ -81,17 +79,17 @@ class Talk:
         self._client.bind((CLIENT, 7))
         self._client.setblocking(False)
         self._guest = net.guest.socket_of(socket.AF_INET, socket.SOCK_DGRAM)
-        self._heard: list[str] = []
+        self._received: list[str] = []
 
-    def say(self, word: str) -> None:
-        self._guest.sendto(word.encode(), (CLIENT, 7))
+    def send(self, text: str) -> None:
+        self._guest.sendto(text.encode(), (CLIENT, 7))
 
-    def heard(self) -> list[str]:
-        """Return all that has come so far."""
+    def received(self) -> list[str]:
+        """Return all datagrams received so far."""
         with suppress(BlockingIOError):
             while True:
-                self._heard.append(self._client.recv(99).decode())
-        return self._heard
+                self._received.append(self._client.recv(99).decode())
+        return self._received
 
     def close(self) -> None:
         self._client.close()
@@ -99,50 +97,50 @@ class Talk:
 
 
 @pytest.fixture
-def talk(net: Network) -> Iterator[Talk]:
-    made = Talk(net)
+def datagrams(net: Network) -> Iterator[Datagrams]:
+    made = Datagrams(net)
     yield made
     made.close()
 
 
-def test_what_the_guest_says_leaves_with_its_epoch(dom0: Dom0, attach: Callable[..., Attached], talk: Talk) -> None:
+def test_packet_is_released_with_its_epoch(dom0: Dom0, attach: Callable[..., Attached], datagrams: Datagrams) -> None:
     plug(dom0, 0, vifname=VIF)
     domain = attach().domain
-    talk.say("while the first copy is made")
-    until(lambda: talk.heard(), "a word that passes at once")
+    datagrams.send("during the initial sync")
+    until(lambda: datagrams.received(), "an unbuffered datagram")
     domain.output.plug()
-    talk.say("in epoch 1")
-    until(lambda: domain.output.stats().buffered_packets == 1, "a word that is held")
+    datagrams.send("in epoch 1")
+    until(lambda: domain.output.stats().buffered_packets == 1, "a buffered datagram")
     closed = Table(domain).close_output()
-    talk.say("in epoch 2")
+    datagrams.send("in epoch 2")
     until(lambda: domain.output.stats().buffered_packets == 2, "another one")
     domain.output.release(closed)
-    until(lambda: talk.heard()[1:], "the first of them")
-    assert talk.heard()[1:] == ["in epoch 1"]
+    until(lambda: datagrams.received()[1:], "the first of them")
+    assert datagrams.received()[1:] == ["in epoch 1"]
     domain.output.unplug()
-    until(lambda: talk.heard()[2:], "the second")
+    until(lambda: datagrams.received()[2:], "the second")
 
 
-def leads_to_a_tap(index: int) -> bool:
-    """Return whether frames of an interface are held. Before that they are dropped, from the first on."""
+def is_buffered(index: int) -> bool:
+    """Return whether an interface's frames are buffered. Until then they are dropped."""
     return any(each.ours and each.name[-1].isdecimal() for each in tc.filters(index))
 
 
-def test_a_vif_that_is_attached_is_held_from_its_first_packet(
+def test_hotplugged_vif_is_buffered_from_first_packet(
     dom0: Dom0, attach: Callable[..., Attached], net: Network
 ) -> None:
-    """Protection then ends, because the other side would build the guest without that vif. Until the replica is
-    dropped, nothing may leave.
+    """Protection then ends, because the secondary would build the guest without that vif. No packet may leave until
+    the replica is invalidated.
     """
     plug(dom0, 0, vifname=VIF)
     domain = attach().domain
     domain.output.plug()
     plug(dom0, 1)
     net.plug(net.guest, f"vif{DOMID}.1", "eth1", "00:16:3e:00:00:09")
-    index = links_in(net, lambda: socket.if_nametoindex(f"vif{DOMID}.1"))
-    until(lambda: links_in(net, lambda: leads_to_a_tap(index)), "a filter on the new vif")
-    until(lambda: domain.problem, "a word to the engine")
-    assert "vif1 (bridge br0) is new" in str(domain.problem)
+    index = in_dom0(net, lambda: socket.if_nametoindex(f"vif{DOMID}.1"))
+    until(lambda: in_dom0(net, lambda: is_buffered(index)), "a filter on the new vif")
+    until(lambda: domain.problem, "the problem")
+    assert "vif1 (bridge br0) was added" in str(domain.problem)
     with net.guest.wire("eth1") as new, net.client.wire() as client:
         client.settimeout(TIMEOUT)
         held = domain.output.stats().buffered_packets
@@ -153,12 +151,8 @@ def test_a_vif_that_is_attached_is_held_from_its_first_packet(
             pass
 
 
-def test_what_an_hvm_guest_sends_by_its_emulated_card_is_held(
-    dom0: Dom0, attach: Callable[..., Attached], net: Network
-) -> None:
-    """The card has an interface beside the vif. It goes once the guest's drivers have unplugged the card, and comes
-    back at a reboot.
-    """
+def test_emulated_nic_is_buffered(dom0: Dom0, attach: Callable[..., Attached], net: Network) -> None:
+    """Its interface disappears when the guest's PV drivers unplug the NIC, and returns at a reboot."""
     card, mac = f"{VIF}-emu", "00:16:3e:00:00:09"
     plug(dom0, 0, vifname=VIF)
     net.plug(net.guest, card, "eth1", mac)
@@ -174,17 +168,17 @@ def test_what_an_hvm_guest_sends_by_its_emulated_card_is_held(
             pass
     net.dom0.ip(f"link delete {card}")
     net.plug(net.guest, card, "eth1", mac)
-    index = links_in(net, lambda: socket.if_nametoindex(card))
-    until(lambda: links_in(net, lambda: leads_to_a_tap(index)), "a filter on the card that came back")
+    index = in_dom0(net, lambda: socket.if_nametoindex(card))
+    until(lambda: in_dom0(net, lambda: is_buffered(index)), "a filter on the card that came back")
     assert domain.problem is None
 
 
-def test_a_filter_that_others_remove_is_put_back(dom0: Dom0, attach: Callable[..., Attached], net: Network) -> None:
+def test_removed_filter_is_restored(dom0: Dom0, attach: Callable[..., Attached], net: Network) -> None:
     plug(dom0, 0, vifname=VIF)
     domain = attach().domain
     net.dom0.tc(f"qdisc delete dev {VIF} clsact")
-    index = links_in(net, lambda: socket.if_nametoindex(VIF))
-    until(lambda: links_in(net, lambda: leads_to_a_tap(index)), "the filter")
+    index = in_dom0(net, lambda: socket.if_nametoindex(VIF))
+    until(lambda: in_dom0(net, lambda: is_buffered(index)), "the filter")
     assert domain.problem is None
 
 
@@ -194,7 +188,7 @@ def put_in_front(net: Network, kind: str, interface: str = VIF) -> None:
         command = f"tc filter add dev {interface} ingress protocol all pref 1 handle 2 bpf da bytecode"
         net.dom0.run(*command.split(), "1,6 0 0 0,")
     else:
-        links_in(net, lambda: attach_program(interface, kind))
+        in_dom0(net, lambda: attach_program(interface, kind))
 
 
 @pytest.mark.parametrize("kind", ["filter", "tcx", "xdp"])
@@ -206,7 +200,7 @@ def test_bypass_added_under_protection_ends_protection(
     domain.output.plug()
     put_in_front(net, kind)
     until(lambda: domain.problem, "the error")
-    assert "output can leave before it is acknowledged" in str(domain.problem)
+    assert "Output can leave before it is acknowledged" in str(domain.problem)
     assert kind in str(domain.problem).lower()
 
 
@@ -233,7 +227,7 @@ def test_program_in_front_on_the_tap_is_repaired(
     assert domain.problem is None
 
 
-def test_a_new_vif_that_cannot_be_held_ends_protection_and_is_shut(
+def test_unbufferable_new_vif_ends_protection_and_is_blocked(
     dom0: Dom0, attach: Callable[..., Attached], net: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plug(dom0, 0, vifname=VIF)
@@ -241,16 +235,16 @@ def test_a_new_vif_that_cannot_be_held_ends_protection_and_is_shut(
     monkeypatch.setattr(tc, "create_tap", Mock(side_effect=OSError(errno.ENFILE, os.strerror(errno.ENFILE))))
     new = f"vif{DOMID}.1"
     net.plug(net.guest, new, "eth1", "00:16:3e:00:00:09")
-    until(lambda: domain.problem, "a word to the engine")
+    until(lambda: domain.problem, "the problem")
     assert os.strerror(errno.ENFILE) in str(domain.problem)
-    assert links_in(net, lambda: tc.is_redirected(socket.if_nametoindex(new)))
+    assert in_dom0(net, lambda: tc.is_redirected(socket.if_nametoindex(new)))
 
 
 @pytest.mark.parametrize("end", [None, EndReason.POWEROFF, EndReason.DESTROYED])
-def test_an_engine_that_ends_in_order_leaves_nothing_on_the_vif(
+def test_close_removes_filter_and_state_file(
     dom0: Dom0, attach: Callable[..., Attached], net: Network, tmp_path: Path, end: EndReason | None
 ) -> None:
-    """If the guest has ended, its vif goes soon or has gone, and nobody has to open what it was about to say."""
+    """If the guest has terminated, its vif disappears, and its buffered output never needs to be released."""
     plug(dom0, 0, vifname=VIF)
     before = net.dom0.ip("-o link").splitlines()
     domain = attach().domain
@@ -272,29 +266,29 @@ def test_an_engine_that_ends_in_order_leaves_nothing_on_the_vif(
         assert net.dom0.tc(f"filter show dev {VIF} ingress") == ""
 
 
-def test_output_that_may_not_open_stays_shut_behind_the_engine(
-    dom0: Dom0, attach: Callable[..., Attached], net: Network, talk: Talk, tmp_path: Path
+def test_close_while_buffering_leaves_output_blocked(
+    dom0: Dom0, attach: Callable[..., Attached], net: Network, datagrams: Datagrams, tmp_path: Path
 ) -> None:
     plug(dom0, 0, vifname=VIF)
     domain = attach().domain
-    talk.say("hello")  # after which the guest knows the client's address, and need not ask for it
-    until(lambda: talk.heard(), "a word")
+    datagrams.send("hello")  # resolves the client's address, so that no ARP request is needed later
+    until(lambda: datagrams.received(), "a datagram")
     domain.output.plug()
     with net.dom0.entered():
         domain.close()
     found = state.load(state.path_of(tmp_path, DOMID))
     assert found is not None
     assert (found.uuid, found.may_unplug) == (UUID, False)
-    talk.say("to nobody")
+    datagrams.send("dropped")
     domain = attach().domain
-    assert domain.output.stats().buffering, "the next engine goes on with it"
+    assert domain.output.stats().buffering, "the next engine continues buffering"
     domain.output.unplug()
-    talk.say("to all")
-    until(lambda: talk.heard()[1:], "a word")
-    assert talk.heard() == ["hello", "to all"]
+    datagrams.send("to all")
+    until(lambda: datagrams.received()[1:], "a datagram")
+    assert datagrams.received() == ["hello", "to all"]
 
 
-def test_a_vif_that_cannot_be_held_is_left_alone_if_the_user_wants_that(
+def test_unbufferable_vif_with_unsafe_output_is_skipped(
     dom0: Dom0, attach: Callable[..., Attached], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -307,11 +301,11 @@ def test_a_vif_that_cannot_be_held_is_left_alone_if_the_user_wants_that(
     with pytest.raises(UnsupportedGuestError, match=r"vif1 .*driver domain"):
         attach()
     domain = attach(allow=accepted).domain
-    assert ["vif1" in risk for risk in domain.unsafe] == [True]
+    assert ["vif1" in risk.message for risk in domain.unsafe] == [True]
     assert "not needed" not in caplog.text
 
 
-def test_an_engine_that_only_saves_the_guest_leaves_its_output_alone(
+def test_attach_without_output_limit_installs_no_filter(
     dom0: Dom0, attach: Callable[..., Attached], net: Network
 ) -> None:
     plug(dom0, 0, vifname=VIF)

@@ -97,7 +97,7 @@ def test_our_death_never_starts_the_guest(
     guest.run()
     restorer = make()
     restorer.committed(guest.replica)
-    until(lambda: restorer.status()["applied_epoch"] == 1, "not warm")
+    until(lambda: restorer.status().applied_epoch == 1, "not warm")
     restorer.start(INFO, guest.replica, paused=False)
     same(xen, guest)
 

@@ -136,22 +136,22 @@ def test_a_feed_that_fails_again_and_again_is_a_trouble_until_one_works(
     restorer = make(PATIENT, clock)
     xen.order("fail", "Xen refuses the CPU policy")
     fails(xen, guest, restorer, clock)
-    assert restorer.problem() == "", "once may be a passing want"
+    assert restorer.problem() is None, "once may be a passing want"
     guest.run()
     restorer.committed(guest.replica)
-    assert restorer.problem() == ""
+    assert restorer.problem() is None
     fails(xen, guest, restorer, clock)
     for _ in range(2):  # also once its end was taken note of
-        assert "no epoch in 2 tries" in restorer.problem()
-        assert "Xen refuses the CPU policy" in restorer.problem()
-        assert restorer.status()["trouble"] == restorer.problem()
+        assert "no epoch in 2 attempts" in str(restorer.problem())
+        assert "Xen refuses the CPU policy" in str(restorer.problem())
+        assert restorer.status().problem == restorer.problem()
         guest.run()
         restorer.committed(guest.replica)
     (xen.folder / "orders" / "fail").unlink()
     clock.now += RESTART
     warm_up(restorer, guest)
-    assert restorer.problem() == ""
-    assert restorer.status()["trouble"] is None
+    assert restorer.problem() is None
+    assert restorer.status().problem is None
 
 
 def test_feeds_that_die_later_are_no_trouble(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
@@ -162,7 +162,7 @@ def test_feeds_that_die_later_are_no_trouble(xen: FakeDomains, guest: Guest, mak
         clock.now += RESTART
         guest.run()
         restorer.committed(guest.replica)
-        until(lambda: restorer.status()["applied_epoch"] == guest.epoch, "not warm")
+        until(lambda: restorer.status().applied_epoch == guest.epoch, "not warm")
         xen.order("die-at-epoch", "2")
         guest.run()
         restorer.committed(guest.replica)
@@ -170,7 +170,7 @@ def test_feeds_that_die_later_are_no_trouble(xen: FakeDomains, guest: Guest, mak
         (xen.folder / "orders" / "die-at-epoch").unlink()
         guest.run()
         restorer.committed(guest.replica)
-        assert restorer.problem() == ""
+        assert restorer.problem() is None
 
 
 def test_another_description_is_another_matter(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
@@ -182,7 +182,7 @@ def test_another_description_is_another_matter(xen: FakeDomains, guest: Guest, m
         restorer.committed(guest.replica)  # its end is taken note of
     assert restorer.problem()
     restorer.set_guest(INFO, b"another")
-    assert restorer.problem() == ""
+    assert restorer.problem() is None
 
 
 def test_a_host_that_lacks_the_guests_disk_says_so(make: Callable[..., XlRestorer], tmp_path: Path) -> None:
@@ -190,9 +190,9 @@ def test_a_host_that_lacks_the_guests_disk_says_so(make: Callable[..., XlRestore
     config = f'{{"c_info":{{"type":"pvh"}},"disks":[{{"pdev_path":"{disk}"}}]}}'
     info = replace(INFO, config={"xl": config})
     restorer = make()
-    assert f"lacks what the guest's configuration names: {disk}" in restorer.check_can_restore(info, 0)
+    assert f"requires what this host does not have: {disk}" in str(restorer.check_can_restore(info, 0))
     disk.touch()
-    assert str(disk) not in restorer.check_can_restore(info, 0)
+    assert str(disk) not in str(restorer.check_can_restore(info, 0))
 
 
 def test_restorer_setting_not_allowed_never_reaches_xl(

@@ -32,7 +32,7 @@ def test_warm_activation_is_the_last_committed_epoch(xen: FakeDomains, guest: Gu
         epoch = guest.run(live=live)
         restorer.committed(guest.replica)
         if epoch % 2:
-            until(lambda: restorer.status()["applied_epoch"] == guest.epoch, "not applied")
+            until(lambda: restorer.status().applied_epoch == guest.epoch, "not applied")
     assert not runs(xen)
     started = restorer.start(INFO, guest.replica, paused=False)
     domain = xen.the(UUID)
@@ -61,7 +61,7 @@ def test_activated_paused_it_stays_paused(xen: FakeDomains, guest: Guest, make: 
 def test_a_replica_that_is_not_whole_is_not_started(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
 ) -> None:
-    with pytest.raises(StateError, match="the replica is not one whole epoch"):
+    with pytest.raises(StateError, match="does not hold a complete epoch"):
         make().start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is None
 
@@ -77,7 +77,7 @@ def test_a_guest_that_was_made_smaller_stays_as_small(
     guest.run(300)
     if warm:
         restorer.committed(guest.replica)
-        until(lambda: restorer.status()["applied_epoch"] == 1, "not applied")
+        until(lambda: restorer.status().applied_epoch == 1, "not applied")
     restorer.start(begun, guest.replica, paused=False)
     domain = xen.the(UUID)
     assert domain["target"] == len(guest.memory) * 4
@@ -232,8 +232,8 @@ def test_death_of_xl_is_an_alarm_and_a_new_one_comes_later(
     until(lambda: restorer._feed and not restorer._feed.alive, "the feed goes on without xl")
     guest.run()
     restorer.committed(guest.replica)
-    assert "killed by signal 9" in restorer.alarm
-    assert "something broke" in restorer.alarm, "what xl said belongs to it"
+    assert "killed by signal 9" in str(restorer.alarm)
+    assert "something broke" in str(restorer.alarm), "what xl said belongs to it"
     assert xen.get(UUID) is None
     (xen.folder / "orders" / "die-at-epoch").unlink()
     clock.now += RESTART - 1
@@ -242,7 +242,7 @@ def test_death_of_xl_is_an_alarm_and_a_new_one_comes_later(
     assert xen.get(UUID) is None
     clock.now += 2
     restorer.committed(guest.replica)
-    until(lambda: restorer.status()["applied_epoch"] == guest.epoch, "not warm again")
+    until(lambda: restorer.status().applied_epoch == guest.epoch, "not warm again")
     restorer.start(INFO, guest.replica, paused=False)
     same(xen, guest)
 
@@ -269,10 +269,10 @@ def test_what_keeps_a_feed_from_beginning_harms_no_commit(
     with monkeypatch.context() as patch:
         patch.setattr(target, Mock(side_effect=error))
         restorer.committed(guest.replica)
-    assert str(error) in restorer.alarm
+    assert str(error) in str(restorer.alarm)
     clock.now += RESTART
     restorer.committed(guest.replica)
-    until(lambda: restorer.status()["applied_epoch"] == 1, "not applied")
+    until(lambda: restorer.status().applied_epoch == 1, "not applied")
 
 
 @pytest.mark.parametrize("order", ["die-at-epoch", "stop-at-epoch"])

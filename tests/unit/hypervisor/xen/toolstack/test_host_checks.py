@@ -29,10 +29,10 @@ def test_emulator_installed_returns_its_version(tmp_path: Path) -> None:
 def test_readiness_device_model_not_allowed_is_not_executed(tmp_path: Path) -> None:
     script(tmp_path / "qemu", f"touch {tmp_path}/executed")
     config = json.dumps({"c_info": {"type": "hvm"}, "b_info": {"device_model": "/qemu"}})
-    assert "device_model_override=/qemu" in requirements.check_can_restore(config, root=str(tmp_path))
+    assert "device_model_override=/qemu" in str(requirements.check_can_restore(config, root=str(tmp_path)))
     assert not (tmp_path / "executed").exists()
-    assert "allow-guest-settings" not in requirements.check_can_restore(
-        config, ["device_model_override=/qemu"], root=str(tmp_path)
+    assert "allow-guest-settings" not in str(
+        requirements.check_can_restore(config, ["device_model_override=/qemu"], root=str(tmp_path))
     )
     assert (tmp_path / "executed").exists()
 
@@ -95,12 +95,12 @@ def test_an_xl_that_does_not_answer_is_no_verdict(tmp_path: Path) -> None:
 
 def test_a_toolstack_that_is_gone_is_told_before_a_failover(tmp_path: Path) -> None:
     xl, root = tmp_path / "xl", str(tmp_path)
-    assert "cannot run xl" in requirements.check_can_restore("{}", xl=str(xl), root=root)
+    assert "cannot run xl" in str(requirements.check_can_restore("{}", xl=str(xl), root=root))
     script(xl, "echo 'libxenlight.so.4.17: cannot open shared object file' >&2; exit 127")
-    assert "libxenlight.so.4.17" in requirements.check_can_restore("{}", xl=str(xl), root=root)
+    assert "libxenlight.so.4.17" in str(requirements.check_can_restore("{}", xl=str(xl), root=root))
     script(xl, "[ \"$*\" = 'list 0' ]")
-    assert requirements.check_can_restore("{}", xl=str(xl), root=root) == ""
-    assert "/boot/guest" in requirements.check_can_restore(json.dumps(CONFIG), xl=str(xl), root=root)
+    assert requirements.check_can_restore("{}", xl=str(xl), root=root) is None
+    assert "/boot/guest" in str(requirements.check_can_restore(json.dumps(CONFIG), xl=str(xl), root=root))
 
 
 @pytest.mark.parametrize(("config", "has"), [('{"nics": [{"devid": 0}]}', True), ('{"nics": []}', False), ("{", False)])

@@ -247,7 +247,7 @@ def recreated(libraries: Path, config: str, *words: str) -> subprocess.Completed
     script = (
         "import sys; from checkpointd.hypervisor.xen import versions;"
         "from checkpointd.hypervisor.xen.toolstack import recreate;"
-        "versions.running = lambda: versions.Version(4, 17); sys.exit(recreate.main())"
+        "versions.running = lambda: versions.XenVersion(4, 17); sys.exit(recreate.main())"
     )
     return subprocess.run(
         (sys.executable, "-c", script, *words),
