@@ -1,6 +1,6 @@
 """checkpointd keeps a running virtual machine alive through the loss of its host.
 
-See docs/architecture.md for the parts and the invariants they keep.
+See docs/design/overview.md for the parts and the invariants they keep.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class Admission:
 
 
 def refusal_code(error: CheckpointdError) -> str:
-    """Return the code of the REFUSED message that tells this error to the engine (docs/wire-protocol.md)."""
+    """Return the code of the REFUSED message that tells this error to the engine (docs/reference/wire-protocol.md)."""
     match error:
         case StateError():
             return "state"

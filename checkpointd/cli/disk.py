@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     import argparse
 
 DESCRIPTION = """\
-Manage the volumes that hold the disks of guests on this host. See docs/disks.md.
+Manage the volumes that hold the disks of guests on this host. See docs/guide/disks.md.
 
   checkpointd disk assign GUEST VOLUME...
       On the secondary's host: allow the secondary to keep the guest's replica on these volumes, named as in the guest's

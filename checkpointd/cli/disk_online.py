@@ -1,4 +1,4 @@
-"""The storage administration actions of `checkpointd disk`: resize and freeze (docs/disks.md)."""
+"""The storage administration actions of `checkpointd disk`: resize and freeze (docs/guide/disks.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """checkpointd status: show the daemons of this machine and the guests they protect.
 
 The JSON (--json) is an interface. `schema` grows when a field changes its meaning or is removed. New fields may be
-added without that. docs/operating.md describes them.
+added without that. docs/guide/operations.md describes them.
 """
 
 from __future__ import annotations

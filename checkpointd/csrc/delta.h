@@ -1,5 +1,5 @@
 /*
- * Pages as their changes (docs/wire-protocol.md, section 6): a PAGE_DATA record becomes a shorter body, and
+ * Pages as their changes (docs/reference/wire-protocol.md, section 6): a PAGE_DATA record becomes a shorter body, and
  * that, with the pages that the standby holds, the record again.
  *
  *   the record's head and pfn words | one bit for each pfn: it travels as changes | for each pfn with data

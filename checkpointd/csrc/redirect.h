@@ -1,6 +1,6 @@
 /*
  * Small eBPF programs by which the kernel brings what a guest sends to a tap of ours, and back again
- * (docs/network.md). checkpointd/net/tc.py attaches them to interfaces, as filters of tc.
+ * (docs/design/network.md). checkpointd/net/tc.py attaches them to interfaces, as filters of tc.
  *
  *   guest ──► interface ──hold──► tap ──► this process ──► tap ──return──► interface ──hold──► bridge
  *

@@ -2,7 +2,7 @@
 
 Each frame takes 1 MiB from malloc(3) and frees it again. By default glibc returns such memory to the kernel at once,
 and gets it anew for the next frame, zeroed page by page: that was a quarter of a standby's work for a first copy
-(docs/performance.md).
+(docs/reports/performance.md).
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ PORT_LIMIT = 65535
 SOURCES = """\
 Each option may also stand in /etc/checkpointd.toml or the file of --config, as `log-level = "debug"`
 under [{role}], and in the environment, as CHECKPOINTD_LOG_LEVEL=debug. A flag wins over the environment,
-and the environment over the file. Some that few people need stand only there: see docs/operating.md.
+and the environment over the file. Some that few people need stand only there: see docs/guide/operations.md.
 Times need a unit (500us, 100ms, 1m30s), and so do sizes (64KiB, 256MiB)."""
 
 

@@ -1,4 +1,5 @@
-"""Finds the section of the runbook (docs/runbook.md) that says what to do about a state, an alert or an exit code.
+"""Finds the section of the runbook (docs/reference/runbook.md) that says what to do about a state, an alert or an exit
+code.
 
 Each section names in its line "Seen as" what people see: state `holding`; alert `CheckpointdOutputWaits`; exit code 8.
 """

@@ -54,7 +54,7 @@ class UnsafeOptions:
 
 @dataclass(frozen=True, slots=True)
 class PeerEndpoint:
-    """What a supervisor needs to report a lost engine to the secondary (docs/wire-protocol.md, 4.8)."""
+    """What a supervisor needs to report a lost engine to the secondary (docs/reference/wire-protocol.md, 4.8)."""
 
     session: int
     term: int

@@ -12,7 +12,7 @@ others whether they may open it:
     close(): frames pass                open, may open; whoever finds the note removes what is left
     close(): no filter, tap, note       as it was
 
-docs/network.md says what this means for operators.
+docs/design/network.md says what this means for operators.
 """
 
 from __future__ import annotations

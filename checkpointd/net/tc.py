@@ -1,4 +1,5 @@
-"""Redirects what a guest sends by a network interface to a tap of the engine, by filters of tc (docs/network.md).
+"""Redirects what a guest sends by a network interface to a tap of the engine, by filters of tc
+(docs/design/network.md).
 
 Interfaces are named by their index, which stays if one is renamed. All calls are about the network namespace of the
 calling thread, which has to be the one with the guests' interfaces. Each raises OSError with the kernel's reason:

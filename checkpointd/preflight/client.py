@@ -1,4 +1,6 @@
-"""Asks a secondary whether it could take a guest over: CHECK and CHECK_REPLY of docs/wire-protocol.md, section 4."""
+"""Asks a secondary whether it could take a guest over: CHECK and CHECK_REPLY of docs/reference/wire-protocol.md,
+section 4.
+"""
 
 from __future__ import annotations
 

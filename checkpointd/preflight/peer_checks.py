@@ -40,7 +40,7 @@ def judge_secondary(peer: Peer, facts: Facts) -> Iterator[Item]:
                 Verdict.WARNING,
                 f"{shared}. A guest that floods this link can get the primary's host fenced",
                 "replicate over a dedicated link, or use a qdisc and switches that honour the heartbeats' priority "
-                "(docs/network.md, A shared link)",
+                "(docs/design/network.md, A shared link)",
             )
     yield _release(checked, facts)
     if domain is not None and not isinstance(domain, CheckpointdError):
@@ -95,7 +95,7 @@ def _release(checked: CheckReply, facts: Facts) -> Item:
         return refused(
             name,
             f"checkpointd {checked.release} there, {facts.release} here",
-            "run one release on both sides (docs/operating.md, Changes)",
+            "run one release on both sides (docs/guide/operations.md, Changes)",
             WireError,
         )
     if checked.hypervisor != facts.hypervisor:

@@ -3,7 +3,7 @@
 Source: Xen, docs/specs/libxc-migration-stream.pandoc, revision 3; where spec and code differ, the
 code (tools/libs/guest/xg_sr_*). All integers are little endian but those of the image header,
 which are always big endian. A record is `u32 type, u32 length, body, 0-7 zero octets`, padded to 8
-in all; `length` is the body's alone. docs/stream.md has the tables.
+in all; `length` is the body's alone. docs/reference/stream.md has the tables.
 """
 
 from __future__ import annotations

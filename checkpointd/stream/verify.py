@@ -5,7 +5,7 @@
 Finds what Xen's own verifier (verify-stream-v2) finds, without its false rejections, and what it
 does not look for: order, missing or repeated records, the framing of Remus epochs, the place of
 END, a stream that stops within an epoch. It is no fault if a checkpointed stream stops right behind
-a whole epoch: in practice all of them end like that. docs/stream.md lists all rules.
+a whole epoch: in practice all of them end like that. docs/reference/stream.md lists all rules.
 
 Rules of a single record are in rules.py; those that see more than one record are here. All
 findings are gathered as long as the stream can be read on, in bounded memory.

@@ -11,7 +11,7 @@ from typing import ClassVar, Final
 
 # What helps against a compiled half that is missing, or of another release than the rest.
 REINSTALL_HINT: Final = (
-    "install checkpointd again, as docs/install.md says (for development in a checkout: deploy/setup)"
+    "install checkpointd again, as docs/guide/install.md says (for development in a checkout: deploy/setup)"
 )
 
 

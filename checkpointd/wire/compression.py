@@ -1,6 +1,7 @@
 """Encodes and decodes the payload of a COMPRESSED frame, which carries the pages of a PAGES frame in fewer bytes.
 
-docs/wire-protocol.md specifies it in section 6. Pure. FrameError is the only exception, whatever the peer sent.
+docs/reference/wire-protocol.md specifies it in section 6. Pure. FrameError is the only exception, whatever the peer
+sent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The header that begins each message, and what each kind of message may carry (docs/wire-protocol.md, 2 and 3).
+"""The header that begins each message, and what each kind of message may carry (docs/reference/wire-protocol.md, 2 and
+3).
 
 Pure: bytes in, values out. Whatever the bytes, the only exception is FrameError, and it names the field.
 """

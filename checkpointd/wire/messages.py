@@ -1,4 +1,4 @@
-"""The control messages and their encoding (docs/wire-protocol.md, section 3).
+"""The control messages and their encoding (docs/reference/wire-protocol.md, section 3).
 
 Pure. encode() refuses each value that the peer's decode() would refuse, so that a fault shows where it was made. Errors
 are FrameError and name the field.
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 
 # -------------------------------------------------------------------- preflight
-# CHECK_REQUEST and CHECK_REPLY: the question of a preflight, and a secondary's answer (docs/wire-protocol.md, section
-# 3).
+# CHECK_REQUEST and CHECK_REPLY: the question of a preflight, and a secondary's answer (docs/reference/wire-protocol.md,
+# section 3).
 #
 # Pure. Neither message belongs to a guest's session, and the secondary keeps nothing of them.
 

@@ -1,4 +1,6 @@
-"""Sends one request to a secondary and waits for its reply, outside any session (docs/wire-protocol.md, section 4)."""
+"""Sends one request to a secondary and waits for its reply, outside any session (docs/reference/wire-protocol.md,
+section 4).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The primary's half of a control session (docs/wire-protocol.md, section 4).
+"""The primary's half of a control session (docs/reference/wire-protocol.md, section 4).
 
 ControlSession decides when to send HELLO and heartbeats, and which answers belong to the session. Pure: it has no
 socket and no clock. The link's thread (control_client.py) drives it, and tests replay it.

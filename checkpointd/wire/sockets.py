@@ -1,4 +1,5 @@
-"""The ZeroMQ sockets of both connections, with every option set on purpose (docs/wire-protocol.md, section 1).
+"""The ZeroMQ sockets of both connections, with every option set on purpose (docs/reference/wire-protocol.md, section
+1).
 
 libzmq's defaults queue without bound, linger for ever and let anyone in. Nothing here is left to them.
 """

@@ -1,4 +1,6 @@
-"""The control connection of a watcher, which speaks for an engine that is dead (docs/wire-protocol.md, 4.8)."""
+"""The control connection of a watcher, which speaks for an engine that is dead (docs/reference/wire-protocol.md,
+4.8).
+"""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@
     any ─► over                   (guest ended, refused by a higher term, host lost)
     holding ─► over               (an operator confirms that the standby's host is off: protected anew in a later term)
 
-Invariants kept here (docs/architecture.md has all ten):
+Invariants kept here (docs/design/overview.md has all ten):
 
 1. *Output commit.* `Release(n)` is given only once the standby has acked all of the epoch that closed n, and flights
    are acked in the order they were staged. `OpenOutput` is given only while no standby has an epoch from which it could

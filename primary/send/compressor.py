@@ -1,4 +1,4 @@
-"""Makes frames smaller before they are sent, while the guest runs (docs/wire-protocol.md, section 6).
+"""Makes frames smaller before they are sent, while the guest runs (docs/reference/wire-protocol.md, section 6).
 
 Only the shipper's thread uses this, frame by frame, so that libzmq sends one frame while the next is made smaller.
 

@@ -1,4 +1,6 @@
-"""Reads what a primary has recorded of its guest's writes to disks (docs/wire-protocol.md, section 7). Pure."""
+"""Reads what a primary has recorded of its guest's writes to disks (docs/reference/wire-protocol.md, section 7).
+Pure.
+"""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ class SecondaryMachine:
     """The state machine: handle() takes an event and returns instructions. The driver carries these out in order, and
     reports their results as events. An event of a session, an attempt or an epoch that is over changes nothing.
 
-    Invariants kept here and in the parts (docs/architecture.md has all ten):
+    Invariants kept here and in the parts (docs/design/overview.md has all ten):
 
     1. *An ack is a promise.* SendAck is given only for a part that is whole and verified, with memory reserved for its
        commit. No guest is started before each acked epoch is committed.

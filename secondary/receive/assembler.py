@@ -1,4 +1,4 @@
-"""Makes whole parts of the frames that arrive (docs/wire-protocol.md, section 4).
+"""Makes whole parts of the frames that arrive (docs/reference/wire-protocol.md, section 4).
 
 Each frame is checked when it arrives, its digest first, then structure and bounds. So nothing is left that could go
 wrong in the commit of a whole part.

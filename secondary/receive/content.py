@@ -1,6 +1,6 @@
 """What an epoch consists of. A Section describes one kind of content, and a Part has the content itself, by section.
 
-A new kind of content is one more Section here, and one function that commits it (docs/architecture.md).
+A new kind of content is one more Section here, and one function that commits it (docs/design/overview.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Makes pages of reduced frames again, before their part is acked (docs/wire-protocol.md, section 6).
+"""Makes pages of reduced frames again, before their part is acked (docs/reference/wire-protocol.md, section 6).
 
 A page's changes are laid over the page as the replica has it. Because a domain's jobs run in order, that is the epoch
 before, whole. If the primary assumed another page, the digest of the result is wrong, and the primary sends the part

@@ -36,7 +36,7 @@ AFTER = {
     "Interval",
     "Age of the last epoch",
 }
-PICTURE = ROOT / "docs" / "dashboard.png"
+PICTURE = ROOT / "docs/guide/dashboard.png"
 PICTURE_AT = 240  # s after the failover
 SIZE = "1280,1290"  # px; all panels, and no more
 

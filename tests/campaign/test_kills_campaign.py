@@ -1,4 +1,4 @@
-"""Every kill of the matrix, and kills at random moments; the report goes into docs/campaigns.md.
+"""Every kill of the matrix, and kills at random moments; the report goes into docs/reports/campaigns.md.
 
 CHECKPOINTD_CAMPAIGN_SEED   where all chance begins (default 2014)
 CHECKPOINTD_CAMPAIGN_EACH   least number of kills at each named point (default 10)

@@ -2,7 +2,7 @@
 
     deploy/test --campaign tests/campaign/test_operators.py --seeds 1-24 --minutes 5
 
-plays these seeds and puts them into docs/campaigns.md, in place of what stands there of the same seeds.
+plays these seeds and puts them into docs/reports/campaigns.md, in place of what stands there of the same seeds.
 `-k storage --operations 500` selects the storage operator, and `-k random` the other one.
 What went wrong is in .state/operators: the story of a seed, and every log.
 """

@@ -2,7 +2,7 @@
 
     deploy/test --campaign tests/campaign/test_partition.py
 
-plays each story ten times, and puts the result into docs/campaigns.md.
+plays each story ten times, and puts the result into docs/reports/campaigns.md.
 """
 
 from __future__ import annotations

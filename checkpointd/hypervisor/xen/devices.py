@@ -231,7 +231,7 @@ def _replication_hint(disk: Device) -> str:
         prepare = f"Shut down the guest, and convert the image to {into}: `{command}`. "
     return (
         f"{prepare}Configure the disk on both hosts as 'format=raw, vdev={disk.name}, access=rw, "
-        f"script={SCRIPT}, target={volume}', and restart the guest (docs/disks.md)."
+        f"script={SCRIPT}, target={volume}', and restart the guest (docs/guide/disks.md)."
     )
 
 

@@ -268,7 +268,7 @@ def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
             "None of the guest's hotplug scripts calls the start gate. The guest could be booted here while it runs "
             "on the secondary.",
             "On Open vSwitch, set script=vif-openvswitch-checkpointd for a vif, and restart the guest. For a custom "
-            "script, see docs/ownership.md.",
+            "script, see docs/guide/ownership.md.",
         ),
     )
 

@@ -234,8 +234,8 @@ class XenHypervisor:
             ops.close()
 
     def _refuse(self, info: DomainInfo, *, late: bool) -> None:
-        """Raise UnsupportedGuestError if the guest can never be protected (docs/xen.md), and HypervisorError if it
-        cannot be protected now. With `late`, a suspended guest is accepted, because a dead engine may have suspended
+        """Raise UnsupportedGuestError if the guest can never be protected (docs/design/xen.md), and HypervisorError if
+        it cannot be protected now. With `late`, a suspended guest is accepted, because a dead engine may have suspended
         it.
         """
         prefix = f"Cannot protect domain {info.domid} ({info.name})."

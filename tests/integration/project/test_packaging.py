@@ -46,8 +46,8 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     leave_out = shutil.ignore_patterns("__pycache__", "*.so", "*.o")
     for name in ("checkpointd", "primary", "secondary"):
         shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=leave_out)
-    (source / "docs").mkdir()
-    shutil.copy(ROOT / "docs" / "runbook.md", source / "docs")
+    (source / "docs/reference").mkdir(parents=True)
+    shutil.copy(ROOT / "docs/reference/runbook.md", source / "docs/reference")
     return build("build_sdist", source, tmp / "out")
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support import ROOT
 
-TUTORIAL = ROOT / "docs" / "tutorial.md"
+TUTORIAL = ROOT / "docs/guide/tutorial.md"
 LIMIT = 120.0  # s; for all of it, which takes some ten
 BOX = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
 AS_USER = ["--user", "--map-root-user"]

@@ -17,7 +17,7 @@ from tests.support import ROOT
 
 PAGE = """\
 <!DOCTYPE html>
-<!-- Made from docs/runbook.md by deploy/docs. -->
+<!-- Made from docs/reference/runbook.md by deploy/docs. -->
 <html lang="en">
 <head>
 <meta charset="utf-8">
@@ -44,7 +44,7 @@ def anchor(heading: str) -> str:
 
 def runbook_page() -> str:
     markdown = MarkdownIt().enable("table")
-    tokens = markdown.parse((ROOT / "docs" / "runbook.md").read_text(encoding="utf-8"))
+    tokens = markdown.parse((ROOT / "docs/reference/runbook.md").read_text(encoding="utf-8"))
     for token, content in pairwise(tokens):
         if token.type == "heading_open":
             token.attrSet("id", anchor(content.content))
@@ -64,7 +64,7 @@ def of_reference(what: str) -> Callable[[], str]:
 
 MADE: dict[str, Callable[[], str]] = {
     "deploy/prometheus/consoles/checkpointd-runbook.html": runbook_page,
-    "docs/reference.md": of_reference("page"),
+    "docs/reference/commands.md": of_reference("page"),
     "deploy/checkpointd.toml": of_reference("example"),
 }
 

@@ -1,4 +1,6 @@
-"""Writes docs/reference.md from the code: options, commands, metrics, exit codes, and the JSON that programs read."""
+"""Writes docs/reference/commands.md from the code: options, commands, metrics, exit codes, and the JSON that programs
+read.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 HEAD = """\
 # Reference
 
-Made from the code by `deploy/docs`. [Daily work](operating.md) says when to use what.
+Made from the code by `deploy/docs`. [Daily work](../guide/operations.md) says when to use what.
 """
 
 OPTIONS = """\

@@ -9,7 +9,7 @@ from tests.support import ROOT
 
 __all__ = ["commit", "machine", "merge_rows", "processor", "read_section", "write_section"]
 
-DOCUMENTS = [ROOT / "docs" / name for name in ("campaigns.md", "lab.md", "performance.md")]
+DOCUMENTS = [ROOT / "docs/reports" / name for name in ("campaigns.md", "lab.md", "performance.md")]
 
 
 def processor() -> str:

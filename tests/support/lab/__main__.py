@@ -1,4 +1,4 @@
-"""deploy/lab: see docs/lab.md."""
+"""deploy/lab: see docs/design/lab.md."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def serve_fence(place: Place, _arguments: argparse.Namespace) -> None:
 def parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(
         prog="deploy/lab",
-        description="Two real Xen hosts on this machine, in software emulation (docs/lab.md).",
+        description="Two real Xen hosts on this machine, in software emulation (docs/design/lab.md).",
         epilog=EXAMPLE,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -144,7 +144,7 @@ def parser() -> argparse.ArgumentParser:
     add(
         "campaign",
         campaign,
-        "all tests with full counts, on every pair of hosts, their reports into docs/lab.md: a day; with arguments for "
+        "run all tests with full counts, and record their results (takes a day); with arguments for "
         "pytest that part of it, e.g. -k failover",
     ).set_defaults(which="--xen-campaign")
     add("serve-fence", serve_fence, "the lab's fence, which boot starts")

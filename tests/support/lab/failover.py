@@ -11,7 +11,7 @@ from tests.support.lab.rig import FAILOVER_LIMIT, Living, Rig
 
 # s of the guest's own time that a failover may take from it: what it ran after its last acked epoch. That is some
 # intervals and one ack, which may take seconds in software emulation on a slow machine. (Of ten power failures at each
-# interval none took anything that had been seen: docs/lab.md.)
+# interval none took anything that had been seen: docs/design/lab.md.)
 LOST = 10.0
 AHEAD = 5.0  # s. A guest cannot have run for longer than the time that has passed, but the line before may come late
 TICKS_AFTER = 3

@@ -36,9 +36,9 @@ CPUS = 1
 # more a guest takes seconds to suspend.
 DOM0_WEIGHT = 512
 # Xen needs svm and npt for PVH guests. The rest is what any real processor has. (`max` crashes dom0's kernel.)
-# Without cx16: after cmpxchg16b QEMU 7.2 may leave an operand in the flags, of which Linux dies (docs/lab.md).
+# Without cx16: after cmpxchg16b QEMU 7.2 may leave an operand in the flags, of which Linux dies (docs/design/lab.md).
 CPU = "qemu64,-cx16,+svm,+npt,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq"
-MORE_OF_CPU = "CHECKPOINTD_LAB_CPU"  # in the environment: further features, as in docs/lab.md
+MORE_OF_CPU = "CHECKPOINTD_LAB_CPU"  # in the environment: further features, as in docs/design/lab.md
 TRANSLATED = 256  # MiB for translated code; QEMU would take 1 GiB, and is no faster with it
 
 XEN_LINE = "dom0_mem=1024M,max:1024M console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"

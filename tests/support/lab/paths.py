@@ -18,7 +18,7 @@ ROOT = HERE.parents[2]  # the checkout
 DOM0_FILES = HERE / "dom0"  # part of the image
 TOOLS = HERE / "tools"  # put into hosts that run
 GUEST_FILES = ROOT / "tests/system/xen/guest"
-MANUAL = ROOT / "docs" / "install.md"  # the lab installs what it tells administrators to install
+MANUAL = ROOT / "docs/guide/install.md"  # the lab installs what it tells administrators to install
 ENVIRONMENT = "CHECKPOINTD_LAB_DIR"
 
 HOSTS = {"a": 1, "b": 2}  # name: last number of its address on the replication link

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 # What is installed from. Links in checkpointd/ lead to the last three.
 SOURCES = (
     *("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"),
-    *("checkpointd", "primary", "secondary", "docs/runbook.md"),
+    *("checkpointd", "primary", "secondary", "docs/reference/runbook.md"),
 )
 MODULES = ("xen-netfront", "xen-blkfront", "8139cp", "ata_piix", "sd_mod")  # the last three for emulated devices
 PACKAGES = "lib/python3*/site-packages"  # of VENV

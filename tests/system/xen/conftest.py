@@ -1,4 +1,5 @@
-"""Real Xen hosts for tests: they run on this machine, and what they judge runs in the lab's two hosts (docs/lab.md).
+"""Real Xen hosts for tests: they run on this machine, and what they judge runs in the lab's two hosts
+(docs/reports/lab.md).
 
 `deploy/test --xen` runs them. What lies in inside/ is run in dom0, by test_inside.py.
 """
@@ -62,7 +63,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="MINUTES",
         help="begin no test after this time, and name those that were not run; the most telling ones go first",
     )
-    group.addoption("--record", action="store_true", help="replace the report of all tests in docs/lab.md by this run")
+    group.addoption(
+        "--record", action="store_true", help="replace the report of all tests in docs/reports/lab.md by this run"
+    )
 
 
 _there = pytest.StashKey[dict[str, set[str]]]()  # names of all tests, by file

@@ -19,8 +19,8 @@ LIMIT = 3600  # s
 @pytest.mark.campaign
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_a_domain_is_measured_and_runs_on(rig: Rig, scenario: str, pytestconfig: pytest.Config) -> None:
-    """The bench prints figures, and leaves the guest as it was. A campaign keeps the figures in docs/performance.md.
-    Host b stands still meanwhile, because it would take processor time from host a.
+    """The bench prints figures, and leaves the guest as it was. A campaign keeps the figures in
+    docs/reports/performance.md. Host b stands still meanwhile, because it would take processor time from host a.
     """
     living = rig.create(Guest("bench", pages=2048, rate=1000))
     place = f"<!-- {scenario}: begin -->\n<!-- {scenario}: end -->\n"

@@ -12,8 +12,8 @@ from tests.support.lab.guests import Guest
 from tests.support.lab.rig import Living, Rig
 
 KEPT = Guest("kept", pages=512, rate=100)
-# Steps of an epoch on either side (checkpointd/util/failpoints.py, docs/architecture.md). No output of a Xen guest is
-# held, so that none is released.
+# Steps of an epoch on either side (checkpointd/util/failpoints.py, docs/design/overview.md). No output of a Xen guest
+# is held, so that none is released.
 PRIMARY_STEPS = ["primary.before-pause", "primary.after-pause", "ship.frame", "ship.end", "ship.shipped"]
 SECONDARY_STEPS = [
     "secondary.frame",

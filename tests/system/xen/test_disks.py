@@ -1,4 +1,4 @@
-"""A guest with a disk that is part of its epochs (docs/disks.md), on real Xen hosts.
+"""A guest with a disk that is part of its epochs (docs/guide/disks.md), on real Xen hosts.
 
 The guest compares its disk with its memory all the time, and has writes under way whenever it is suspended
 (tests/system/xen/guest/store.c).
@@ -206,8 +206,8 @@ def test_both_hosts_lose_power(rig: Rig) -> None:
 
 @pytest.mark.loses_host
 def test_a_guest_with_a_disk_goes_home(rig: Rig) -> None:
-    """After a failover the mended host gets what has changed since. The guest goes back to it as docs/disks.md says:
-    shut down on host b, taken over and started on host a.
+    """After a failover the mended host gets what has changed since. The guest goes back to it as docs/guide/disks.md
+    says: shut down on host b, taken over and started on host a.
     """
     living, _ = protect(rig)
     rest = sum_of_the_rest(rig.a)

@@ -1,4 +1,4 @@
-"""After a failover the lost host is mended, and protects and is protected again (docs/operating.md)."""
+"""After a failover the lost host is mended, and protects and is protected again (docs/guide/operations.md)."""
 
 from __future__ import annotations
 

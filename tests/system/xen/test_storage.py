@@ -1,4 +1,6 @@
-"""Storage administration on real Xen hosts (docs/disks.md): a reboot through pygrub, and a disk that grows online."""
+"""Storage administration on real Xen hosts (docs/guide/disks.md): a reboot through pygrub, and a disk that grows
+online.
+"""
 
 from __future__ import annotations
 

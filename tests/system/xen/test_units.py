@@ -32,7 +32,7 @@ SLOW = f"[Service]\\nTimeoutStartSec={START_LIMIT}\\n"
 
 @pytest.fixture
 def install(hosts: dict[str, Machine]) -> Iterator[Callable[[Machine, str, dict[str, str]], None]]:
-    """Units and configuration as docs/operating.md says; gone at the end."""
+    """Units and configuration as docs/guide/operations.md says; gone at the end."""
 
     def install(host: Machine, role: str, options: dict[str, str]) -> None:
         host.put("/etc/systemd/system", *UNITS)

@@ -1,4 +1,4 @@
-"""Imports point one way, as docs/architecture.md promises."""
+"""Imports point one way, as docs/design/overview.md promises."""
 
 from __future__ import annotations
 

@@ -10,8 +10,8 @@ import pytest
 from tests.support import ROOT
 
 CONTRIBUTING = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
-XEN = (ROOT / "docs" / "xen.md").read_text(encoding="utf-8")
-ARCHITECTURE = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+XEN = (ROOT / "docs/design/xen.md").read_text(encoding="utf-8")
+ARCHITECTURE = (ROOT / "docs/design/overview.md").read_text(encoding="utf-8")
 TESTS = [*(ROOT / "tests").rglob("test_*.py")]
 MISTAKES = 72
 
@@ -73,7 +73,7 @@ def anchors(text: str) -> set[str]:
     }
 
 
-@pytest.mark.parametrize("document", [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")], ids=lambda path: path.name)
+@pytest.mark.parametrize("document", [*ROOT.glob("*.md"), *ROOT.glob("docs/*/*.md")], ids=lambda path: path.name)
 def test_links_lead_somewhere(document: Path) -> None:
     lost = []
     for link in re.findall(r"\]\((?!http)([^)\s]+)\)", document.read_text(encoding="utf-8")):

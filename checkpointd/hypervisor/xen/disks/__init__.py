@@ -1,1 +1,1 @@
-"""The disks of Xen guests as a part of their epochs (docs/disks.md)."""
+"""The disks of Xen guests as a part of their epochs (docs/guide/disks.md)."""

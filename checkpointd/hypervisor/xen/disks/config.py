@@ -1,6 +1,6 @@
 """Finds the disks that are part of a Xen guest's epochs, and compares the volumes that both hosts have for them.
 
-An administrator gives such a disk to a guest by the script `block-checkpointd` (docs/disks.md). Both hosts have a
+An administrator gives such a disk to a guest by the script `block-checkpointd` (docs/guide/disks.md). Both hosts have a
 volume for it by the same name, each its own.
 """
 

@@ -68,7 +68,9 @@ def blocked_outputs(run_dir: Path) -> list[OutputState]:
 
 
 def _was_opened_by_hand(note: OutputState) -> bool:
-    """Return whether an operator has removed our filters from all of the guest's interfaces (docs/network.md)."""
+    """Return whether an operator has removed our filters from all of the guest's interfaces
+    (docs/design/network.md).
+    """
     here = [link.index for link in note.links.values() if tc.name_of(link.index) is not None]
     return bool(here) and not any(map(tc.is_redirected, here))
 

@@ -59,8 +59,8 @@ def longest_start(limits: XlTimeouts, memory: int) -> float:
     the guest's size in bytes.
 
     In the worst case the warm domain has just been started and fails at the last moment, and so does the domain built
-    from the image. This excludes waiting for one of the BUILDERS, and writing keep-images. docs/xen.md states the
-    limit.
+    from the image. This excludes waiting for one of the BUILDERS, and writing keep-images. docs/design/xen.md states
+    the limit.
     """
     undo = limits.kill + 2 * LAST_WORDS + limits.destroy + AFTER_DESTROY
     one = longest_begin(limits) + limits.exit + undo

@@ -26,8 +26,8 @@ CONFIG = [os.environ["STRANDED"]] if "STRANDED" in os.environ else ["/root/pvh.c
 NAME = "stranded"
 SOCKETS = "/var/run/xen"
 LIMIT = 300.0  # s, for anything; software emulation beside other hosts is slow
-# s from the death of an engine (docs/xen.md). The device model of an HVM guest has to run first, and shares the host's
-# only processor: that took 1.4 s on a fast machine, and 8 s on a slow one.
+# s from the death of an engine (docs/design/xen.md). The device model of an HVM guest has to run first, and shares the
+# host's only processor: that took 1.4 s on a fast machine, and 8 s on a slow one.
 RUNS_AGAIN = 20.0 if "STRANDED" in os.environ else 1.0
 LOOK = 0.02  # s between two looks at what tells of itself by no event
 LOOK_MOST = 0.1  # s; several times what a look and the wait before it take

@@ -106,7 +106,7 @@ def domid() -> Iterator[int]:
 
 @pytest.mark.skipif(
     "xsave" not in Path("/proc/cpuinfo").read_text(encoding="ascii"),
-    reason="this host has no registers beyond SSE's (docs/lab.md, Registers)",
+    reason="this host has no registers beyond SSE's (docs/reports/lab.md, Registers)",
 )
 def test_a_guest_has_its_registers_beyond_sse_after_an_epoch(tmp_path: Path, domid: int) -> None:
     domain = XenHypervisor(tmp_path, UnsafeOptions(disk=True, output=True, untested=False)).attach(domid)

@@ -23,7 +23,7 @@ from tests.support.fakes.xl_guest import HASTY, INFO, PATIENT, STATIC, UUID, Clo
 from tests.support.processes import until
 
 GIB = 1 << 30
-DOCUMENT = ROOT / "docs" / "xen.md"
+DOCUMENT = ROOT / "docs/design/xen.md"
 
 
 def test_the_documented_limit_of_an_activation_is_the_computed_one() -> None:
