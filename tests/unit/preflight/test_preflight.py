@@ -137,7 +137,7 @@ def test_each_item_is_told_once() -> None:
     assert len(names) == len(set(names))
 
 
-@pytest.mark.parametrize(("kind", "word"), [("pv", "dirty log"), ("invented", "not known")])
+@pytest.mark.parametrize(("kind", "word"), [("pv", "dirty log"), ("invented", "is unknown")])
 def test_types_that_cannot_be_protected_say_why(kind: str, word: str) -> None:
     item = is_refused(with_guest(build=BuildInfo(kind)), "type", UnsupportedGuestError)
     assert word in item.text
@@ -249,7 +249,7 @@ def test_disks_and_networks_are_judged_by_what_is_allowed() -> None:
     unheld = {"vif4.0": Problem("redirect-unsupported", "the kernel lacks a module", "load it")}
     item = is_refused(with_guest(devices=(disk(), VIF), obstacles=unheld), "output", UnsupportedGuestError)
     assert "the kernel lacks a module" in item.text
-    assert item.hint.startswith("load it Or accept with --unsafe-output")
+    assert item.hint.startswith("load it Alternatively, accept the risk with --unsafe-output")
     allowed = replace(
         with_guest(devices=(disk(writable=True), VIF), obstacles=unheld),
         wanted=replace(WANTED, unsafe_disk=True, unsafe_output=True),

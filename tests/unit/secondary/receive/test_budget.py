@@ -58,7 +58,7 @@ class Secondary:
         anything: Any = SimpleNamespace(do=lambda work, then: self.jobs.append((work, then)))
         nothing = lambda *_, **__: None  # noqa: E731
         restorer: Any = SimpleNamespace(
-            begin=nothing, prepare=nothing, committed=nothing, discard=nothing, forget=nothing
+            set_guest=nothing, prepare=nothing, committed=nothing, discard=nothing, purge=nothing
         )
         machine: Any = self
         self.worker = ReplicaWorker(

@@ -58,11 +58,11 @@ class Bench:
         self.started: list[tuple[DomainInfo, DomainInfo]] = []  # what was said at last to begin(), and to start()
         self.described: Any = None
         restorer: Any = SimpleNamespace(
-            begin=self.describe,
+            set_guest=self.describe,
             committed=lambda *_: None,
             start=self.start,
             discard=lambda: None,
-            forget=lambda _: None,
+            purge=lambda _: None,
         )
         nothing: Any = None
         self.worker = ReplicaWorker(
@@ -203,7 +203,7 @@ def test_prefetching_what_will_fail_fails_when_it_is_due(bench: Bench) -> None:
 
 def test_a_disk_without_room_for_what_a_failover_adds_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nothing: Any = None
-    restorer: Any = SimpleNamespace(look=lambda *_: "")
+    restorer: Any = SimpleNamespace(check_can_restore=lambda *_: None)
     disk = ReplicaWorker(
         Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=tmp_path / "images", keeper=None
     )
@@ -224,4 +224,4 @@ def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkey
     monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 5 * MIB)
     assert memory.look(INFO) == ""
     monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 4 * MIB)
-    assert "4 MiB of memory left, and the guest may come to take 5 MiB more" in memory.look(INFO)
+    assert "4 MiB of memory left, and the guest may need 5 MiB more" in memory.look(INFO)
