@@ -1,4 +1,4 @@
-"""Gives each process of a run its own ports and directories: `deploy/test` runs several at once (pytest-xdist)."""
+"""Shared fixtures. Gives each pytest-xdist worker separate ports and directories."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 
 def pytest_configure() -> None:
-    """Before any test: some compare the open descriptors before and after themselves."""
-    os.environ["CHECKPOINTD_STRICT"] = "1"  # a broken invariant ends the process, here and in daemons
+    """Set up before the first test, because some tests check for leaked descriptors."""
+    os.environ["CHECKPOINTD_STRICT"] = "1"  # a violated invariant aborts the process, here and in daemons
     # The machine's /etc/checkpointd.toml must reach neither subprocesses nor tests that pass their own environment.
     os.environ[paths.CONFIG_VARIABLE] = os.devnull
     paths.CONFIG_FILE = paths.CONFIG_FILE.with_name("checkpointd-tests") / "missing.toml"
@@ -36,8 +36,8 @@ def pytest_configure() -> None:
 
 @pytest.fixture
 def net() -> Iterator[Network]:
-    """A guest, its host and a client in networks of their own, with this thread in the host's."""
-    from tests.support.rigs.network import network  # only here: the tests inside a Xen host do without
+    """A guest, its host and a client in separate network namespaces. This thread runs in the host's."""
+    from tests.support.rigs.network import network  # imported late: not needed in the lab's dom0
 
     with network() as made, made.dom0.entered():
         yield made
@@ -45,9 +45,9 @@ def net() -> Iterator[Network]:
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
-    """An embedded guest, a standby and engines in this process."""
-    from tests.support.rigs.pair import LIMIT, pair_in  # only here, as above
+    """An embedded guest, with the secondary and the primaries in this process."""
+    from tests.support.rigs.pair import LIMIT, pair_in  # imported late, as above
 
-    # A busy machine takes long to start an interpreter, and the standby would say that it is not ready.
+    # On a busy machine an interpreter starts slowly, and the secondary would report that it is not ready.
     with patch("checkpointd.hypervisor.embedded.incoming.REHEARSAL_TIMEOUT", LIMIT), pair_in(tmp_path) as made:
         yield made

@@ -1,4 +1,4 @@
-"""A failover as people see it: a real Prometheus scrapes both hosts and draws the dashboard, before and after."""
+"""The dashboard and the alerts before and after a failover, with a real Prometheus that scrapes both hosts."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.support.rigs.two_hosts import TwoHosts
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
 GUESTS = ("shop", "mail")
-CLIENTS = 2  # of each guest
-THINK = 0.02  # s between a client's answer and its next request
-# What is true after a failover, and from how many seconds after it on each alert has to say so. Nothing else is true.
-TRUE = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdHostNotSeen": 330}
-# Panels that have nothing to show while all is well, and once the engines are gone.
+CLIENTS = 2  # per guest
+THINK = 0.02  # s between a reply and the client's next request
+# The alerts that a failover must raise, with their deadlines in s. No other alert may fire.
+EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdHostNotSeen": 330}
+# Panels that are empty on a healthy system, and after the loss of the primaries.
 NOT_PROTECTED = "Not protected for"
-WELL = {NOT_PROTECTED, "Cut off by a dead engine"}
-AFTER = {
+EMPTY_WHEN_HEALTHY = {NOT_PROTECTED, "Cut off by a dead engine"}
+EMPTY_AFTER_FAILOVER = {
     "Protected for",
     "Output waits, now",
     "Output held",
@@ -36,9 +36,9 @@ AFTER = {
     "Interval",
     "Age of the last epoch",
 }
-PICTURE = ROOT / "docs/guide/dashboard.png"
-PICTURE_AT = 240  # s after the failover
-SIZE = "1280,1290"  # px; all panels, and no more
+SCREENSHOT = ROOT / "docs/guide/dashboard.png"
+SCREENSHOT_AT = 240  # s after the failover
+SIZE = "1280,1290"  # px; exactly fits all panels
 
 
 @dataclass(frozen=True)
@@ -52,8 +52,8 @@ SHORT = Length(0, 0, 1)
 LONG = Length(600, 660, 10)
 
 
-def empty(prometheus: Prometheus, scrape: int) -> set[str]:
-    """Titles of the panels of which a query returns nothing at this moment."""
+def empty_panels(prometheus: Prometheus, scrape: int) -> set[str]:
+    """Return the titles of the panels that have a query without results."""
     variables = {"$__rate_interval": f"{4 * scrape}s", "$__range": "1h", "$job": ".*", "$host": ".*", "$guest": ".*"}
 
     def data(expression: str) -> object:
@@ -66,20 +66,19 @@ def empty(prometheus: Prometheus, scrape: int) -> set[str]:
     return {panel["title"] for panel in panels if not all(data(target["expr"]) for target in panel["targets"])}
 
 
-def picture(prometheus: Prometheus) -> None:
-    """Have a browser draw the page that Prometheus serves."""
+def take_screenshot(prometheus: Prometheus) -> None:
+    """Take a screenshot of the dashboard that Prometheus serves."""
     browser = shutil.which("chromium")
-    assert browser, "the picture is taken by Debian's chromium: apt-get install chromium"
+    assert browser, "the screenshot needs chromium: apt-get install chromium"
     page = f"{prometheus.url}/consoles/checkpointd.html?range=15m"
     options = ("--headless=new", "--no-sandbox", "--hide-scrollbars", "--virtual-time-budget=10000")
-    drawn = [f"--window-size={SIZE}", f"--screenshot={PICTURE}", page]
-    # The last to get a processor: its start would show in the picture.
+    drawn = [f"--window-size={SIZE}", f"--screenshot={SCREENSHOT}", page]
+    # Lowest priority, or the browser's start would show in the graphs.
     subprocess.run(["nice", "-n", "19", browser, *options, *drawn], check=True, timeout=120)
 
 
 @pytest.mark.parametrize("length", [SHORT, pytest.param(LONG, marks=pytest.mark.campaign)], ids=["short", "long"])
-def test_a_failover(tmp_path: Path, length: Length) -> None:
-    """Every panel has data, and each alert that fires is true."""
+def test_dashboard_during_failover_has_data_and_raises_only_expected_alerts(tmp_path: Path, length: Length) -> None:
     with ExitStack() as stack:
         hosts = stack.enter_context(TwoHosts(tmp_path, GUESTS, scrape=length.scrape))
         prometheus = hosts.prometheus
@@ -91,27 +90,27 @@ def test_a_failover(tmp_path: Path, length: Length) -> None:
             load.start()
 
         served = prometheus.get("consoles/checkpointd.json")
-        assert json.loads(served) == DASHBOARD  # Prometheus reads it as a template, and must find none in it
+        assert json.loads(served) == DASHBOARD  # Prometheus renders it as a template, which must not change it
         assert "</html>" in prometheus.get("consoles/checkpointd.html")
-        until(lambda: empty(prometheus, length.scrape) <= WELL, "data in every panel")
+        until(lambda: empty_panels(prometheus, length.scrape) <= EMPTY_WHEN_HEALTHY, "data in every panel")
         _reboot(hosts, GUESTS[0])
-        time.sleep(length.before)  # there is no event to wait for: nothing is to happen
+        time.sleep(length.before)  # no alert may fire during this time
         assert prometheus.firing() == {}
 
         hosts.lose_a()
         lost = time.monotonic()
-        first: dict[str, float] = {}  # s after the failover that each alert was seen at
+        first: dict[str, float] = {}  # s from the failover until each alert was first seen
         taken = False
-        until(lambda: "CheckpointdFailover" in prometheus.firing(), "the alert of a failover")
+        until(lambda: "CheckpointdFailover" in prometheus.firing(), "the failover alert")
         while True:
             elapsed = time.monotonic() - lost
             firing = prometheus.firing()
-            assert firing.keys() <= TRUE.keys(), f"untrue after {elapsed:.0f} s: {firing}"
-            assert firing.keys() >= {name for name, at in TRUE.items() if elapsed > at}, f"{elapsed:.0f} s"
+            assert firing.keys() <= EXPECTED_ALERTS.keys(), f"unexpected alert after {elapsed:.0f} s: {firing}"
+            assert firing.keys() >= {name for name, at in EXPECTED_ALERTS.items() if elapsed > at}, f"{elapsed:.0f} s"
             for name in firing:
                 first.setdefault(name, elapsed)
-            if length is LONG and elapsed > PICTURE_AT and not taken:
-                picture(prometheus)
+            if length is LONG and elapsed > SCREENSHOT_AT and not taken:
+                take_screenshot(prometheus)
                 taken = True
             if elapsed > length.after:
                 break
@@ -120,14 +119,14 @@ def test_a_failover(tmp_path: Path, length: Length) -> None:
         failover = prometheus.firing()["CheckpointdFailover"]
         assert "was taken over by b" in failover["annotations"]["summary"]
         assert failover["labels"]["domain"] in GUESTS
-        until(lambda: NOT_PROTECTED not in empty(prometheus, length.scrape), "what is not protected")
+        until(lambda: NOT_PROTECTED not in empty_panels(prometheus, length.scrape), "data for unprotected guests")
         if length is LONG:
-            assert empty(prometheus, length.scrape) >= AFTER
+            assert empty_panels(prometheus, length.scrape) >= EMPTY_AFTER_FAILOVER
             write_section("dashboard", _report(first))
 
 
 def _reboot(hosts: TwoHosts, guest: str) -> None:
-    """Reboot the guest. It becomes another domain with another engine, and stays the same guest to Prometheus."""
+    """Reboot the guest, and check that it keeps its Prometheus series despite the new domid and engine."""
 
     def protected() -> dict[str, float]:
         found = hosts.prometheus.query('checkpointd_protected_timestamp_seconds{role="primary"}')
@@ -136,8 +135,8 @@ def _reboot(hosts: TwoHosts, guest: str) -> None:
     before = protected()
     (series,) = (name for name in before if guest in name)
     with closing(UdpTransport(hosts.addresses[guest])) as transport:
-        transport.send(b"operator 1 reboot")  # once: a client that waits for an answer would ask its next life as well
-    until(lambda: protected().get(series, 0) > before[series], "its protection after a reboot")
+        transport.send(b"operator 1 reboot")  # sent once: a retransmission would reboot the guest again
+    until(lambda: protected().get(series, 0) > before[series], "protection after the reboot")
     assert protected().keys() == before.keys()
 
 
@@ -146,6 +145,6 @@ def _report(first: dict[str, float]) -> str:
     return (
         f"Commit {commit()}; {machine()}.\n\n"
         f"{len(GUESTS)} guests were protected for {LONG.before // 60} minutes, and no alert fired. Then their host "
-        f"was lost. In the {LONG.after // 60} minutes after that these alerts fired, and no other:\n\n"
+        f"was lost. In the next {LONG.after // 60} minutes exactly these alerts fired:\n\n"
         f"| alert | first seen after |\n|---|---:|\n{rows}"
     )

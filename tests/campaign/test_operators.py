@@ -1,10 +1,10 @@
-"""Random operators: two hosts that stand by for each other's guests, and somebody who does anything to them.
+"""The random operator and storage operator campaigns (tests/support/chaos/operators).
 
     deploy/test --campaign tests/campaign/test_operators.py --seeds 1-24 --minutes 5
 
-plays these seeds and puts them into docs/reports/campaigns.md, in place of what stands there of the same seeds.
-`-k storage --operations 500` selects the storage operator, and `-k random` the other one.
-What went wrong is in .state/operators: the story of a seed, and every log.
+runs these seeds and replaces their rows in the campaign report.
+`-k storage --operations 500` selects the storage operator, and `-k random` the random operator.
+The timeline and the logs of a failed seed are kept in .state/operators.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import pytest
 
 from tests.support import ROOT
 from tests.support.chaos.operators.campaign import GUESTS
-from tests.support.chaos.operators.machines import impossible
+from tests.support.chaos.operators.machines import unsupported_reason
 from tests.support.chaos.operators.operations import HARMLESS, bursts
 from tests.support.docs.report import commit, machine, merge_rows, read_section, write_section
 
@@ -37,17 +37,17 @@ COLUMNS = (
     "date, commit",
     "minutes",
     "bursts",
-    "troubles",
+    "faults",
     "failovers",
     "hosts fenced",
-    "guests lost by right",
-    "answers",
+    "guests with every copy destroyed",
+    "replies",
     "violations",
 )
 
 
-def play(directory: Path, seed: int, *arguments: str) -> dict[str, Any]:
-    """Play one seed in namespaces of its own, and return the result."""
+def run(directory: Path, seed: int, *arguments: str) -> dict[str, Any]:
+    """Run one seed in new namespaces, and return the result."""
     where = directory / str(seed)
     done = subprocess.run(
         [sys.executable, "-m", "tests.support.chaos.operators", str(where), "--seed", str(seed), *arguments],
@@ -63,27 +63,27 @@ def play(directory: Path, seed: int, *arguments: str) -> dict[str, Any]:
         shutil.rmtree(kept, ignore_errors=True)
         for logs in where.glob("*/logs"):
             shutil.copytree(logs, kept / logs.parent.name)
-        shutil.copy(where / "story", kept)
+        shutil.copy(where / "timeline", kept)
     shutil.rmtree(where)
     return result
 
 
 def failure(result: dict[str, Any]) -> str:
-    return "\n".join([f"seed {result['seed']}:", *result["violations"], "", *result["story"]])
+    return "\n".join([f"seed {result['seed']}:", *result["violations"], "", *result["timeline"]])
 
 
 @pytest.fixture(autouse=True)
 def _possible() -> None:
-    if reason := impossible():
+    if reason := unsupported_reason():
         pytest.skip(reason)
 
 
 @pytest.mark.slow
-def test_a_few_troubles(tmp_path_factory: pytest.TempPathFactory) -> None:
-    result = play(tmp_path_factory.mktemp("o"), SHORT_SEED, "--bursts", str(SHORT_BURSTS), "--minutes", "20")
+def test_short_operator_run_finds_no_violation(tmp_path_factory: pytest.TempPathFactory) -> None:
+    result = run(tmp_path_factory.mktemp("o"), SHORT_SEED, "--bursts", str(SHORT_BURSTS), "--minutes", "20")
     assert not result["violations"], failure(result)
     assert result["bursts"] == SHORT_BURSTS
-    assert result["answers"]
+    assert result["replies"]
 
 
 def seeds(text: str) -> range:
@@ -92,46 +92,46 @@ def seeds(text: str) -> range:
 
 
 def row(result: dict[str, Any]) -> tuple[str, str]:
-    """The beginning of its line in the report, which is its alone, and the rest."""
-    figures = (
+    """Return the seed's row of the report, split into its unique prefix and the rest."""
+    totals = (
         round(result["seconds"] / 60, 1),
         result["bursts"],
-        sum(result["troubles"].values()),
+        sum(result["faults"].values()),
         result["failovers"],
         result["fenced"],
         result["losses"],
-        result["answers"],
+        result["replies"],
         len(result["violations"]),
     )
     date = dt.datetime.now(dt.UTC).date()
-    return f"| `{result['seed']:03}` |", f" {date}, {commit()} | {' | '.join(map(str, figures))} |"
+    return f"| `{result['seed']:03}` |", f" {date}, {commit()} | {' | '.join(map(str, totals))} |"
 
 
 def text(rows: Iterable[str]) -> str:
-    """The report: sums of all rows, then the rows themselves."""
+    """Return the report: the totals, then the rows."""
     rows = list(rows)
     cells = [[cell.strip() for cell in line.strip("|").split("|")] for line in rows]
-    minutes, played, troubles, failovers, fenced, lost, answers, violations = (
+    minutes, played, faults, failovers, fenced, lost, replies, violations = (
         sum(float(line[column]) for line in cells) for column in range(2, 10)
     )
     kinds: Counter[str] = Counter()
     for line in cells:
         for burst in islice(bursts(int(line[0].strip("`")), GUESTS), int(line[3])):
-            kinds.update(order.do for order in burst if order.do not in HARMLESS)
-    orders = "".join(f"- {kind}: {count}\n" for kind, count in sorted(kinds.items()))
+            kinds.update(operation.action for operation in burst if operation.action not in HARMLESS)
+    operations = "".join(f"- {kind}: {count}\n" for kind, count in sorted(kinds.items()))
     return (
-        f"**{troubles:.0f} troubles in {minutes / 60:.1f} hours of all seeds, {failovers:.0f} failovers of a guest, "
-        f"{violations:.0f} violations**; {played:.0f} bursts, {fenced:.0f} hosts switched off by a standby, "
-        f"{answers:.0f} requests answered. {lost:.0f} guests were lost by right: the operator, or a fence that he "
-        "brought about, had ended every whole copy.\n"
+        f"**{faults:.0f} faults in {minutes / 60:.1f} hours over all seeds, {failovers:.0f} failovers, "
+        f"{violations:.0f} violations**; {played:.0f} bursts, {fenced:.0f} hosts fenced by a secondary, "
+        f"{replies:.0f} requests answered. {lost:.0f} guests were lost because the operator, directly or through a "
+        "fence, had destroyed every complete copy.\n"
         f"Machine: {machine()}.\n\n"
-        f"{orders}\n"
+        f"{operations}\n"
         f"| {' | '.join(COLUMNS)} |\n|---|---|{'---:|' * 8}\n" + "\n".join(rows) + "\n"
     )
 
 
 @pytest.mark.campaign
-def test_random_operators(
+def test_random_operators_find_no_violation(
     tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config, capsys: pytest.CaptureFixture[str]
 ) -> None:
     base = tmp_path_factory.mktemp("o")
@@ -139,7 +139,7 @@ def test_random_operators(
     minutes = str(pytestconfig.getoption("--minutes", 5.0))
     wrong = []
     with ThreadPoolExecutor(pytestconfig.getoption("--at-once", 1)) as pool, capsys.disabled():
-        for result in pool.map(lambda seed: play(base, seed, "--minutes", minutes), chosen):
+        for result in pool.map(lambda seed: run(base, seed, "--minutes", minutes), chosen):
             beginning, rest = row(result)
             write_section("operators", text(merge_rows(read_section("operators"), {beginning: rest})))
             sys.stdout.write(f"{beginning}{rest}\n")
@@ -181,12 +181,12 @@ def test_storage_operator_destroys_no_acknowledged_write(
     chosen = seeds(pytestconfig.getoption("--seeds", "1-2"))
     operations = str(pytestconfig.getoption("--operations", 500))
     with ThreadPoolExecutor(pytestconfig.getoption("--at-once", 1)) as pool:
-        results = list(pool.map(lambda seed: play(base, seed, "--storage", operations), chosen))
+        results = list(pool.map(lambda seed: run(base, seed, "--storage", operations), chosen))
     write_section("storage", storage_text(results))
     assert {result["seed"]: result["violations"] for result in results if result["violations"]} == {}
 
 
 @pytest.mark.campaign
 def test_storage_operator_with_ancestry_ignored_finds_a_lost_write(tmp_path_factory: pytest.TempPathFactory) -> None:
-    result = play(tmp_path_factory.mktemp("o"), SHORT_SEED, "--storage", "1000", "--plant")
+    result = run(tmp_path_factory.mktemp("o"), SHORT_SEED, "--storage", "1000", "--plant")
     assert any(text.startswith("lost write") for text in result["violations"]), result

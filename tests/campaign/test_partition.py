@@ -1,8 +1,8 @@
-"""A guest's host and its standby's lose each other, and nobody helps: one of the two is left, and serves.
+"""The primary and secondary hosts lose contact. Without an operator, exactly one survives and serves the guest.
 
     deploy/test --campaign tests/campaign/test_partition.py
 
-plays each story ten times, and puts the result into docs/reports/campaigns.md.
+runs each scenario ten times, and writes the result to the campaign report.
 """
 
 from __future__ import annotations
@@ -19,30 +19,30 @@ import pytest
 
 from tests.support import ROOT
 from tests.support.chaos.operators.deployment import FENCE_TIMEOUT
-from tests.support.chaos.operators.machines import impossible
-from tests.support.chaos.partition import PRIMARYS_TURN, STANDBYS_TURN
+from tests.support.chaos.operators.machines import unsupported_reason
+from tests.support.chaos.partition import PRIMARY_WINDOW, SECONDARY_WINDOW
 from tests.support.docs.report import commit, machine, write_section
 
-STORIES = {
-    "plug": "the plug of the standby's host is pulled",
-    "freeze": "all that runs on the standby's host stands still",
-    "link": "the link between the hosts is cut, for longer than both turns",
-    "switch": "the same, and for a while no power switch answers",
+SCENARIOS = {
+    "plug": "the secondary host loses power",
+    "freeze": "all processes of the secondary host are frozen",
+    "link": "the replication link is cut for longer than both fencing windows",
+    "switch": "the same, and the power switch is temporarily unreachable",
 }
 TIMES = 10  # in the campaign
-OPENING = 2.0  # s from a host's end to the guest's next answer, on a busy machine
+OPENING = 2.0  # s from fencing to the guest's next reply, on a busy machine
 
 
 @pytest.fixture(autouse=True)
 def _possible() -> None:
-    if reason := impossible():
+    if reason := unsupported_reason():
         pytest.skip(reason)
 
 
-def play(directory: Path, story: str, times: int) -> list[dict[str, Any]]:
-    """Play a story so many times, in namespaces of its own, and judge each."""
+def run(directory: Path, scenario: str, times: int) -> list[dict[str, Any]]:
+    """Run a scenario several times in new namespaces, and check each result."""
     done = subprocess.run(
-        [sys.executable, "-m", "tests.support.chaos.partition", str(directory / "s"), story, "--times", str(times)],
+        [sys.executable, "-m", "tests.support.chaos.partition", str(directory / "s"), scenario, "--times", str(times)],
         env={"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
         capture_output=True,
         text=True,
@@ -52,42 +52,44 @@ def play(directory: Path, story: str, times: int) -> list[dict[str, Any]]:
     result = json.loads(done.stdout)
     assert result["violations"] == []
     for one in result["results"]:
-        judge(story, one)
+        check(scenario, one)
     found: list[dict[str, Any]] = result["results"]
     return found
 
 
-def judge(story: str, result: dict[str, Any]) -> None:
+def check(scenario: str, result: dict[str, Any]) -> None:
     assert len(result["left"]) == 1, result
-    if story in ("plug", "freeze"):
+    if scenario in ("plug", "freeze"):
         assert result["left"] == [result["home"]], result
-        assert result["same_engine"], "no person and no service manager has started it again"
+        assert result["same_engine"], "the primary was restarted"
     for (at, whom), (then, other) in pairwise(result["asked"]):
-        assert whom == other or then - at > FENCE_TIMEOUT, f"both might have been switched off: {result}"
+        assert whom == other or then - at > FENCE_TIMEOUT, f"the hosts could have fenced each other: {result}"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("story", STORIES)
-def test_one_host_is_left_and_serves(tmp_path_factory: pytest.TempPathFactory, story: str) -> None:
-    (result,) = play(tmp_path_factory.mktemp("s"), story, 1)
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_partition_leaves_one_host_that_serves_the_guest(
+    tmp_path_factory: pytest.TempPathFactory, scenario: str
+) -> None:
+    (result,) = run(tmp_path_factory.mktemp("s"), scenario, 1)
     assert result["home"] == "a"
 
 
 @pytest.mark.campaign
-def test_ten_of_ten(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_partition_repeated_ten_times_always_leaves_one_host(tmp_path_factory: pytest.TempPathFactory) -> None:
     rows = []
-    for story, text in STORIES.items():
-        results = play(tmp_path_factory.mktemp("s"), story, TIMES)
-        silences = sorted(result["silence_s"] for result in results)
-        if story in ("plug", "freeze"):  # only here: the campaign has the machine to itself, unlike a test of the suite
-            assert silences[-1] < STANDBYS_TURN + 1 + OPENING, results
+    for scenario, text in SCENARIOS.items():
+        results = run(tmp_path_factory.mktemp("s"), scenario, TIMES)
+        outages = sorted(result["outage_s"] for result in results)
+        if scenario in ("plug", "freeze"):  # timing is checked only here, where no other tests load the machine
+            assert outages[-1] < SECONDARY_WINDOW + 1 + OPENING, results
         stayed = sum(result["left"] == [result["home"]] for result in results)
-        middle = silences[len(silences) // 2]
-        rows.append(f"| {text} | {len(results)} of {TIMES} | {stayed} | {middle} s | {silences[-1]} s |")
+        middle = outages[len(outages) // 2]
+        rows.append(f"| {text} | {len(results)} of {TIMES} | {stayed} | {middle} s | {outages[-1]} s |")
     write_section(
-        "standoff",
+        "partition",
         f"{dt.datetime.now(dt.UTC).date()}, {commit()}. Machine: {machine()}.\n"
-        f"The standby's turn took {STANDBYS_TURN:g} s, the primary's {PRIMARYS_TURN:g} s.\n\n"
-        "| what happened | one host was left, and served | its own one | users had no answer for (median) | longest |\n"
+        f"The secondary's fencing window was {SECONDARY_WINDOW:g} s, the primary's {PRIMARY_WINDOW:g} s.\n\n"
+        "| scenario | one host survived and served | the primary survived | median outage | longest outage |\n"
         "|---|---|---:|---:|---:|\n" + "\n".join(rows) + "\n",
     )

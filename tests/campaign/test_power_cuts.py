@@ -1,6 +1,6 @@
-"""The power goes 20,000 times under disks in memory, and 500 times under real files.
+"""20,000 simulated power cuts on disks in memory, and 500 on real files.
 
-The suite has a small part of it (test_disks).
+The regular suite runs a small sample (tests/unit/secondary/disk/test_store.py).
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ if TYPE_CHECKING:
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("errors", [0.0, 0.05])
-def test_the_disks_are_a_whole_epoch_or_marked(errors: float) -> None:
+def test_disks_after_power_cuts_are_consistent_or_marked_inconsistent(errors: float) -> None:
     cuts, seeds = 0, count()
     while cuts < 10_000:
-        story = PowerCutScenario(next(seeds), errors=errors)
-        story.play()
-        cuts += story.cuts
+        scenario = PowerCutScenario(next(seeds), errors=errors)
+        scenario.play()
+        cuts += scenario.cuts
 
 
 @pytest.mark.campaign
-def test_the_disks_are_a_whole_epoch_on_real_files(tmp_path: Path) -> None:
+def test_disks_on_real_files_after_power_cuts_are_consistent(tmp_path: Path) -> None:
     cuts, seeds = 0, count()
     while cuts < 500:
-        story = PowerCutScenario(next(seeds), on_disk(tmp_path))
-        story.play()
-        cuts += story.cuts
+        scenario = PowerCutScenario(next(seeds), on_disk(tmp_path))
+        scenario.play()
+        cuts += scenario.cuts

@@ -1,6 +1,6 @@
-"""Misfortunes of all kinds, at seeded random, on a guest that dirties and balloons: the replica is right afterwards.
+"""Seeded random faults on a guest that dirties memory and balloons. The replica must be correct afterwards.
 
-The moments are the scheduler's, so a seed that fails need not fail again; what it did is in the failure's message.
+Timing depends on the scheduler, so a failure may not reproduce. The failure message lists the injected faults.
 """
 
 from __future__ import annotations
@@ -24,32 +24,32 @@ from tests.support.rigs.proxy import Proxy
 
 pytestmark = pytest.mark.campaign
 
-SECONDS = 8.0  # of misfortune for each seed; a misfortune takes up to half a second
+SECONDS = 8.0  # of fault injection per seed; one fault lasts up to half a second
 MIB = 1 << 20
 CALLS = ["suspend", "harvest", "p2m_changes", "types", "map", "unmap", "context", "output_close"]
 
 
-class Misfortune:
-    """Troubles, each of which passes without help."""
+class FaultInjector:
+    """Injects transient faults."""
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
-        self._dice = random.Random(seed + 1)  # of the engine's thread
-        self._flaky = 0.0  # how often a call of the hypervisor fails
-        self.happened: list[str] = []
+        self._engine_random = random.Random(seed + 1)  # for the engine's thread
+        self._flaky = 0.0  # probability that a hypervisor call fails
+        self.injected: list[str] = []
 
     def tap(self, table: Table) -> None:
         def call(original: Any, *arguments: Any) -> int:
-            failed = self._flaky and self._dice.random() < self._flaky
+            failed = self._flaky and self._engine_random.random() < self._flaky
             return -errno.EIO if failed else int(original(*arguments))
 
         for name in CALLS:
             table.replace(name, call)
 
-    def happen(self, guest: Guest, standby: Standby, engine: Engine, proxies: tuple[Proxy, Proxy]) -> None:
-        kinds = ("cut", "calls", "gate", "ship", "deaf", "mute", "balloon", "fault", "full copy")
+    def inject(self, guest: Guest, standby: Standby, engine: Engine, proxies: tuple[Proxy, Proxy]) -> None:
+        kinds = ("cut", "calls", "gate", "ship", "lose acks", "mute", "balloon", "fault", "full copy")
         what = self._random.choice(kinds)
-        self.happened.append(what)
+        self.injected.append(what)
         driver, acks = standby.driver(guest), standby.acks(guest)
         match what:
             case "cut":
@@ -69,8 +69,8 @@ class Misfortune:
             case "ship":
                 point = self._random.choice(["ship.frame", "ship.end"])
                 failpoints.arm(f"{point}@{self._random.randrange(1, 5)}=fail")
-            case "deaf" | "mute":
-                acks.lose, acks.mute = what == "deaf", what == "mute"
+            case "lose acks" | "mute":
+                acks.lose, acks.mute = what == "lose acks", what == "mute"
                 self._wait()
             case "balloon":
                 pages = self._random.sample(range(1, guest.info.nr_pfns), 60)
@@ -78,10 +78,10 @@ class Misfortune:
                 toolstack.balloon_in(guest.info, pages[: self._random.randrange(60)])
             case "fault":
                 standby.service._acceptor.post(
-                    lambda: driver.handle(ProtocolFault(driver.machine.session.number or 0, "bad luck"))
+                    lambda: driver.handle(ProtocolFault(driver.machine.session.number or 0, "injected"))
                 )
             case "full copy":
-                standby.service._acceptor.post(lambda: driver._send(messages.ResyncRequest("bad luck")))
+                standby.service._acceptor.post(lambda: driver._send(messages.ResyncRequest("injected")))
         acks.stop()
 
     def _wait(self) -> None:
@@ -89,19 +89,19 @@ class Misfortune:
 
 
 @pytest.mark.parametrize("seed", range(1, 9))
-def test_whatever_happens_the_replica_is_right_afterwards(tmp_path: Path, seed: int) -> None:
-    misfortune = Misfortune(seed)
+def test_replica_after_random_faults_equals_the_guest(tmp_path: Path, seed: int) -> None:
+    injector = FaultInjector(seed)
     with pair_in(tmp_path) as pair:
         guest = pair.guest("dirty:700@20", 8 * MIB)
         standby = pair.standby(peer_timeout=60_000 * MS)
         control, bulk = standby.ports
         with closing(Proxy(control)) as one, closing(Proxy(bulk)) as other:
-            # An arena below the dirty set at its worst, and mappings for half of the guest.
+            # An arena smaller than the largest dirty set, and a mapping budget of half the guest.
             engine = pair.engine(
                 guest,
                 standby,
                 via=(one.port, other.port),
-                tap=misfortune.tap,
+                tap=injector.tap,
                 checkpoint_buffer=2 * MIB,
                 mapping_budget=4 * MIB,
                 peer_timeout=300 * MS,
@@ -111,13 +111,13 @@ def test_whatever_happens_the_replica_is_right_afterwards(tmp_path: Path, seed: 
             engine.wait("protected")
             until = time.monotonic() + SECONDS
             while time.monotonic() < until:
-                misfortune.happen(guest, standby, engine, (one, other))
-                assert not engine.thread.over, (engine.thread.error, misfortune.happened)
+                injector.inject(guest, standby, engine, (one, other))
+                assert not engine.thread.over, (engine.thread.error, injector.injected)
             failpoints.arm("")
             engine.wait("protected")
             engine.acked_beyond(3)
             engine.wait("protected")
             engine.committed()
-            assert standby.replica(guest).equal, misfortune.happened
+            assert standby.replica(guest).equal, injector.injected
             assert "active" not in standby.states
             engine.stop()

@@ -15,18 +15,18 @@ from tests.support.oracles.resources import ResourceUsage, resource_usage, statu
 
 KV, DIRTY = 4, 5  # domids
 INTERVAL_MS = 20
-CLIENTS = 4  # of the kv guest; each waits for its answer, which takes an epoch
+CLIENTS = 4  # of the kv guest; each waits for its reply, which takes an epoch
 SEED = 20141
-SAMPLE_EVERY = 0.25  # s; seen from outside, so nothing tells when to look
-PATIENCE = 60.0  # s for a first copy, or for as many epochs as there are in one
-# Before this share of the run queues, arenas and allocators have not reached their size yet.
+SAMPLE_EVERY = 0.25  # s
+TIMEOUT = 60.0  # s of margin for the initial sync
+# Share of the run in which queues, arenas and allocators are still growing.
 WARM_UP = 0.3
-# Between the middle and the end of a run; a leak of 600 bytes an epoch would show in the long run.
+# Between the middle and the end of a run. The long run detects a leak of 600 bytes per epoch.
 GROWTH_MAX_KIB = 2048
 
 
-class Watch:
-    """Samples of some processes over a run."""
+class Sampler:
+    """Resource usage samples of some processes."""
 
     def __init__(self, daemons: list[Daemon]) -> None:
         self.daemons = daemons
@@ -34,11 +34,11 @@ class Watch:
 
     def sample(self) -> None:
         for daemon in self.daemons:
-            assert daemon.process.poll() is None, f"{daemon.name} has ended\n{daemon.tail()}"
+            assert daemon.process.poll() is None, f"{daemon.name} has exited\n{daemon.tail()}"
             self.samples[daemon.name].append(resource_usage(daemon.pid))
 
     def growth(self, name: str) -> ResourceUsage:
-        """The growth after the warm-up: the median of the second half less that of the first."""
+        """Return the growth after the warm-up: the median of the second half minus that of the first."""
         samples = self.samples[name]
         warm = samples[int(len(samples) * WARM_UP) :]
         halves = warm[: len(warm) // 2], warm[len(warm) // 2 :]
@@ -54,7 +54,7 @@ class Watch:
 
 
 @pytest.mark.parametrize("epochs", [200, pytest.param(10_000, marks=pytest.mark.campaign)], ids=["short", "long"])
-def test_soak(tmp_path: Path, epochs: int) -> None:
+def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
     with Rig(tmp_path) as rig:
         kv = rig.guest(KV, "--memory", "16MiB")
         dirty = rig.guest(DIRTY, "--memory", "32MiB", "--program", "dirty:300@20")
@@ -69,16 +69,16 @@ def test_soak(tmp_path: Path, epochs: int) -> None:
         loads = [Load(transport, seed=SEED + n) for n, transport in enumerate(transports)]
         for load in loads:
             load.start()
-        watch = Watch([kv, dirty, secondary, *primaries])
+        sampler = Sampler([kv, dirty, secondary, *primaries])
         began = time.monotonic()
         try:
             first = [status_of(rig, primary)["acked_epoch"] for primary in primaries]
             done = [0] * len(primaries)
             while min(done) < epochs:
                 waited = time.monotonic() - began
-                assert waited < PATIENCE + epochs * INTERVAL_MS / 1000 * 5, f"only {done} epochs"
+                assert waited < TIMEOUT + epochs * INTERVAL_MS / 1000 * 5, f"only {done} epochs"
                 time.sleep(SAMPLE_EVERY)
-                watch.sample()
+                sampler.sample()
                 statuses = [status_of(rig, primary) for primary in primaries]
                 done = [status["acked_epoch"] - start for status, start in zip(statuses, first, strict=True)]
             seconds = time.monotonic() - began
@@ -91,20 +91,20 @@ def test_soak(tmp_path: Path, epochs: int) -> None:
         assert answered > 0
         long = epochs >= 10_000
         if long:
-            write_section("soak", _report(watch, done, seconds, answered))
-        for name in watch.samples:
-            growth = watch.growth(name)
+            write_section("soak", _report(sampler, done, seconds, answered))
+        for name in sampler.samples:
+            growth = sampler.growth(name)
             assert growth.anonymous_kib <= GROWTH_MAX_KIB, f"{name}: {growth}"
-            if long:  # by then the audit has touched each page of the replicas
+            if long:  # by then the audit has touched every page of the replicas
                 assert growth.rss_kib <= GROWTH_MAX_KIB, f"{name}: {growth}"
             assert growth.descriptors <= 0, f"{name}: {growth}"
             assert growth.threads <= 0, f"{name}: {growth}"
 
 
-def _report(watch: Watch, done: list[int], seconds: float, answered: int) -> str:
+def _report(sampler: Sampler, done: list[int], seconds: float, answered: int) -> str:
     rows = []
-    for name, samples in watch.samples.items():
-        growth = watch.growth(name)
+    for name, samples in sampler.samples.items():
+        growth = sampler.growth(name)
         start, end = samples[int(len(samples) * WARM_UP)], samples[-1]
         rows.append(
             f"| {name} | {start.rss_kib} | {end.rss_kib} | {growth.rss_kib:+d} "
@@ -116,15 +116,15 @@ def _report(watch: Watch, done: list[int], seconds: float, answered: int) -> str
         f"Commit {commit()}; {machine()}; seed {SEED}.\n\n"
         f"Two guests, kv with {CLIENTS} busy clients and `dirty:300@20`, {done[0]} and {done[1]} epochs of "
         f"{INTERVAL_MS} ms in {seconds:.0f} s; {answered} requests answered, no violation.\n"
-        f"After a warm-up of {WARM_UP:.0%} of the run; growth is that of the median from the first half of "
-        f"the rest to the second.\n\n"
-        "| process | RSS then, KiB | at the end | growth | anonymous of it | growth "
-        "| descriptors then | most | at the end | threads then | at the end |\n"
+        f"Measured after a warm-up of {WARM_UP:.0%} of the run. Growth is the difference between the medians of the "
+        f"two halves of the remainder.\n\n"
+        "| process | RSS at start, KiB | at end | growth | anonymous at end | growth "
+        "| descriptors at start | max | at end | threads at start | at end |\n"
         "|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n" + "".join(rows) + "\n"
-        "Anonymous memory after each tenth of the run, KiB: a leak climbs, a queue that was once long is a step.\n\n"
+        "Anonymous memory after each tenth of the run, KiB. A leak rises steadily; a queue peak is one step.\n\n"
         + "".join(
             f"- {name}: {', '.join(str(sample.anonymous_kib) for sample in _tenths(samples))}\n"
-            for name, samples in watch.samples.items()
+            for name, samples in sampler.samples.items()
         )
     )
 

@@ -46,7 +46,7 @@ class Hosts:
 
     def protect(self, source: str, target: str, *, plant: bool = False) -> tuple[Daemon, Daemon, Counter[str]]:
         """Protect the guest. Return both daemons, and the bytes that both hosts have read and sent for that."""
-        self.client().request("ping")  # the guest has read its disk, as it does at each boot
+        self.client().request("ping")  # waits until the guest has read its disk, as it does at each boot
         self._meter.write_text("")
         host, plain = self.info(source).host.pid, self.rig.environment
         before = _bytes_read(host)
@@ -99,7 +99,7 @@ class Hosts:
         until(is_clean, "a change log without dirty regions")
 
     def fail_over(self, size: int) -> None:
-        """Kill the guest's host after a write that the secondary does not get, and stop the daemons."""
+        """Kill the guest's host after a write that does not reach the secondary, and stop the daemons."""
         guest = self.boot(size, faults=f"disk.written@{SAVES + 1}=kill")
         primary, secondary, traffic = self.protect("primary", "secondary")
         assert traffic["read"] >= 2 * size, "the meter sees a full comparison"

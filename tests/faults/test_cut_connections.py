@@ -1,4 +1,4 @@
-"""Primaries that go while the secondary does not read: libzmq has to bear that."""
+"""libzmq must survive primaries that disconnect while the secondary is not reading."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.support.rigs import stalled_router
 CUTS, KILLED = 400, 4
 
 
-def test_connections_that_are_cut_while_their_input_stands_still_harm_nobody(tmp_path: Path) -> None:
-    """libzmq up to 4.3.5 aborts here at the first cut if ZMTP's own heartbeats are on (#3937): their timer finds a
-    connection that has ended and still has input. That is why sockets.py turns them off.
+def test_router_with_stalled_input_survives_cut_connections(tmp_path: Path) -> None:
+    """With ZMTP heartbeats enabled, libzmq up to 4.3.5 aborts at the first cut (#3937): the heartbeat timer fires on a
+    closed connection that still has input. That is why sockets.py disables them.
     """
-    loopback_pair(tmp_path)  # before several processes want it
+    loopback_pair(tmp_path)  # create the keys before the processes race for them
 
     def run(*arguments: str) -> subprocess.Popen[str]:
         command = (sys.executable, stalled_router.__file__, arguments[0], str(tmp_path), *arguments[1:])
@@ -31,7 +31,7 @@ def test_connections_that_are_cut_while_their_input_stands_still_harm_nobody(tmp
                 with run("call", port) as client:
                     while callers < killed * CUTS // KILLED:
                         line = server.stdout.readline()
-                        assert line, f"it ended after {callers} connections, by signal {-server.wait()}"
+                        assert line, f"the server died after {callers} connections, by signal {-server.wait()}"
                         callers = int(line)
                     client.kill()
             assert server.poll() is None

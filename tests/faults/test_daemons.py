@@ -1,4 +1,4 @@
-"""Beginnings and ends of a protection, with each daemon a process of its own, as its operator starts and ends it."""
+"""Starting and stopping protection as an operator does, with each daemon in a separate process."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ from tests.support.oracles.resources import status_of
 from tests.support.processes import state_of, until
 
 DOMID = 4
-PATIENCE = 60.0  # s; for an answer that a failure, and nothing else, keeps away
+TIMEOUT = 60.0  # s; expires only if the test fails
 QUICK = ("--peer-timeout", "1s", "--engine-restart-timeout", "0s")
-SILENCE_NS = 1_000_000_000  # as in QUICK
+PEER_TIMEOUT_NS = 1_000_000_000  # as in QUICK
 
 
 @dataclass
 class Site:
-    """A rig with one guest and what is asked of it."""
+    """A rig with one guest, and helpers to drive it."""
 
     rig: Rig
     guest: Daemon
@@ -67,21 +67,21 @@ class Site:
         return cls(rig, guest, info, UdpTransport(address))
 
     def client(self, name: str) -> KvClient:
-        return KvClient(self.transport, name, patience=PATIENCE)
+        return KvClient(self.transport, name, patience=TIMEOUT)
 
-    def tell(self, words: str) -> None:
-        self.transport.send(words.encode())
+    def send(self, argv: str) -> None:
+        self.transport.send(argv.encode())
 
     def view(self) -> toolstack.GuestView:
         return toolstack.look(self.info)
 
-    def runs_on(self) -> None:
+    def wait_step(self) -> None:
         step = self.view().step
-        self.tell(f"prober {step + 1} ping")
+        self.send(f"prober {step + 1} ping")
         until(lambda: self.view().step > step, "a step of the guest")
 
     def protect(self, *arguments: str, secondary: tuple[str, ...] = QUICK) -> tuple[Daemon, Daemon]:
-        """(primary, secondary), the guest protected; both have said so, the secondary maybe after the primary."""
+        """Return (primary, secondary) once both have reported that the guest is protected."""
         standby = self.rig.secondary(*secondary).ready()
         primary = self.rig.primary(DOMID, "--interval", "20ms", *arguments)
         primary.state("protected")
@@ -94,7 +94,7 @@ class Site:
             env=self.rig.environment,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
             check=False,
         )
 
@@ -105,13 +105,13 @@ class Site:
 
 @pytest.fixture
 def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    """A rig with one guest. Parameter: the guest's arguments. Daemons are started where a stranger's modules lie."""
+    """A rig with one guest; the parameter is the guest's arguments. The working directory has decoy Python modules."""
     arguments: tuple[str, ...] = getattr(request, "param", ("--memory", "4MiB"))
-    strange = tmp_path / "strange"
-    strange.mkdir()
+    decoys = tmp_path / "strange"
+    decoys.mkdir()
     for name in ("json.py", "checkpointd.py"):
-        (strange / name).write_text("raise SystemExit('a stranger runs')")
-    monkeypatch.chdir(strange)
+        (decoys / name).write_text("raise SystemExit('a decoy module was imported')")
+    monkeypatch.chdir(decoys)
     with nothing_leaks():
         made = Site.build(tmp_path, *arguments)
         try:
@@ -120,15 +120,15 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
             made.close()
 
 
-# -------------------------------------------------------------------- ends
+# -------------------------------------------------------------------- shutdown
 
 
-def test_sigterm_leaves_the_guest_running_unprotected(site: Site) -> None:
+def test_primary_sigterm_leaves_the_guest_running_unprotected(site: Site) -> None:
     primary, secondary = site.protect()
     assert site.view().shut
     for daemon in (primary, secondary):
-        os.kill(daemon.pid, signal.SIGHUP)  # its terminal has gone
-    until(lambda: all("SIGHUP" in daemon.tail() for daemon in (primary, secondary)), "their taking note of it")
+        os.kill(daemon.pid, signal.SIGHUP)  # as if its terminal were closed
+    until(lambda: all("SIGHUP" in daemon.tail() for daemon in (primary, secondary)), "the log lines for SIGHUP")
     assert status_of(site.rig, primary)["state"] == "protected"
     assert primary.stop() == 0
     assert "asked to end by SIGTERM" in primary.tail()
@@ -139,15 +139,15 @@ def test_sigterm_leaves_the_guest_running_unprotected(site: Site) -> None:
     assert site.client("after").set("key", "value").version == 1
 
 
-def test_an_orderly_restart_of_the_standby_takes_no_guest_off_the_network(site: Site) -> None:
-    """Users get answers while there is no secondary, and while the next one still has no whole epoch."""
+def test_secondary_clean_restart_does_not_block_output(site: Site) -> None:
+    """Clients get replies while no secondary runs, and while the next one has no complete epoch."""
     primary, secondary = site.protect()
     client = site.client("user")
     assert client.set("key", "before").version == 1
-    assert secondary.stop() == 0, "the primary has let it go"
+    assert secondary.stop() == 0, "the primary must allow the shutdown"
     assert client.set("key", "alone").version == 2
     stuck = site.rig.secondary(*QUICK, faults="secondary.before-ack=stop").ready()
-    until(lambda: state_of(stuck.process.pid) == "T", "the first epoch of the new copy, which is never acked")
+    until(lambda: state_of(stuck.process.pid) == "T", "the stop before the resync's first ack")
     assert client.get("key").value == "alone"
     stuck.kill()
     site.rig.secondary(*QUICK).ready().state("standby")
@@ -155,36 +155,36 @@ def test_an_orderly_restart_of_the_standby_takes_no_guest_off_the_network(site: 
     assert client.set("key", "after").version == 3
 
 
-def test_a_standby_does_not_end_while_its_replica_may_be_all_there_is(site: Site) -> None:
-    """The guest's host and its engine die at the moment at which the standby gets SIGTERM."""
+def test_secondary_sigterm_with_the_only_copy_fails_over_before_exit(site: Site) -> None:
+    """The guest's host and its engine die just as the secondary gets SIGTERM."""
     primary, secondary = site.protect()
     assert site.client("user").set("key", "kept").version == 1
-    primary.process.send_signal(signal.SIGSTOP)  # it cannot answer
+    primary.process.send_signal(signal.SIGSTOP)  # so that it cannot respond
     secondary.process.send_signal(signal.SIGTERM)
     site.guest.kill()
     primary.kill()
-    assert secondary.wait() == 0, "ends once the guest runs here"
+    assert secondary.wait() == 0, "it must exit after the failover"
     assert site.client("user").get("key").value == "kept"
 
 
-def test_a_standby_that_is_told_to_end_keeps_every_replica_of_a_machine_that_it_may_fence(site: Site) -> None:
-    """One guest dies as its standby gets SIGTERM. A fence of its machine would end the other guest there, too."""
+def test_secondary_sigterm_keeps_all_replicas_of_a_host_that_it_may_fence(site: Site) -> None:
+    """One guest dies as the secondary gets SIGTERM. Fencing its host would also kill the other guest."""
     primary, secondary = site.protect()
     address = f"127.0.0.1:{site.rig.udp_port()}"
     site.rig.guest_is_up(site.rig.guest(DOMID + 1, "--listen", address))
     site.rig.primary(DOMID + 1).state("protected")
-    well = EmbeddedHypervisor("primary", site.rig.run_dir).find(domid=DOMID + 1).uuid
+    healthy = EmbeddedHypervisor("primary", site.rig.run_dir).find(domid=DOMID + 1).uuid
     since = secondary.catch_up()
     site.guest.kill()
     primary.kill()
     assert secondary.stop() == 0
     secondary.catch_up()
-    said = secondary.notifications[since:]
-    assert said.index(f"STATUS={site.info.uuid} active") < said.index(f"STATUS={well} retired")
+    states = secondary.notifications[since:]
+    assert states.index(f"STATUS={site.info.uuid} active") < states.index(f"STATUS={healthy} retired")
 
 
-def test_an_engine_that_is_told_to_end_does_not_retire_the_replica_of_a_guest_that_is_gone(site: Site) -> None:
-    """The engine gets SIGTERM before it hears of its guest's death."""
+def test_primary_sigterm_after_guest_death_keeps_the_replica(site: Site) -> None:
+    """The engine gets SIGTERM before it detects the guest's death."""
     primary, secondary = site.protect()
     assert site.client("user").set("key", "kept").version == 1
     primary.process.send_signal(signal.SIGSTOP)
@@ -196,8 +196,8 @@ def test_an_engine_that_is_told_to_end_does_not_retire_the_replica_of_a_guest_th
     assert site.client("user").get("key").value == "kept"
 
 
-def test_a_standby_that_is_lost_for_good_is_given_up_by_an_operators_word(site: Site) -> None:
-    """The engine takes it, and only while the standby is silent."""
+def test_standalone_after_secondary_loss_releases_output(site: Site) -> None:
+    """The engine accepts the override only while the secondary is unresponsive."""
     primary, secondary = site.protect()
     site.client("user").set("key", "before")
     (entry,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
@@ -205,20 +205,20 @@ def test_a_standby_that_is_lost_for_good_is_given_up_by_an_operators_word(site: 
         send_command(entry, "standalone", guest=site.info.uuid)
     secondary.kill()
     primary.state("holding")
-    until(lambda: _takes(entry, site.info), "a silence that is long enough")
+    until(lambda: _accepts_standalone(entry, site.info), "the acceptance of the override")
     assert site.client("after").set("key", "alone").version == 2
     site.rig.secondary(*QUICK).ready().state("standby")
-    assert status_of(site.rig, primary)["term"] == 3, "the lost standby could have taken term 2"
+    assert status_of(site.rig, primary)["term"] == 3, "the lost secondary could have taken term 2"
 
 
-def _takes(entry: registry.DaemonEntry, guest: DomainInfo) -> bool:
+def _accepts_standalone(entry: registry.DaemonEntry, guest: DomainInfo) -> bool:
     try:
         return bool(send_command(entry, "standalone", guest=guest.uuid))
     except FenceError:
         return False
 
 
-def test_it_is_given_up_where_no_engine_runs_any_more(site: Site) -> None:
+def test_standalone_without_engine_releases_output_only_after_secondary_loss(site: Site) -> None:
     standalone = "standalone", site.info.name, "--force"
     primary, secondary = site.protect(secondary=("--peer-timeout", "1h"))
     primary.kill()
@@ -229,40 +229,40 @@ def test_it_is_given_up_where_no_engine_runs_any_more(site: Site) -> None:
     assert site.view().shut
     own = ExporterMetrics()
     own.blocked_guests = lambda: held_alone(site.rig.run_dir, [])
-    shut = f'checkpointd_output_blocked{{domain="{site.info.name}",role="exporter",uuid="{site.info.uuid}"}} 1.0'
-    assert shut in own.text()
+    sample = f'checkpointd_output_blocked{{domain="{site.info.name}",role="exporter",uuid="{site.info.uuid}"}} 1.0'
+    assert sample in own.text()
     assert "unprotected" in site.checkpointd(*standalone).stdout
-    assert shut not in own.text()
+    assert sample not in own.text()
     assert site.client("after").set("key", "alone").version == 1
 
 
-def test_an_engine_does_not_forget_another_standby_that_may_start_its_guest(site: Site) -> None:
+def test_primary_with_another_secondary_is_refused_while_a_replica_may_exist(site: Site) -> None:
     primary, _ = site.protect(
         secondary=("--peer-timeout", "1h")
-    )  # else it has the guest before the next engine is there
+    )  # a shorter timeout would cause a failover before the next engine starts
     primary.kill()
     elsewhere = site.rig.start("elsewhere", "primary", "--domid", str(DOMID), "--secondary", "127.0.0.1:1:2")
     assert elsewhere.wait() == UsageError.exit_code
     assert "may have a replica" in elsewhere.tail()
 
 
-def test_a_survivor_may_have_any_standby(site: Site) -> None:
-    """The one that started it here has nothing left to start."""
+def test_primary_after_failover_accepts_any_secondary(site: Site) -> None:
+    """The secondary that promoted the guest has no replica left."""
     primary, standby = site.protect()
     primary.kill()
     site.guest.kill()
     standby.state("active")
-    words = ("--domid", str(DOMID), "--namespace", "secondary", "--secondary", "127.0.0.1:1:2")
-    site.rig.start("back", "primary", *words).ready()
+    argv = ("--domid", str(DOMID), "--namespace", "secondary", "--secondary", "127.0.0.1:1:2")
+    site.rig.start("back", "primary", *argv).ready()
 
 
-@pytest.mark.parametrize(("order", "code"), [("poweroff", 0), ("crash", 1), ("destroy", 0)])
-def test_a_guest_that_ends_is_not_activated(site: Site, order: str, code: int) -> None:
+@pytest.mark.parametrize(("verb", "code"), [("poweroff", 0), ("crash", 1), ("destroy", 0)])
+def test_guest_shutdown_causes_no_failover(site: Site, verb: str, code: int) -> None:
     primary, secondary = site.protect()
-    if order == "destroy":
+    if verb == "destroy":
         toolstack.destroy(site.info)
     else:
-        site.tell(f"operator 1 {order}")
+        site.send(f"operator 1 {verb}")
     assert primary.wait() == code
     secondary.state("invalidated")
 
@@ -270,18 +270,18 @@ def test_a_guest_that_ends_is_not_activated(site: Site, order: str, code: int) -
         found: dict[str, Any] = status_of(site.rig, secondary)["domains"][0]
         return found
 
-    until(lambda: domain()["silent_ns"] > 2 * SILENCE_NS, "a silence that would activate")
+    until(lambda: domain()["silent_ns"] > 2 * PEER_TIMEOUT_NS, "twice the heartbeat timeout")
     assert domain()["state"] == "invalidated"
     assert not EmbeddedHypervisor("secondary", site.rig.run_dir).domains()
 
 
-def test_a_reboot_is_followed(site: Site) -> None:
-    """Protection begins anew, on the new domid, for the same UUID."""
+def test_guest_reboot_is_protected_again(site: Site) -> None:
+    """Protection restarts for the same UUID on the new domid."""
     primary, secondary = site.protect()
     site.client("before").set("key", "value")
-    said = primary.catch_up()
-    site.tell("operator 1 reboot")
-    primary.state("protected", since=said)
+    since = primary.catch_up()
+    site.send("operator 1 reboot")
+    primary.state("protected", since=since)
     (again,) = EmbeddedHypervisor("primary", site.rig.run_dir).domains()
     assert again.uuid == site.info.uuid
     assert again.domid != site.info.domid
@@ -293,31 +293,31 @@ def test_a_reboot_is_followed(site: Site) -> None:
     assert "active" not in " ".join(secondary.notifications)
 
 
-# -------------------------------------------------------------------- the loss of the standby
+# -------------------------------------------------------------------- loss of the secondary
 
 
-def test_without_a_standby_the_output_is_held(site: Site) -> None:
+def test_secondary_loss_with_block_policy_buffers_output(site: Site) -> None:
     primary, secondary = site.protect("--on-peer-loss", "block", "--peer-timeout", "400ms")
     secondary.kill()
-    said = primary.catch_up()
+    since = primary.catch_up()
     primary.state("holding")
-    site.tell("writer 1 set key value")
-    until(lambda: site.view().held, "an answer held")
-    site.runs_on()
+    site.send("writer 1 set key value")
+    until(lambda: site.view().held, "a buffered reply")
+    site.wait_step()
     assert site.view().shut
     assert status_of(site.rig, primary)["on_peer_loss"] == "block"
     site.rig.secondary(*QUICK).ready()
-    primary.state("protected", since=said)
-    assert site.client("writer").set("key", "value").version == 1  # by the answer that was held
+    primary.state("protected", since=since)
+    assert site.client("writer").set("key", "value").version == 1  # from the buffered reply
 
 
-def test_without_a_standby_the_guest_runs_if_that_is_wanted(site: Site) -> None:
-    """Silence is not enough: only once the secondary's process is found gone does the output open."""
+def test_secondary_loss_with_continue_policy_releases_output(site: Site) -> None:
+    """A heartbeat timeout is not enough. Output is released only once the secondary's process is known to be dead."""
     primary, secondary = site.protect("--on-peer-loss", "continue", "--peer-timeout", "400ms")
     os.kill(secondary.pid, signal.SIGSTOP)
     primary.state("holding")
-    site.tell("writer 1 set key value")
-    until(lambda: site.view().held, "an answer held")
+    site.send("writer 1 set key value")
+    until(lambda: site.view().held, "a buffered reply")
     assert site.view().shut
     primary.catch_up()
     assert "unprotected" not in " ".join(primary.notifications)
@@ -325,45 +325,43 @@ def test_without_a_standby_the_guest_runs_if_that_is_wanted(site: Site) -> None:
     primary.state("unprotected")
     assert site.client("writer").set("key", "value").version == 1
     assert not site.view().shut
-    said = primary.catch_up()
+    since = primary.catch_up()
     site.rig.secondary(*QUICK).ready()
-    primary.state("protected", since=said)
-    until(lambda: site.view().shut, "the output shut again")
+    primary.state("protected", since=since)
+    until(lambda: site.view().shut, "output buffering")
 
 
-def test_a_secondary_that_was_frozen_blames_nobody(site: Site) -> None:
-    """A secondary that slept longer than --peer-timeout has heard nothing, which does not mean that the primary was
-    silent: nothing is activated, and the session goes on.
-    """
+def test_secondary_frozen_beyond_its_timeout_does_not_fail_over(site: Site) -> None:
+    """A frozen secondary receives no heartbeats, which proves nothing about the primary. The session must continue."""
     primary, secondary = site.protect("--peer-timeout", "2s")
     session = status_of(site.rig, secondary)["domains"][0]["session"]
     secondary.catch_up()
     before = len(secondary.notifications)
     os.kill(secondary.pid, signal.SIGSTOP)
-    primary.state("holding")  # after 2 s: twice the silence
-    said = primary.catch_up()
+    primary.state("holding")  # after 2 s, twice the secondary's timeout
+    since = primary.catch_up()
     os.kill(secondary.pid, signal.SIGCONT)
-    primary.state("protected", since=said)
+    primary.state("protected", since=since)
     assert site.client("writer").set("key", "value").version == 1
     secondary.catch_up()
-    assert secondary.notifications[before:] == []  # it was in standby all the while
+    assert secondary.notifications[before:] == []  # it never left the standby state
     (domain,) = status_of(site.rig, secondary)["domains"]
     assert (domain["session"], domain["state"]) == (session, "standby")
     assert domain["stalls"] > 0
 
 
-def test_a_second_engine_is_turned_away(site: Site) -> None:
+def test_second_primary_for_one_guest_is_refused(site: Site) -> None:
     primary, _ = site.protect()
     second = site.rig.primary(DOMID)
     assert second.wait() == DomainBusyError.exit_code
     assert f"pid {primary.pid}" in second.tail()
-    assert "state directory" not in second.tail()  # one of its own would make two engines of it
+    assert "state directory" not in second.tail()  # following such a hint would start a second engine
     assert site.client("writer").set("key", "value").version == 1
     assert status_of(site.rig, primary)["state"] == "protected"
 
 
 @pytest.mark.parametrize("site", [("--memory", "16MiB", "--program", "dirty:4000@200")], indirect=True)
-def test_a_guest_too_fast_for_the_link_is_given_up(site: Site) -> None:
+def test_primary_with_dirty_rate_above_link_rate_aborts_protection(site: Site) -> None:
     secondary = site.rig.secondary(*QUICK).ready()
     site.rig.environment["CHECKPOINTD_MAX_PRECOPY_ITERATIONS"] = "2"
     primary = site.rig.primary(DOMID, "--checkpoint-buffer", "1MiB")
@@ -371,18 +369,18 @@ def test_a_guest_too_fast_for_the_link_is_given_up(site: Site) -> None:
     secondary.state("invalidated")
     assert not site.view().shut
     assert "protection is given up" in primary.tail()
-    site.runs_on()
+    site.wait_step()
 
 
 # -------------------------------------------------------------------- failovers
 
 
-def test_a_frozen_primary_is_fenced(site: Site) -> None:
+def test_frozen_primary_is_fenced(site: Site) -> None:
     primary, secondary = site.protect()
     answer = site.client("writer").set("key", "value")
     os.kill(primary.pid, signal.SIGSTOP)
     secondary.state("active")
-    site.guest.wait()  # by the fence
+    site.guest.wait()  # killed by the fence
     os.kill(primary.pid, signal.SIGCONT)
     assert primary.wait() == HostLostError.exit_code
     after = site.client("reader").get("key")
@@ -390,9 +388,9 @@ def test_a_frozen_primary_is_fenced(site: Site) -> None:
     assert prove_guest(site.rig.run_dir, DOMID).equal
 
 
-def test_a_guest_that_was_brought_back_is_protected_again(site: Site) -> None:
-    """After a failover it has left the standby's side, and lives here as a new domain: its engine begins in the old
-    term, and must not take that for the other side's guest.
+def test_guest_migrated_back_after_failover_is_protected_again(site: Site) -> None:
+    """The guest returns to the old primary host as a new domain. Its engine starts with the old term, which must not be
+    mistaken for a split brain.
     """
     _, secondary = site.protect()
     site.guest.kill()
@@ -400,19 +398,18 @@ def test_a_guest_that_was_brought_back_is_protected_again(site: Site) -> None:
     (there,) = EmbeddedHypervisor("secondary", site.rig.run_dir).domains()
     address = f"127.0.0.1:{site.rig.udp_port()}"
     # A live migration does not query the peer. Here, another state directory gets the guest past the start gate.
-    words = "--listen", address, "--uuid", site.info.uuid, "--state-dir", str(site.rig.directory / "no-state")
-    site.rig.guest_is_up(site.rig.guest(DOMID + 1, *words))
-    assert site.rig.primary(DOMID + 1).wait() == SplitBrainError.exit_code  # the standby's side runs it
+    argv = "--listen", address, "--uuid", site.info.uuid, "--state-dir", str(site.rig.directory / "no-state")
+    site.rig.guest_is_up(site.rig.guest(DOMID + 1, *argv))
+    assert site.rig.primary(DOMID + 1).wait() == SplitBrainError.exit_code  # the guest still runs on the secondary
     toolstack.destroy(there)
     primary = site.rig.primary(DOMID + 1)
     primary.state("protected")
     assert status_of(site.rig, primary)["term"] == 3
     with closing(UdpTransport(address)) as transport:
-        assert KvClient(transport, "writer", patience=PATIENCE).set("key", "value").version == 1
+        assert KvClient(transport, "writer", patience=TIMEOUT).set("key", "value").version == 1
 
 
-def test_a_replica_on_disk_and_kept_images(site: Site, tmp_path: Path) -> None:
-    """A kept image is a stream that the command line accepts. The guest is activated from the image on disk."""
+def test_replica_on_disk_fails_over_and_kept_image_verifies(site: Site, tmp_path: Path) -> None:
     keep, images = tmp_path / "keep", tmp_path / "images"
     site.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(keep)
     _, secondary = site.protect(secondary=(*QUICK, "--replica-storage", "disk", "--replica-dir", str(images)))
@@ -429,7 +426,7 @@ def test_a_replica_on_disk_and_kept_images(site: Site, tmp_path: Path) -> None:
     assert prove_guest(site.rig.run_dir, DOMID).equal
 
 
-def test_no_fencing_stays_visible(site: Site) -> None:
+def test_status_with_fencing_disabled_shows_a_warning(site: Site) -> None:
     _, secondary = site.protect(secondary=(*QUICK, "--unsafe-no-fencing"))
     shown = site.checkpointd("status")
     assert "UNSAFE" in shown.stdout, shown
@@ -445,12 +442,12 @@ def test_daemons_metrics_port_taken_still_protect_the_guest(site: Site) -> None:
         daemons = site.rig.secondary(*metrics), site.rig.primary(DOMID, *metrics)
         assert site.checkpointd("status", "--wait", "protected", "--timeout", "1m").returncode == 0
     for daemon in daemons:
-        until(lambda: "cannot listen there" in daemon.log.read_text(), "the error in the log")  # noqa: B023 - called at once
+        until(lambda: "cannot listen there" in daemon.log.read_text(), "the error in the log")  # noqa: B023 - called immediately
         assert daemon.process.poll() is None
 
 
-def test_guests_with_one_domid_in_two_namespaces_are_told_apart(tmp_path: Path) -> None:
-    """One guest was started here, and the other came by a failover."""
+def test_guests_with_equal_domids_in_two_namespaces_are_both_protected(tmp_path: Path) -> None:
+    """This happens when one guest was started on this host, and the other was promoted."""
     with Rig(tmp_path) as rig:
         rig.secondary().ready()
         for namespace in ("primary", "secondary"):

@@ -1,6 +1,6 @@
-"""A guest's disk goes with its memory from epoch to epoch, and after a loss only what differs is copied again.
+"""Disk replication: each epoch has consistent memory and disk, and a resync sends only the differences.
 
-The kills of test_kills.py are of guests with disks, too.
+The guests of test_kills.py also have disks.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from tests.support.oracles.resources import value_of
 from tests.support.processes import send_signal, until
 from tests.support.rigs.pair import Engine, Guest, Pair, Standby
 
-LOAD = "disk:300@1"  # 300 writes a second, all over the disk; a busy machine's standby has to keep up with its copy
-WIDE = "disk:600@1"  # writes to more blocks than there is room for in the record
+LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
+WIDE = "disk:600@1"  # writes more blocks than the write log can hold
 SIZE = 8 << 20  # bytes
-KEYS = 100  # saved on most stretches of the disk that are copied at a time
+KEYS = 100  # enough to touch most regions of the disk
 
 
 def protected(engine: Engine) -> Engine:
@@ -32,7 +32,7 @@ def protected(engine: Engine) -> Engine:
     return engine
 
 
-def of_one_epoch(standby: Standby, guest: Guest) -> None:
+def assert_consistent(standby: Standby, guest: Guest) -> None:
     assert not standby.replica(guest).difference
 
 
@@ -47,25 +47,25 @@ def store(pair: Pair) -> Guest:
     return guest
 
 
-def test_a_new_engine_ships_only_what_the_standbys_disk_lacks(pair: Pair, store: Guest) -> None:
+def test_resync_by_a_new_primary_sends_only_changed_regions(pair: Pair, store: Guest) -> None:
     standby = pair.standby()
     first = protected(pair.engine(store, standby))
     assert first.gate.disk_bytes > SIZE // 2
-    of_one_epoch(standby, store)
-    until(lambda: first.domain.disks and first.domain.disks.recorder.synced, "a note of what the standby has")
+    assert_consistent(standby, store)
+    until(lambda: first.domain.disks and first.domain.disks.recorder.synced, "the synced epoch")
     first.stop()
     client = store.client("later")
     client.set("1", "second")
     client.save("1")
     second = protected(pair.engine(store, standby))
     assert 0 < second.gate.disk_bytes < 2 * REGION_BYTES
-    of_one_epoch(standby, store)
+    assert_consistent(standby, store)
 
 
-def test_a_new_standby_gets_only_what_its_disk_lacks(pair: Pair, store: Guest) -> None:
+def test_resync_to_a_restarted_secondary_sends_only_changed_regions(pair: Pair, store: Guest) -> None:
     standby = pair.standby()
     engine = protected(pair.engine(store, standby))
-    until(lambda: engine.domain.disks and engine.domain.disks.recorder.synced, "a note of what the standby has")
+    until(lambda: engine.domain.disks and engine.domain.disks.recorder.synced, "the synced epoch")
     before = engine.gate.disk_bytes
     standby.owe_nobody()
     standby.stop()
@@ -77,10 +77,10 @@ def test_a_new_standby_gets_only_what_its_disk_lacks(pair: Pair, store: Guest) -
     client.save("1")
     protected(engine)
     assert engine.gate.disk_bytes - before < 2 * REGION_BYTES
-    of_one_epoch(again, store)
+    assert_consistent(again, store)
 
 
-def test_a_standby_gets_only_what_differs_though_nobody_knows_which_epoch_it_has(pair: Pair, store: Guest) -> None:
+def test_resync_without_a_known_epoch_sends_only_differing_regions(pair: Pair, store: Guest) -> None:
     standby = pair.standby()
     protected(pair.engine(store, standby)).stop()
     standby.stop()
@@ -91,28 +91,30 @@ def test_a_standby_gets_only_what_differs_though_nobody_knows_which_epoch_it_has
     again = pair.standby()
     engine = protected(pair.engine(store, again))
     assert 0 < engine.gate.disk_bytes < 2 * REGION_BYTES
-    of_one_epoch(again, store)
+    assert_consistent(again, store)
 
 
-def test_a_standby_whose_disk_was_exchanged_gets_what_differs(pair: Pair, store: Guest) -> None:
+def test_resync_onto_a_replaced_volume_restores_consistency(pair: Pair, store: Guest) -> None:
     standby = pair.standby()
     engine = protected(pair.engine(store, standby))
-    until(lambda: engine.domain.disks and engine.domain.disks.recorder.synced, "a note of what the standby has")
+    until(lambda: engine.domain.disks and engine.domain.disks.recorder.synced, "the synced epoch")
     engine.stop()
     volume = standby.volume(store)
     standby.stop()
     volume.write_bytes(bytes(SIZE))
     again = pair.standby()
     protected(pair.engine(store, again))
-    of_one_epoch(again, store)
+    assert_consistent(again, store)
 
 
-def test_what_a_failing_disk_changes_is_mended_and_an_alarm_if_it_changes_again(
+def test_scrub_repairs_corruption_and_raises_an_alarm_if_it_recurs(
     pair: Pair, store: Guest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scrub, "EVERY", 0.05)
     monkeypatch.setattr(scrub, "LOOK_AGAIN", 0.5)
-    monkeypatch.setattr(VolumeMonitor, "tick", lambda *_: None)  # a failing disk changes no modification time
+    monkeypatch.setattr(
+        VolumeMonitor, "tick", lambda *_: None
+    )  # corruption by the device does not change the modification time
     standby = pair.standby()
     engine = protected(pair.engine(store, standby))
 
@@ -120,7 +122,7 @@ def test_what_a_failing_disk_changes_is_mended_and_an_alarm_if_it_changes_again(
         return int((engine.service.status()["disks"]["scrub"] or {}).get(what, 0))
 
     def change() -> None:
-        """Let the standby's disk change a byte in its sixth MiB."""
+        """Flip a bit in the sixth MiB of the secondary's volume."""
         with standby.volume(store).open("r+b", buffering=0) as volume:
             volume.seek(5 * REGION_BYTES + 7)
             byte = volume.read(1)
@@ -131,42 +133,42 @@ def test_what_a_failing_disk_changes_is_mended_and_an_alarm_if_it_changes_again(
     for damaged in (0, 1):
         change()
         assert standby.replica(store).difference
-        until(lambda: found("differences") == 1 + damaged, "the difference")  # noqa: B023 - called at once
+        until(lambda: found("differences") == 1 + damaged, "the difference")  # noqa: B023 - called immediately
         protected(engine)
-        of_one_epoch(standby, store)
+        assert_consistent(standby, store)
         assert found("damaged") == damaged
     assert value_of(engine.metrics, "alarms_total") == 1
 
 
-def test_writes_for_which_there_was_no_room_are_copied(pair: Pair) -> None:
-    """The link hangs for longer than a write waits. The guest writes on, and is protected again after that."""
+def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair) -> None:
+    """The link stalls for longer than a write may wait. The guest keeps writing, and is protected again afterwards."""
     guest, standby, engine = pair.protected(WIDE, disk=SIZE)
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.recorder
     engine.gate.hold(lambda header: True)
-    until(lambda: recorder.lost, "a write that finds no room")
+    until(lambda: recorder.lost, "the write log's overflow")
     step = guest.step
-    until(lambda: guest.step > step + 300, "a guest that writes on")
+    until(lambda: guest.step > step + 300, "more writes of the guest")
     engine.gate.let_go()
-    until(lambda: not recorder.lost, "a new copy")
+    until(lambda: not recorder.lost, "the resync")
     protected(engine)
-    of_one_epoch(standby, guest)
+    assert_consistent(standby, guest)
 
 
-def test_a_guest_that_writes_all_over_its_disk_goes_on_elsewhere(pair: Pair) -> None:
-    """The guest crashes at a boot if its disk has anything that it has not written."""
+def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None:
+    """The guest crashes at boot if its disk contains anything that it has not written."""
     guest, standby, _ = pair.protected(LOAD, disk=SIZE)
-    of_one_epoch(standby, guest)
+    assert_consistent(standby, guest)
     guest.kill()
     standby.wait(guest, "active")
     activated = pair.activated(guest)
     step = toolstack.look(activated).step
-    until(lambda: toolstack.look(activated).step > step + 300, "a guest that writes there")
+    until(lambda: toolstack.look(activated).step > step + 300, "writes of the promoted guest")
     run_dir = pair.directory / "run"
     assert not prove_guest(run_dir, activated.domid).difference
     send_signal(activated.host.pid, signal.SIGKILL)
     hypervisor = EmbeddedHypervisor("secondary", run_dir)
-    until(lambda: not hypervisor.domains(), "its end")
+    until(lambda: not hypervisor.domains(), "the guest's exit")
     state = str(pair.directory / "state")
     process, booted = toolstack.create(
         BootConfig(str(hypervisor.namespace), LOAD, 2 << 20, domid=9, uuid=guest.info.uuid, disk=SIZE, state_dir=state)
@@ -177,10 +179,10 @@ def test_a_guest_that_writes_all_over_its_disk_goes_on_elsewhere(pair: Pair) -> 
     process.communicate()
 
 
-def test_after_an_orderly_end_both_hosts_have_the_same_disk(pair: Pair) -> None:
+def test_volumes_after_clean_shutdown_are_identical(pair: Pair) -> None:
     guest, standby, engine = pair.protected(LOAD, disk=SIZE)
     guest.transport().send(b"operator 1 poweroff")
-    until(lambda: engine.thread.over, "the engine's end")
+    until(lambda: engine.thread.over, "the engine's exit")
     guest.process.wait()
     here = EmbeddedHypervisor("primary", pair.directory / "run").namespace / f"{guest.info.uuid}.disk"
     assert here.read_bytes() == standby.volume(guest).read_bytes()

@@ -1,4 +1,4 @@
-"""Some kills of each kind: one for each phase of an epoch and each set; the campaign has them all."""
+"""A sample of the kill matrix that covers each phase of an epoch and each victim set. The campaign runs all of it."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.support.chaos.kill_plans import (
     MACHINE,
     NEW_HOST,
     POWER,
+    SECONDARY_ONLY,
     STALL,
-    STANDBY,
     Phase,
     Plan,
-    activation,
+    during_failover,
     steady,
 )
-from tests.support.chaos.kills import play
+from tests.support.chaos.kills import run_plan
 from tests.support.oracles.kv_history import Reply, surviving_history, unexplained_replies
 
 SEED = 41
@@ -33,16 +33,16 @@ PLANS = [
     steady("hv.context", GUEST, SEED),
     steady("hv.devices", MACHINE, SEED),
     steady("hv.output_close", ENGINE, SEED),
-    # on the way, and the output
+    # transmission and output release
     steady("primary.after-pause", MACHINE, SEED),
     steady("ship.frame", MACHINE, SEED),
     steady("primary.before-release", DAEMONS, SEED),
-    # at the standby
+    # on the secondary
     steady("secondary.before-ack", GUEST, SEED),
     steady("secondary.mid-commit", MACHINE, SEED),
-    steady("secondary.after-commit", STANDBY, SEED),
-    steady("disk.journalled", STANDBY, SEED),
-    # both machines lose power: what is left is on disks
+    steady("secondary.after-commit", SECONDARY_ONLY, SEED),
+    steady("disk.journalled", SECONDARY_ONLY, SEED),
+    # both hosts lose power, and only the disks survive
     steady("disk.admitted", POWER, SEED),
     steady("disk.mid-apply", POWER, SEED),
     # in the guest's host
@@ -50,33 +50,33 @@ PLANS = [
     steady("disk.recorded", MACHINE, SEED),
     steady("disk.done", GUEST, SEED),
     steady("host.suspended", BOTH_COPIES, SEED),
-    # nobody dies, but one stands still for longer than anybody waits
+    # no kill: one process stalls beyond all timeouts
     steady("hv.resume", STALL, SEED),
     steady("secondary.before-commit", STALL, SEED),
-    # copies
-    Plan(SEED, Phase.FIRST_COPY, MACHINE, "ship.end"),
-    Plan(SEED, Phase.FIRST_COPY, STANDBY, DISK_COPY, 20),
-    Plan(SEED, Phase.SECOND_COPY, MACHINE, "ship.frame"),
-    # the activation itself
-    activation("secondary.before-fence", ENGINE, STANDBY, SEED),
-    activation("secondary.before-fence", ENGINE, STALL, SEED, returns=True),
-    activation("secondary.after-term", MACHINE, STANDBY, SEED),
-    activation("disk.after-open", MACHINE, STANDBY, SEED),
-    activation("secondary.before-start", MACHINE, frozenset({NEW_HOST}), SEED),
-    activation("host.before-bind", GUEST, STANDBY, SEED),
+    # initial sync and resync
+    Plan(SEED, Phase.INITIAL_SYNC, MACHINE, "ship.end"),
+    Plan(SEED, Phase.INITIAL_SYNC, SECONDARY_ONLY, DISK_COPY, 20),
+    Plan(SEED, Phase.RESYNC, MACHINE, "ship.frame"),
+    # during the failover
+    during_failover("secondary.before-fence", ENGINE, SECONDARY_ONLY, SEED),
+    during_failover("secondary.before-fence", ENGINE, STALL, SEED, returns=True),
+    during_failover("secondary.after-term", MACHINE, SECONDARY_ONLY, SEED),
+    during_failover("disk.after-open", MACHINE, SECONDARY_ONLY, SEED),
+    during_failover("secondary.before-start", MACHINE, frozenset({NEW_HOST}), SEED),
+    during_failover("host.before-bind", GUEST, SECONDARY_ONLY, SEED),
 ]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", PLANS, ids=str)
-def test_kill(plan: Plan, tmp_path_factory: pytest.TempPathFactory) -> None:
-    report = play(plan, tmp_path_factory.mktemp("k"))
-    assert not report.wrong, "\n".join(report.wrong)
-    assert report.answers > 0
+def test_kill_at_failpoint_violates_no_guarantee(plan: Plan, tmp_path_factory: pytest.TempPathFactory) -> None:
+    report = run_plan(plan, tmp_path_factory.mktemp("k"))
+    assert not report.violations, "\n".join(report.violations)
+    assert report.replies > 0
 
 
-def test_answers_that_history_does_not_contain_are_found() -> None:
-    """The judge himself: an answer of an epoch that was lost with its host, and one that nobody gave."""
+def test_history_oracle_detects_unexplained_replies() -> None:
+    """One reply is from an epoch that was lost with its host, and one is from a step that never ran."""
     first = (0, {1: b"a 1 set k v", 2: b"b 1 set k w", 3: b"a 2 get k"})
     second = (2, {3: b"b 2 get k"})
     history = surviving_history([first, second])

@@ -1,4 +1,4 @@
-"""An embedded guest's host dies or stands still while its engine says INVALIDATE: the replica is the last copy."""
+"""The replica must not be invalidated when the guest's host process dies or stalls, because it is the last copy."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from checkpointd.wire.messages import FromPrimary, Invalidate
 from tests.support.processes import until
 from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Standby
 
-PIDFD_GETFD = 438  # number of the system call, on every architecture
+PIDFD_GETFD = 438  # system call number, the same on every architecture
 
 
-def between_turns(engine: Engine) -> tuple[threading.Event, threading.Event]:
-    """The epoch loop stands still after a look at the guest, with nothing in flight whose answer would come before the
-    next word to it: (it does, let it go on).
+def block_epoch_loop(engine: Engine) -> tuple[threading.Event, threading.Event]:
+    """Block the epoch loop after it has polled the guest, with no epoch in flight. Return two events: the loop sets the
+    first when it blocks, and the second unblocks it.
     """
-    stands, go_on = threading.Event(), threading.Event()
+    blocked, unblock = threading.Event(), threading.Event()
     service, observe = engine.service, engine.service._observe
 
     def held() -> None:
         observe()
         if service._events.empty() and service._stats.committed == engine.epoch - 1:
-            stands.set()
-            assert go_on.wait(LIMIT)
+            blocked.set()
+            assert unblock.wait(LIMIT)
 
     engine.service._observe = held  # type: ignore[method-assign]  # the tap
-    return stands, go_on
+    return blocked, unblock
 
 
-def heard_before_its_next_step(engine: Engine, standby: Standby, guest: Guest) -> None:
-    """The control link is as quick as it may be: a INVALIDATE is there before the loop goes on."""
+def deliver_invalidation_instantly(engine: Engine, standby: Standby, guest: Guest) -> None:
+    """Simulate a control link without latency: an invalidation takes effect before the loop continues."""
     link = engine.service._control
     send = link.send
 
@@ -52,9 +52,9 @@ def heard_before_its_next_step(engine: Engine, standby: Standby, guest: Guest) -
 
 
 @contextmanager
-def sockets_held(pid: int) -> Iterator[None]:
-    """Keep the sockets between process `pid` and its engine open for so long, even if the process is killed. The kernel
-    does the same until it has unmapped a large guest.
+def sockets_kept_open(pid: int) -> Iterator[None]:
+    """Keep the sockets between process `pid` and its engine open during the block, even if the process is killed. The
+    kernel does the same while it unmaps a large guest.
     """
     held = []
     process = os.pidfd_open(pid)
@@ -63,7 +63,7 @@ def sockets_held(pid: int) -> Iterator[None]:
             copy = socket.socket(fileno=ctypes.CDLL(None).syscall(PIDFD_GETFD, process, int(fd.name), 0))
             held.append(copy)
             if copy.family is not socket.AF_UNIX:
-                held.pop().close()  # the guest's own, whose address the standby needs
+                held.pop().close()  # the guest's service socket, whose address the secondary needs
     os.close(process)
     assert held
     try:
@@ -74,28 +74,26 @@ def sockets_held(pid: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("unmapping", [False, True])
-def test_an_engine_that_is_stopped_as_its_guests_host_dies_leaves_the_guest_to_the_standby(
-    pair: Pair, unmapping: bool
-) -> None:
+def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping: bool) -> None:
     guest, standby, engine = pair.protected()
-    heard_before_its_next_step(engine, standby, guest)
-    stands, go_on = between_turns(engine)
-    assert stands.wait(LIMIT)
-    with sockets_held(guest.process.pid) if unmapping else nullcontext():
+    deliver_invalidation_instantly(engine, standby, guest)
+    blocked, unblock = block_epoch_loop(engine)
+    assert blocked.wait(LIMIT)
+    with sockets_kept_open(guest.process.pid) if unmapping else nullcontext():
         guest.kill()
         engine.service.stop()
-        go_on.set()
+        unblock.set()
         standby.wait(guest, "invalidated", "active")
     engine.thread.join()
     assert standby.state(guest) == "active"
 
 
-def test_an_engine_gives_up_no_guest_that_stands_still(pair: Pair) -> None:
-    """The guest's host is stopped or starved, so the copy is all that could run."""
+def test_primary_with_stalled_guest_keeps_the_replica(pair: Pair) -> None:
+    """The guest's host process is stopped or starved, so the replica may be the only usable copy."""
     guest, standby, engine = pair.protected(stall_timeout=1000 * MS, suspend_timeout=200 * MS)
     os.kill(guest.process.pid, signal.SIGSTOP)
     try:
-        until(lambda: engine.thread.over or standby.state(guest) in ("invalidated", "active"), "its end")
+        until(lambda: engine.thread.over or standby.state(guest) in ("invalidated", "active"), "the engine's exit")
         assert standby.state(guest) != "invalidated"
     finally:
         os.kill(guest.process.pid, signal.SIGCONT)

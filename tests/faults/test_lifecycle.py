@@ -1,4 +1,4 @@
-"""The life of a protection, with both services in this process (as real processes: test_daemons.py)."""
+"""The lifecycle of protection, with both services in this process. test_daemons.py uses real processes."""
 
 from __future__ import annotations
 
@@ -31,33 +31,32 @@ from tests.support.rigs.proxy import Proxy
 
 MIB = 1 << 20
 PAGE = 4096
-# Calls after which the fault acts: beyond the first copy, so that it meets a guest that is protected.
+# Calls before a fault triggers: enough to complete the initial sync.
 SETTLED = 12
 
 
-def test_a_standby_that_gave_its_epoch_up_is_known_to_the_primary(pair: Pair) -> None:
-    guest, standby, engine = pair.protected(interval=3000 * MS)  # the next epoch brings one
+def test_replica_dropped_by_secondary_makes_the_primary_resync(pair: Pair) -> None:
+    guest, standby, engine = pair.protected(interval=3000 * MS)  # the next epoch restores the replica
     driver = standby.driver(guest)
     session = driver.machine.session.number
     assert session is not None
-    standby.service._acceptor.post(lambda: driver.handle(OutOfSpace(session, "no room")))
-    until(lambda: engine.states.count("syncing") == 2, "the primary's knowing of it")  # the first time: at first
+    standby.service._acceptor.post(lambda: driver.handle(OutOfSpace(session, "out of memory")))
+    until(lambda: engine.states.count("syncing") == 2, "the resync")  # the first "syncing" is the initial sync
     engine.wait("protected")
     engine.committed()
     assert standby.replica(guest).equal
 
 
-def test_where_nothing_holds_the_output_nobody_says_so(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Xen nothing holds the output."""
+def test_status_without_an_output_buffer_reports_no_buffering(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EmbeddedOutput, "table", None)
     _, _, engine = pair.protected()
     assert engine.service.status()["output_buffering"] is False
 
 
-def test_dropped_output_is_an_alarm_once_for_each_burst(
+def test_dropped_output_raises_one_alarm_per_burst(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(service, "OUTPUT_STATS_EVERY", math.inf)  # only this test looks
+    monkeypatch.setattr(service, "OUTPUT_STATS_EVERY", math.inf)  # only this test updates the statistics
     _, _, engine = pair.protected()
 
     def alarms() -> float:
@@ -65,7 +64,7 @@ def test_dropped_output_is_an_alarm_once_for_each_burst(
 
     before, raised = alarms(), []
     with caplog.at_level("ERROR", "checkpointd"):
-        for dropped in (3, 5, 5, 6):  # a burst of two looks, a quiet one, another burst
+        for dropped in (3, 5, 5, 6):  # a burst over two polls, a quiet poll, another burst
             engine.service._stats.output(OutputStats(9, 900, 1000, dropped, 0, buffering=True), {"vif4.0": dropped})
             raised.append(alarms() - before)
     assert raised == [1, 1, 1, 2]
@@ -75,24 +74,24 @@ def test_dropped_output_is_an_alarm_once_for_each_burst(
     assert status["output_buffered_bytes"] == 900
 
 
-def test_a_full_buffer_of_output_does_not_wait_for_the_interval(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_output_buffer_triggers_an_early_epoch(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     _, _, engine = pair.protected(interval=10_000 * MS)
     monkeypatch.setattr(EmbeddedOutput, "stats", lambda self: OutputStats(9, 600, 1000, 0, 0, buffering=True))
     until(lambda: engine.service.status()["early_epochs"].get("output-full", 0) >= 2, "two early epochs")
 
 
-def test_a_guest_that_sends_all_the_time_is_paused_on_demand_no_more_often_than_at_its_interval(pair: Pair) -> None:
+def test_on_demand_epochs_with_constant_output_are_limited_to_the_interval(pair: Pair) -> None:
     """For example, a guest that sends a log line to another host at each pause."""
     guest, _, engine = pair.protected(interval=50 * MS, on_demand=True)
     client = guest.client("c")
     first, start = engine.epoch, time.monotonic()
     for _ in range(30):
-        client.incr("key")  # its answer leaves with an epoch, and then the next request comes
+        client.incr("key")  # each reply needs an epoch, and the next request follows immediately
     assert engine.epoch - first <= (time.monotonic() - start) / 0.05 + BURST_EPOCHS + 2
     assert engine.service.status()["early_epochs"]["output-waits"] > 0
 
 
-def test_what_was_allowed_in_spite_of_its_danger_shows_in_status(pair: Pair) -> None:
+def test_status_lists_unsafe_options(pair: Pair) -> None:
     guest = pair.guest()
     standby = pair.standby(unsafe_no_fencing=True, unsafe_untested_xen=True)
     engine = pair.engine(guest, standby, unsafe_disk=True, unsafe_output=True)
@@ -100,21 +99,21 @@ def test_what_was_allowed_in_spite_of_its_danger_shows_in_status(pair: Pair) -> 
     assert standby.service.status()["unsafe"] == ["--unsafe-untested-xen", "--unsafe-no-fencing"]
 
 
-def again(pair: Pair, guest: Guest, standby: Standby) -> None:
-    """A new engine, as after the old one's end, makes the replica what the guest is."""
+def assert_new_engine_syncs(pair: Pair, guest: Guest, standby: Standby) -> None:
+    """Check that a new engine brings the replica up to date."""
     engine = pair.engine(guest, standby)
     engine.wait("protected")
     engine.committed()
     assert standby.replica(guest).equal
 
 
-def steps_go_on(guest: Guest) -> None:
+def wait_step(guest: Guest) -> None:
     step = guest.step
     until(lambda: guest.step > step, "a step of the guest")
 
 
-def test_a_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
-    """The default arena has room for 32 MiB: a guest of 1 MiB once ended the engine with a traceback."""
+def test_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
+    """Regression test: a guest of 1 MiB crashed the engine with the default arena of 32 MiB."""
     guest, standby, _ = pair.protected(memory=MIB, checkpoint_buffer=32 * MIB)
     assert standby.replica(guest).equal
 
@@ -123,7 +122,7 @@ def test_a_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("point", sorted(set(ENGINE_POINTS) - {"hv.resume"}))
-def test_one_failing_call_loses_no_dirt(pair: Pair, point: str) -> None:
+def test_hypervisor_call_failing_once_loses_no_dirty_pages(pair: Pair, point: str) -> None:
     """A budget of one extent makes each epoch map and unmap."""
     failpoints.arm(f"{point}@{SETTLED}=fail")
     guest, standby, engine = pair.protected("dirty:256@20", memory=6 * MIB, mapping_budget=2 * MIB, audit_pages=0)
@@ -135,39 +134,39 @@ def test_one_failing_call_loses_no_dirt(pair: Pair, point: str) -> None:
 
 
 @pytest.mark.parametrize("point", sorted(set(ENGINE_POINTS) - {"hv.resume"}))
-def test_a_call_that_always_fails_loses_no_dirt(pair: Pair, point: str) -> None:
-    """The guest runs on, its output shut; the next engine makes the replica right."""
+def test_hypervisor_call_always_failing_loses_no_dirty_pages(pair: Pair, point: str) -> None:
+    """The guest keeps running with blocked output. The next engine brings the replica up to date."""
     failpoints.arm(f"{point}@{SETTLED}=fail+again")
     guest = pair.guest("dirty:256@20", 6 * MIB)
     standby = pair.standby()
     engine = pair.engine(guest, standby, mapping_budget=2 * MIB, audit_pages=0)
     until(lambda: _failed(engine) >= 3, f"failures of {point}")
-    steps_go_on(guest)
+    wait_step(guest)
     engine.stop()
     assert engine.thread.error is None
     failpoints.arm("")
-    again(pair, guest, standby)
+    assert_new_engine_syncs(pair, guest, standby)
 
 
 def _failed(engine: Engine) -> int:
     return int(value_of(engine.metrics, "epochs_total", result="failed"))
 
 
-def test_a_first_epoch_that_fails_holds_no_output(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Output is held before the pause. If no epoch comes of it, nobody could run the guest, and nobody would ack."""
+def test_failed_first_epoch_unblocks_output(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Buffering starts before the pause. If that epoch fails, there is no replica, and no ack would release it."""
     calls: list[str] = []
 
-    def note(name: str) -> None:
+    def trace(name: str) -> None:
         original = getattr(EmbeddedOutput, name)
 
-        def noted(output: EmbeddedOutput) -> None:
+        def traced(output: EmbeddedOutput) -> None:
             calls.append(name)
             original(output)
 
-        monkeypatch.setattr(EmbeddedOutput, name, noted)
+        monkeypatch.setattr(EmbeddedOutput, name, traced)
 
-    note("plug")
-    note("unplug")
+    trace("plug")
+    trace("unplug")
     failpoints.arm("hv.context@1=fail")
     _, _, engine = pair.protected()
     assert _failed(engine) == 1
@@ -175,26 +174,24 @@ def test_a_first_epoch_that_fails_holds_no_output(pair: Pair, monkeypatch: pytes
     assert "open" not in calls[3:]
 
 
-def test_a_guest_that_cannot_be_resumed_is_left_to_its_host(pair: Pair) -> None:
-    """The engine ends, which makes the host resume the guest with its output shut (invariant 5)."""
+def test_failed_resume_stops_the_engine_and_the_host_resumes_the_guest(pair: Pair) -> None:
+    """The host resumes the guest with its output blocked (invariant 5)."""
     failpoints.arm(f"hv.resume@{SETTLED}=fail")
     guest = pair.guest("dirty:256@20", 6 * MIB)
     standby = pair.standby(engine_restart_timeout=10_000 * MS)
     engine = pair.engine(guest, standby)
-    until(lambda: engine.thread.over, "the engine's end")
+    until(lambda: engine.thread.over, "the engine's exit")
     assert isinstance(engine.thread.error, HypervisorError)
     failpoints.arm("")
     engine.stop()
-    steps_go_on(guest)
+    wait_step(guest)
     assert toolstack.look(guest.info).shut
-    again(pair, guest, standby)
+    assert_new_engine_syncs(pair, guest, standby)
     assert toolstack.look(guest.info).shut
 
 
-def test_a_host_that_stands_still_is_waited_for(pair: Pair) -> None:
-    """The guest of a host that stands still does not stop within the limit. The epoch fails, no dirt is lost, and
-    protection goes on where it was.
-    """
+def test_suspend_timeout_on_a_stalled_host_loses_no_dirty_pages(pair: Pair) -> None:
+    """The epoch fails, and protection continues without a resync."""
     guest, standby, engine = pair.protected("dirty:64@20", suspend_timeout=50 * MS)
     os.kill(guest.info.host.pid, signal.SIGSTOP)
     try:
@@ -202,15 +199,15 @@ def test_a_host_that_stands_still_is_waited_for(pair: Pair) -> None:
     finally:
         os.kill(guest.info.host.pid, signal.SIGCONT)
     engine.acked_beyond(2)
-    steps_go_on(guest)
+    wait_step(guest)
     engine.committed()
     assert engine.states == ["syncing", "protected"]
     assert standby.replica(guest).equal
 
 
 @pytest.mark.parametrize("call", ["p2m_changes", "unmap"])
-def test_a_call_that_fails_without_a_standby_does_not_end_the_engine(pair: Pair, call: str) -> None:
-    """The engine looks after its mappings also while it takes no epoch. A call that fails then is tried again."""
+def test_hypervisor_call_failing_while_disconnected_is_retried(pair: Pair, call: str) -> None:
+    """The engine maintains its mappings even while it takes no epochs."""
     failing: list[int] = []
     on = threading.Event()
 
@@ -223,17 +220,17 @@ def test_a_call_that_fails_without_a_standby_does_not_end_the_engine(pair: Pair,
     guest, standby, engine = pair.protected(
         "dirty:64@20", peer_timeout=200 * MS, tap=lambda table: table.replace(call, fail)
     )
-    voice = standby.acks(guest)
-    voice.mute = True
+    acks = standby.acks(guest)
+    acks.mute = True
     engine.wait("holding")
     on.set()
     toolstack.balloon_out(guest.info, [300, 301])
     until(lambda: failing, f"a failure of {call}")
     turns = engine.service._progress
-    until(lambda: engine.service._progress > turns + 5 or engine.thread.over, "more turns")
+    until(lambda: engine.service._progress > turns + 5 or engine.thread.over, "more loop iterations")
     assert not engine.thread.over, repr(engine.thread.error)
     on.clear()
-    voice.mute = False
+    acks.mute = False
     engine.wait("protected")
     engine.committed()
     assert standby.replica(guest).equal
@@ -242,22 +239,22 @@ def test_a_call_that_fails_without_a_standby_does_not_end_the_engine(pair: Pair,
 # -------------------------------------------------------------------- the guest's memory
 
 
-def test_a_guest_balloons_while_it_is_protected(pair: Pair) -> None:
+def test_ballooning_under_protection_keeps_the_replica_exact(pair: Pair) -> None:
     guest, standby, engine = pair.protected("dirty:256@20", memory=4 * MIB)
     pages = list(range(100, 300))
     assert toolstack.balloon_out(guest.info, pages) == len(pages)
     engine.committed()
     assert standby.replica(guest).equal
-    # What was given back is free again, since the engine has let go of it.
+    # The ballooned-out frames are free again, because the engine has unmapped them.
     assert toolstack.balloon_in(guest.info, pages[:150]) == 150
     engine.committed()
     assert standby.replica(guest).equal
     assert not standby.alarm(guest)
 
 
-def test_a_mapping_budget_smaller_than_the_guest(pair: Pair) -> None:
+def test_mapping_budget_smaller_than_the_guest_keeps_the_replica_exact(pair: Pair) -> None:
     guest, standby, engine = pair.protected("dirty:512@20", memory=8 * MIB, mapping_budget=2 * MIB, audit_pages=64)
-    engine.acked_beyond(2048 // 64 + 1)  # a whole round of the audit
+    engine.acked_beyond(2048 // 64 + 1)  # a full pass of the audit
     stats = engine.service._memory.mappings.stats()
     assert stats.evicted > 0
     assert stats.mapped_bytes <= 2 * MIB
@@ -265,8 +262,8 @@ def test_a_mapping_budget_smaller_than_the_guest(pair: Pair) -> None:
     assert not standby.alarm(guest)
 
 
-def test_a_history_smaller_than_what_the_guest_writes(pair: Pair) -> None:
-    """Two sets of pages, for 512 that are written: what made room for another page travels whole."""
+def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: Pair) -> None:
+    """The cache has two sets for 512 written pages. An evicted page is sent without delta encoding."""
     guest, standby, engine = pair.protected(
         "dirty:512@4", memory=8 * MIB, compression="always", delta_cache=MIB, audit_pages=64
     )
@@ -274,12 +271,12 @@ def test_a_history_smaller_than_what_the_guest_writes(pair: Pair) -> None:
     shipper = engine.service._sender
     assert shipper._compressor is not None
     assert shipper._compressor._history.capacity < 512
-    assert shipper.sent_bytes < shipper.staged_bytes  # by how much depends on the guest's steps in each epoch
+    assert shipper.sent_bytes < shipper.staged_bytes  # the ratio depends on the guest's steps per epoch
     assert standby.replica(guest).equal
     assert not standby.alarm(guest)
 
 
-def test_a_burst_larger_than_the_arena_comes_through_live_rounds(pair: Pair) -> None:
+def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
     guest, standby, engine = pair.protected("dirty:2000@1", memory=8 * MIB, checkpoint_buffer=MIB)
     with engine.no_epochs():
         start = guest.step
@@ -291,19 +288,17 @@ def test_a_burst_larger_than_the_arena_comes_through_live_rounds(pair: Pair) -> 
 
 
 @pytest.mark.parametrize("target", [{"max_overhead": 0.2}, {"added_latency": 400 * MS}])
-def test_an_engine_chooses_its_interval(pair: Pair, target: dict[str, Any]) -> None:
-    """The interval begins at 100 ms. It falls until the guest would stand still for a fifth of the time, or rises to
-    what answers may wait.
-    """
+def test_adaptive_interval_converges_to_its_target(pair: Pair, target: dict[str, Any]) -> None:
+    """The interval starts at 100 ms. It falls until pauses take 20% of the time, or rises to the allowed latency."""
     guest, standby, engine = pair.protected("dirty:64@20", interval=None, **target)
     least, most = (0, 50 * MS) if "max_overhead" in target else (200 * MS, 1000 * MS)
-    until(lambda: least <= engine.service.status()["interval_ns"] <= most, "an interval that suits it")
+    until(lambda: least <= engine.service.status()["interval_ns"] <= most, "an interval within the target range")
     engine.committed()
     assert standby.replica(guest).equal
 
 
-def test_a_guest_that_always_rewrites_everything_is_given_up(pair: Pair) -> None:
-    """The replica is retired first; then the output opens, and the guest runs unprotected."""
+def test_precopy_that_never_converges_aborts_protection(pair: Pair) -> None:
+    """The replica is invalidated first. Then output is released, and the guest runs unprotected."""
     everything: list[bool] = []
 
     def dirty_all(table: Table) -> None:
@@ -321,22 +316,22 @@ def test_a_guest_that_always_rewrites_everything_is_given_up(pair: Pair) -> None
     opened_when: list[str] = []
     open_ = engine.domain.output.unplug
 
-    def noted() -> None:
+    def traced() -> None:
         opened_when.append(standby.state(guest))
         open_()
 
-    engine.domain.output.unplug = noted  # type: ignore[method-assign]  # the tap
+    engine.domain.output.unplug = traced  # type: ignore[method-assign]  # the tap
     everything.append(True)
-    until(lambda: engine.thread.over, "the engine's end")
+    until(lambda: engine.thread.over, "the engine's exit")
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == ProtectionLostError.exit_code
     assert opened_when == ["invalidated"]
     assert not toolstack.look(guest.info).shut
-    steps_go_on(guest)
+    wait_step(guest)
 
 
-def test_without_epoch_numbers_protection_ends_in_order(pair: Pair) -> None:
-    """A disk is full, say. A standby that just heard no more would have the guest's host switched off."""
+def test_failed_epoch_reservation_stops_protection_cleanly(pair: Pair) -> None:
+    """For example, the state directory is full. If the heartbeats just stopped, the secondary would fence the host."""
     full: list[bool] = []
 
     def reserve(epoch: int) -> None:
@@ -345,7 +340,7 @@ def test_without_epoch_numbers_protection_ends_in_order(pair: Pair) -> None:
 
     guest, standby, engine = pair.protected(reserve=reserve)
     full.append(True)
-    until(lambda: engine.thread.over, "the engine's end")
+    until(lambda: engine.thread.over, "the engine's exit")
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == ProtectionLostError.exit_code
     assert "no space left" in engine.thread.ending.text
@@ -355,8 +350,7 @@ def test_without_epoch_numbers_protection_ends_in_order(pair: Pair) -> None:
 # -------------------------------------------------------------------- several guests, several engines
 
 
-def test_three_guests_into_one_standby(pair: Pair) -> None:
-    """One guest dies and is activated. The others do not notice."""
+def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
     standby = pair.standby()
     guests = [pair.guest("dirty:64@50", 2 * MIB, domid) for domid in (4, 5, 6)]
     engines = [pair.engine(guest, standby) for guest in guests]
@@ -372,17 +366,17 @@ def test_three_guests_into_one_standby(pair: Pair) -> None:
         assert standby.replica(guest).equal
 
 
-def test_a_returning_engine_sends_only_what_differs(pair: Pair) -> None:
+def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     guest = pair.guest("dirty:1500@20", 8 * MIB)
     standby = pair.standby(engine_restart_timeout=10_000 * MS)
-    failpoints.arm("hv.resume@30=fail")  # the engine dies without a word
+    failpoints.arm("hv.resume@30=fail")  # the engine dies without notifying the secondary
     engine = pair.engine(guest, standby)
-    until(lambda: engine.thread.over, "the engine's end")
+    until(lambda: engine.thread.over, "the engine's exit")
     failpoints.arm("")
     engine.stop()
     sent = engine.service._sender.sent_bytes
     assert sent > 1500 * PAGE
-    toolstack.pause(guest.info)  # it changes no more
+    toolstack.pause(guest.info)  # its memory no longer changes
     step = toolstack.look(guest.info).step
     engine = pair.engine(guest, standby)
     engine.wait("protected")
@@ -396,8 +390,8 @@ def test_a_returning_engine_sends_only_what_differs(pair: Pair) -> None:
 # -------------------------------------------------------------------- the network
 
 
-def test_a_cut_shorter_than_the_silence_resumes_the_session(pair: Pair) -> None:
-    """The connection is cut when the secondary has all pages of an epoch, and not its end. Only that is sent again."""
+def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair) -> None:
+    """At the cut the secondary has all pages of an epoch, but not its end frame. Only that frame is resent."""
     guest = pair.guest("dirty:600@20", 4 * MIB)
     standby = pair.standby(peer_timeout=30_000 * MS)
     control, bulk = standby.ports
@@ -431,8 +425,8 @@ def test_a_cut_shorter_than_the_silence_resumes_the_session(pair: Pair) -> None:
         engine.stop()
 
 
-def test_a_standby_that_cannot_fence_activates_once_an_operator_has_confirmed(pair: Pair) -> None:
-    """The guest's host is one of another boot: nothing here can stop it, or see that it is gone."""
+def test_secondary_without_fencing_fails_over_only_after_an_override(pair: Pair) -> None:
+    """The guest's host has another boot ID, so the secondary can neither kill it nor verify that it is dead."""
     guest = pair.guest()
     standby = pair.standby()
     elsewhere = replace(guest.info, host=replace(guest.info.host, boot_id="another"))
@@ -444,15 +438,15 @@ def test_a_standby_that_cannot_fence_activates_once_an_operator_has_confirmed(pa
     assert "--fence-command" in standby.alarm(guest)
     assert "not activated" in standby.alarm(guest)
     standby.service.stop()
-    until(lambda: standby.driver(guest).parting.told, "its word that the only copy is here")
+    until(lambda: standby.driver(guest).parting.told, "the warning about the only copy")
     assert not standby.thread.over
     assert "active" not in standby.states
     standby.service.failover(guest.info.uuid)
-    until(lambda: "active" in standby.states, "its activation, after which the standby ends")
+    until(lambda: "active" in standby.states, "the failover, after which the secondary exits")
 
 
 def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair) -> None:
-    """`checkpointd discard` sends this order."""
+    """`checkpointd discard` sends this command."""
     guest, standby = pair.guest(disk=MIB), pair.standby()
     engine = pair.engine(guest, standby, info=replace(guest.info, host=replace(guest.info.host, boot_id="another")))
     engine.wait("protected")
@@ -464,17 +458,17 @@ def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair)
     standby.thread.join()
 
 
-def test_a_daemon_that_dies_by_a_bug_leaves_a_report(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_daemon_crash_writes_a_report(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     guest, standby, engine = pair.protected()
 
     def bug(*_: object, **__: object) -> None:
         raise ZeroDivisionError("planted")
 
     monkeypatch.setattr(engine.service._memory, "take", bug)
-    until(lambda: engine.thread.over, "the engine's end")
+    until(lambda: engine.thread.over, "the engine's exit")
     standby.service._acceptor.post(bug)
-    until(lambda: standby.thread.over, "the standby's end")
-    engine.thread.error = standby.thread.error = None  # both have met it, as they should
+    until(lambda: standby.thread.over, "the secondary's exit")
+    engine.thread.error = standby.thread.error = None  # both errors are expected
     for role, event in {"primary-4": "Acked(", "secondary": "PartWhole("}.items():
         report = (pair.directory / "state" / f"failure-{role}.txt").read_text()
         for part in ("ZeroDivisionError: planted", f"last events of {guest.info.name}", event, "Current thread"):

@@ -1,5 +1,5 @@
-"""An engine is killed at each step of its work on a guest's interface: nothing leaves early, and its note says how
-things are.
+"""Kills an engine at each step of configuring a guest's interface. No packet may leave early, and the state file must
+match the interface.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.rigs.network import Network, frame, next_text
 
 LIMIT = 1 << 20  # bytes
 
-# An engine that does what it is told, with a fault point after each step. "engine" stands for its beginning.
+# An engine that performs the given steps, with a failpoint after each. The step "engine" is its start.
 ENGINE = f"""
 import sys
 from pathlib import Path
@@ -40,10 +40,10 @@ for step in sys.argv[2:]:
     failpoints.point(step)
 """
 
-# What an earlier engine has left, what this one does, at which point it is killed, and what is so then: is the
-# interface shut, may it be opened?
+# What an earlier engine left, this engine's steps, the failpoint of the kill, and the expected result: is the interface
+# blocked, and may it be unblocked?
 FROM_THE_START = ["engine", "hold", "open", "close"]
-DEATHS = [
+KILLS = [
     ("nothing", FROM_THE_START, "output.recorded", False, True),
     ("nothing", FROM_THE_START, "output.tap", False, True),
     ("nothing", FROM_THE_START, "output.redirected", True, True),
@@ -69,7 +69,7 @@ DEATHS = [
 
 @pytest.fixture
 def net(net: Network) -> Network:
-    """The guest sends nothing but what the test does."""
+    """The guest sends only the test's frames."""
     net.guest.silence()
     return net
 
@@ -86,7 +86,7 @@ def engine(path: Path) -> NetworkOutput:
 
 
 def leave(path: Path, what: str) -> None:
-    """Leave what a killed engine leaves: its taps are gone, and everything else stays."""
+    """Create the state that a killed engine leaves: everything except its tap devices."""
     output = engine(path)
     if what == "held output":
         output.plug()
@@ -94,26 +94,26 @@ def leave(path: Path, what: str) -> None:
 
 
 def kill_at(path: Path, steps: list[str], point: str, guest: socket.socket) -> None:
-    """Have another process work on the output, in this thread's network namespace, and kill it at this point. The guest
-    sends a frame before the kill and one after it.
+    """Run the steps in another process in this thread's network namespace, and kill it at the failpoint. The guest
+    sends one frame before the kill and one after it.
     """
     command = [sys.executable, "-c", ENGINE, str(path), *steps]
     with subprocess.Popen(command, env={**os.environ, "CHECKPOINTD_FAULTS": f"{point}=stop"}) as process:
-        assert wait_stopped(process.pid), "the engine has not come to this point"
+        assert wait_stopped(process.pid), "the engine exited before the failpoint"
         guest.send(frame(b"as it is killed"))
         process.kill()
     guest.send(frame(b"afterwards"))
 
 
-@pytest.mark.parametrize(("left", "steps", "point", "shut", "may_unplug"), DEATHS)
-def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
+@pytest.mark.parametrize(("left", "steps", "point", "blocked", "may_unplug"), KILLS)
+def test_killed_engine_leaks_no_output_and_leaves_an_accurate_state_file(
     net: Network,
     client: socket.socket,
     tmp_path: Path,
     left: str,
     steps: list[str],
     point: str,
-    shut: bool,
+    blocked: bool,
     may_unplug: bool,
 ) -> None:
     path, vif = state.path_of(tmp_path, 1), tc.index_of("vif1.0")
@@ -122,12 +122,12 @@ def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
         if left != "nothing":
             leave(path, left)
         kill_at(path, steps, point, guest)
-        assert tc.is_redirected(vif) == shut
+        assert tc.is_redirected(vif) == blocked
         found = state.load(path)
         assert found is not None
         assert found.may_unplug == may_unplug
 
-        # Whoever comes next finds out the same, and can put everything right.
+        # The next process finds the same state, and can clean up.
         if may_unplug:
             unplug_orphaned(path)
         else:
@@ -138,12 +138,12 @@ def test_a_killed_engine_lets_nothing_out_and_leaves_a_true_note(
         assert not path.exists()
         assert not tc.has_qdisc(vif)
         guest.send(frame(b"open"))
-    passes = [b"open"] if shut else [b"as it is killed", b"afterwards", b"open"]
+    passes = [b"open"] if blocked else [b"as it is killed", b"afterwards", b"open"]
     assert [next_text(client) for _ in passes] == passes
 
 
 @pytest.mark.parametrize("point", ["output.blocked", "output.tap", "output.redirected"])
-def test_an_interface_that_comes_later_is_shut_at_each_step_after_the_first(
+def test_hotplugged_interface_is_blocked_at_every_step_after_the_first(
     net: Network, client: socket.socket, tmp_path: Path, point: str
 ) -> None:
     path = state.path_of(tmp_path, 1)

@@ -1,4 +1,4 @@
-"""Users of a guest get answers again while its secondary lives and its epochs do not get through."""
+"""The maximum output delay: clients get replies again when the secondary is reachable but epochs do not arrive."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from tests.support.processes import until
 from tests.support.rigs.pair import MS, Pair, Table
 from tests.support.rigs.proxy import Proxy
 
-PATIENCE = 60.0  # s; for an answer that a failure, and nothing else, keeps away
+TIMEOUT = 60.0  # s; expires only if the test fails
 
 
-def test_epochs_that_do_not_get_through_cost_the_users_no_more_than_the_limit(pair: Pair) -> None:
+def test_stalled_epochs_release_output_after_the_maximum_delay(pair: Pair) -> None:
     guest, standby, engine = pair.protected(max_output_delay=500 * MS)
     client = guest.client("user")
     engine.gate.hold(lambda header: True)
     assert client.set("key", "value").version == 1
-    assert standby.state(guest) != "standby", "nobody could run the guest from before this answer"
+    assert standby.state(guest) != "standby", "the replica must be invalid before the reply is released"
     assert "holding" in engine.states
     engine.gate.let_go()
     engine.wait("protected")
@@ -34,27 +34,27 @@ def test_epochs_that_do_not_get_through_cost_the_users_no_more_than_the_limit(pa
     assert standby.replica(guest).equal
 
 
-def test_the_copy_that_follows_sends_only_what_has_changed(pair: Pair) -> None:
-    # What the guest writes fits an arena.
+def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> None:
+    # The guest's working set fits an arena.
     guest, standby, engine = pair.protected("dirty:800@20", 8 << 20, max_output_delay=500 * MS)
     sent = engine.service._sender.sent_bytes
-    toolstack.pause(guest.info)  # it changes no more
+    toolstack.pause(guest.info)  # its memory no longer changes
     engine.committed()
     before = engine.service._sender.sent_bytes
-    # The guest sends nothing, so this stands in for a packet that waits.
+    # The guest sends nothing, so simulate a buffered packet.
     engine.service._stats.output_waiting = lambda: 0 if "holding" in engine.states else 10_000 * MS  # type: ignore[method-assign]
-    until(lambda: "holding" in engine.states, "the end of the wait")
+    until(lambda: "holding" in engine.states, "the expiry of the maximum delay")
     engine.wait("protected")
     engine.committed()
     assert engine.service._sender.sent_bytes - before < sent / 10
     assert standby.replica(guest).equal
 
 
-def test_a_guest_whose_disk_is_on_the_network_is_let_go_and_not_protected_again(pair: Pair) -> None:
-    """The guest stops only once its request has left, which waits for the epoch for which it has to stop."""
-    asks: list[bool] = []  # the guest has asked its disk for something, and stops no more
-    late: list[bool] = []  # it has been told to stop in vain
-    stops: list[bool] = []  # it has stopped after that
+def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair) -> None:
+    """Deadlock: the guest suspends only after its disk request has left, and the request waits for that epoch."""
+    asks: list[bool] = []  # the guest has a disk request outstanding, and cannot suspend
+    late: list[bool] = []  # a suspend request has timed out
+    stops: list[bool] = []  # the guest has suspended after that
 
     def held() -> bool:
         return engine.domain.output.stats().buffered_packets > 0
@@ -63,7 +63,7 @@ def test_a_guest_whose_disk_is_on_the_network_is_let_go_and_not_protected_again(
         if not asks or not held():
             return int(original(domain, timeout_ns))
         late.append(True)
-        time.sleep(0.05)  # instead of the whole time-out
+        time.sleep(0.05)  # instead of the full timeout
         return -errno.EINPROGRESS
 
     def resume(original: Any, domain: Any) -> int:
@@ -80,22 +80,22 @@ def test_a_guest_whose_disk_is_on_the_network_is_let_go_and_not_protected_again(
 
     guest, standby = pair.guest(), pair.standby()
     engine = pair.engine(guest, standby, tap=disk)
-    for request in (1, 2):  # once, it may have been slow by chance
+    for request in (1, 2):  # a single timeout could be a coincidence
         engine.wait("protected")
         with engine.no_epochs():
             guest.consume(f"disk {request} set sector data")
             asks.append(True)
-        until(lambda: len(stops) == request, "the guest's stop")  # noqa: B023 - called at once
-    until(lambda: engine.thread.over, "the engine's end")
+        until(lambda: len(stops) == request, "the guest's stop")  # noqa: B023 - called immediately
+    until(lambda: engine.thread.over, "the engine's exit")
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == UnsupportedGuestError.exit_code
     assert "on the network" in engine.thread.ending.text
     assert not toolstack.look(guest.info).shut
-    assert standby.driver(guest).machine.committed is None, "nobody could run it from before that request"
+    assert standby.driver(guest).machine.committed is None, "the replica must be invalid before the request is released"
 
 
-def test_users_do_not_wait_for_the_copy_of_a_new_engine(tmp_path: Path) -> None:
-    """On a slow link a new engine needs a minute to learn which pages the secondary has."""
+def test_restarted_engine_on_a_slow_link_releases_output_before_its_resync(tmp_path: Path) -> None:
+    """On a slow link, a new engine needs a minute to receive the digests of the secondary's pages."""
     with nothing_leaks(), Rig(tmp_path) as rig, closing(Proxy(rig.ports["bulk"])) as link:
         address = f"127.0.0.1:{rig.udp_port()}"
         rig.guest_is_up(rig.guest(4, "--listen", address, "--memory", "64MiB"))
@@ -104,7 +104,7 @@ def test_users_do_not_wait_for_the_copy_of_a_new_engine(tmp_path: Path) -> None:
         engine = rig.primary(4, *via)
         engine.state("protected")
         with closing(UdpTransport(address)) as transport:
-            client = KvClient(transport, "user", patience=PATIENCE)
+            client = KvClient(transport, "user", patience=TIMEOUT)
             assert client.set("key", "before").version == 1
             link.rate = 5000
             engine.kill()

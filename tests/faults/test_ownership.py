@@ -1,6 +1,6 @@
 """No start and no resync destroys the newest copy of a guest, whatever happened to the hosts' state directories.
 
-The guest is first protected from alpha to beta. Every step is a real process, started as an operator would.
+The guest is first replicated from alpha to beta. Every step is a real process, started as an operator would.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         yield alpha, beta
 
 
-def protected(alpha: Host, beta: Host, *, silence: str = "1h", disk: str = "2MiB") -> tuple[Daemon, Daemon, Daemon]:
+def protected(alpha: Host, beta: Host, *, timeout: str = "1h", disk: str = "2MiB") -> tuple[Daemon, Daemon, Daemon]:
     """Return guest, primary and secondary."""
-    secondary, guest = beta.stand_by(silence), alpha.boot(disk=disk)
+    secondary, guest = beta.start_secondary(timeout), alpha.boot(disk=disk)
     primary = alpha.protect(beta)
     if disk != "0B":
         alpha.write("old")
@@ -111,19 +111,19 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
 
 def test_volume_larger_than_the_disk_allows_failover_and_reboot(hosts: Hosts) -> None:
     alpha, beta = hosts
-    running = protected(alpha, beta, silence="2s")
+    running = protected(alpha, beta, timeout="2s")
     os.truncate(beta.volume, 2 * beta.volume.stat().st_size)
     fail_over(beta, *running)
     domid = beta.hypervisor.find(uuid=UUID).domid
-    beta.order("reboot")
+    beta.send_command("reboot")
     until(lambda: [info for info in beta.hypervisor.domains() if info.domid != domid], "the reboot")
     assert beta.read() == NEWER
 
 
 def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
     alpha, beta = hosts
-    fail_over(beta, *protected(alpha, beta, silence="1s"))
-    alpha.stand_by()
+    fail_over(beta, *protected(alpha, beta, timeout="1s"))
+    alpha.start_secondary()
     beta.shut_down(beta.protect(alpha))
     alpha.do("failover", *FORCE)
     alpha.boot()
@@ -136,7 +136,7 @@ def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
 def test_newer_disk_survives_accident_of_state_directory(hosts: Hosts, where: str, accident: str) -> None:
     """The backups are from before the failover: in them alpha is the owner, and beta has an ancestor of its disk."""
     alpha, beta = hosts
-    guest, primary, secondary = protected(alpha, beta, silence="1s")
+    guest, primary, secondary = protected(alpha, beta, timeout="1s")
     victims = {"alpha": [alpha], "beta": [beta], "both": [alpha, beta]}[where]
     backups = [host.back_up_state() if accident == "restored" else None for host in victims]
     fail_over(beta, guest, primary, secondary)
@@ -145,7 +145,7 @@ def test_newer_disk_survives_accident_of_state_directory(hosts: Hosts, where: st
     for host, backup in zip(victims, backups, strict=True):
         host.lose_state(backup)
 
-    beta.stand_by()
+    beta.start_secondary()
     if alpha.try_boot().process.poll() is not None:
         alpha.do("standalone", *FORCE)
         alpha.boot()
@@ -156,7 +156,7 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
     alpha, beta = hosts
     alpha.shut_down(alpha.boot())
     backup = alpha.back_up_state()  # of a guest that was never protected
-    fail_over(beta, *protected(alpha, beta, silence="1s"))
+    fail_over(beta, *protected(alpha, beta, timeout="1s"))
     beta.shut_down()
     alpha.lose_state(backup)
     assert_refused(alpha.try_boot(), "lost, restored or copied")
@@ -166,7 +166,7 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
 def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     """The clone runs on a third host, with a copy of the original's disk. The original's replica stays usable."""
     alpha, beta = hosts
-    guest, primary, secondary = protected(alpha, beta, silence="1s", disk=disk)
+    guest, primary, secondary = protected(alpha, beta, timeout="1s", disk=disk)
     keys, address = (alpha.directory / "state/keys").resolve(), f"127.0.0.1:{Rig.udp_port()}"
     with Host(tmp_path_factory.mktemp("o") / "c", "primary", keys, address) as gamma:
         if disk != "0B":
@@ -187,7 +187,7 @@ def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, tmp_path_f
 def test_old_host_does_not_boot_after_failover(hosts: Hosts) -> None:
     """The old host has not rebooted, which proves nothing about a failover."""
     alpha, beta = hosts
-    guest, primary, secondary = protected(alpha, beta, silence="1s")
+    guest, primary, secondary = protected(alpha, beta, timeout="1s")
     fail_over(beta, guest, primary, secondary)
     assert_refused(alpha.try_boot(), "The guest runs there")
     forced = alpha.run("standalone", *FORCE)
@@ -252,20 +252,20 @@ def reboot_without_primary(alpha: Host, beta: Host) -> Daemon:
     alpha.patch("from checkpointd.ha import start_gate; start_gate.REBOOT_PATIENCE = 0")
     guest, primary, secondary = protected(alpha, beta)
     primary.kill()
-    alpha.order("reboot")
+    alpha.send_command("reboot")
 
     def booted() -> bool:
         return guest.log.read_text().count(" runs: ") > 1
 
     until(lambda: booted() or "The reboot is blocked" in guest.log.read_text(), "the start gate's decision", PATIENCE)
-    assert not booted(), "the guest runs with open output, while the standby may fail over to its earlier state"
+    assert not booted(), "the guest runs with open output, while the secondary may fail over to its earlier state"
     return secondary
 
 
 def test_reboot_without_primary_waits_until_the_replica_is_dropped(hosts: Hosts) -> None:
     alpha, beta = hosts
     reboot_without_primary(alpha, beta).kill()
-    beta.stand_by()  # a new process has no replica of the guest's memory
+    beta.start_secondary()  # a new process has no replica of the guest's memory
     assert alpha.read() == "old"
     assert not toolstack.look(alpha.hypervisor.find(uuid=UUID)).shut
 
@@ -276,7 +276,7 @@ def test_reboot_without_primary_waits_until_the_replica_is_dropped(hosts: Hosts)
 def protect_onto_foreign_file(alpha: Host, beta: Host) -> None:
     beta.volume.parent.mkdir(parents=True, exist_ok=True)
     beta.volume.write_bytes(b"another guest's data".ljust(2 << 20, b"\0"))
-    beta.stand_by()
+    beta.start_secondary()
     alpha.boot()
     alpha.write("old")
     assert_split_brain(alpha, beta, "another guest's data")

@@ -1,7 +1,5 @@
-"""Bugs planted on purpose: each must be found by the system's own checks or by the oracle, and the same scenario
-without the bug must pass. A check that no planted bug has ever tripped is not known to work.
-
-Each scenario gives what was found, in words; nothing may be found without the bug.
+"""Planted bugs, which prove that the checks work. The product's own checks or the oracle must detect each bug, and
+the same scenario must pass without it.
 """
 
 from __future__ import annotations
@@ -34,15 +32,15 @@ from tests.support.rigs.pair import MS, Guest, Pair, Standby, Table
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 
 
-def verdict(found: str, planted: bool) -> None:
+def assert_detected(found: str, planted: bool) -> None:
     assert bool(found) == planted, found or "the planted bug was not found"
 
 
 # -------------------------------------------------------------------- the mapping cache
 
 
-class Stale:
-    """The p2m changes, and the cache does not hear of it: old mappings stay. The dirty log still has the pages."""
+class StaleMappings:
+    """Hides p2m changes from the mapping cache, so that stale mappings remain. The dirty log still has the pages."""
 
     on = False
 
@@ -62,12 +60,12 @@ class Stale:
 
 
 @planted_or_not
-def test_mapping_cache_without_invalidation(pair: Pair, planted: bool) -> None:
-    """A page that is ballooned out and in again has another frame; a mapping kept shows the old one."""
-    plants: list[Stale] = []
-    guest, standby, engine = pair.protected("dirty:64@50", tap=lambda table: plants.append(Stale(table)))
+def test_mapping_cache_without_invalidation_is_detected(pair: Pair, planted: bool) -> None:
+    """A page that is ballooned out and in again gets a new frame, but a stale mapping shows the old one."""
+    plants: list[StaleMappings] = []
+    guest, standby, engine = pair.protected("dirty:64@50", tap=lambda table: plants.append(StaleMappings(table)))
     (plant,) = plants
-    # A guest may not have more than its charge, so it gives one page up for good, to have a frame to spare.
+    # A guest cannot exceed its allocation, so balloon one page out permanently to get a spare frame.
     spare = _unwritten(guest)
     assert toolstack.balloon_out(guest.info, [spare]) == 1
     engine.committed()
@@ -77,11 +75,11 @@ def test_mapping_cache_without_invalidation(pair: Pair, planted: bool) -> None:
         assert toolstack.balloon_out(guest.info, [page]) == 1
         assert toolstack.balloon_in(guest.info, [page]) == 1
     engine.committed()
-    verdict(standby.replica(guest).difference, planted)
+    assert_detected(standby.replica(guest).difference, planted)
 
 
 def _written(guest: Guest) -> int:
-    """A page that `dirty:` writes all the time."""
+    """Return a page that `dirty:` writes continuously."""
     return _dirty_pages(guest)[0]
 
 
@@ -91,25 +89,25 @@ def _unwritten(guest: Guest) -> int:
 
 
 def _dirty_pages(guest: Guest) -> list[int]:
-    """The pages that `dirty:64` has written once it has gone over all 64, by the oracle."""
+    """Return the 64 pages that `dirty:64` writes, according to the oracle."""
     zero = bytes(PAGE_SIZE)
     with replay(guest.logs, 64) as memory:
         return [pfn for pfn in range(1, memory.nr_pfns) if memory.page(pfn) != zero]
 
 
-# -------------------------------------------------------------------- what the standby is thought to hold
+# -------------------------------------------------------------------- the delta cache
 
 
 @planted_or_not
-def test_a_history_of_pages_that_the_standby_does_not_have(pair: Pair, planted: bool) -> None:
-    """Found by the digest of what was staged, before anything is taken in; the part then comes as it is."""
+def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, planted: bool) -> None:
+    """The digest of the staged data detects it before the commit. The part is then resent uncompressed."""
     guest, standby, engine = pair.protected("dirty:64@50", compression="always")
     reducer = engine.service._sender._compressor
     assert reducer is not None
     reduce = reducer.reduce
 
     def twice(frame: Frame) -> bytes | None:
-        """The history goes along with what does not leave."""
+        """Update the cache with a frame that is never sent."""
         reduce(frame)
         return reduce(frame)
 
@@ -121,17 +119,15 @@ def test_a_history_of_pages_that_the_standby_does_not_have(pair: Pair, planted: 
     assert standby.replica(guest).equal
     assert engine.machine.state == "protected"
     refused = value_of(standby.metrics, "delta_parts_rejected_total", uuid=guest.info.uuid)
-    verdict("refused" if refused else "", planted)
+    assert_detected("refused" if refused else "", planted)
 
 
 # -------------------------------------------------------------------- arenas
 
 
 @planted_or_not
-def test_an_arena_free_at_the_ship_and_not_at_the_ack(
-    pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Found by the native call, which refuses an arena whose epoch is not acked."""
+def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The native call refuses an arena whose epoch is not acknowledged."""
     guest, standby, engine = pair.protected("dirty:16@50")
     acks = standby.acks(guest)
     delivered = InFlightParts.delivered
@@ -148,20 +144,20 @@ def test_an_arena_free_at_the_ship_and_not_at_the_ack(
     with engine.at_rest():
         acks.lose = True
     if planted:
-        until(lambda: engine.thread.over, "the engine's end")
+        until(lambda: engine.thread.over, "the engine's exit")
         assert isinstance(engine.thread.error, NativeError)
-        verdict(str(engine.thread.error), planted)
+        assert_detected(str(engine.thread.error), planted)
         return
     until(lambda: engine.machine.in_flight == 2, "both arenas in flight")
     acks.lose = False
     engine.committed()
-    verdict(standby.replica(guest).difference, planted)
+    assert_detected(standby.replica(guest).difference, planted)
 
 
 @planted_or_not
-def test_an_arena_overwritten_before_it_is_sent(pair: Pair, planted: bool) -> None:
-    """Below the native check: two epochs are staged into the same memory. Found by the digest of what was staged."""
-    guest, standby, engine = pair.protected("dirty:16@200", compression="off")  # as it lies in the arena
+def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bool) -> None:
+    """Two epochs are staged into the same memory, bypassing the native check. The staged digest detects it."""
+    guest, standby, engine = pair.protected("dirty:16@200", compression="off")  # send the arena's bytes unchanged
     taker = engine.service._memory
     with engine.at_rest():
         held = engine.epoch
@@ -171,11 +167,11 @@ def test_an_arena_overwritten_before_it_is_sent(pair: Pair, planted: bool) -> No
     until(lambda: engine.epoch == held + 2, "a second epoch staged")
     engine.gate.let_go()
     if planted:
-        until(lambda: standby.alarm(guest), "an alarm of the standby")
+        until(lambda: standby.alarm(guest), "the secondary's alarm")
         assert held not in (standby.driver(guest).machine.committed, engine.acked)
     else:
         engine.committed()
-    verdict(standby.alarm(guest) or standby.replica(guest).difference, planted)
+    assert_detected(standby.alarm(guest) or standby.replica(guest).difference, planted)
 
 
 # -------------------------------------------------------------------- dirty bits
@@ -183,12 +179,10 @@ def test_an_arena_overwritten_before_it_is_sent(pair: Pair, planted: bool) -> No
 
 @planted_or_not
 @pytest.mark.parametrize("audit_pages", [0, 64], ids=["oracle", "audit"])
-def test_dirt_dropped_after_a_failed_ship(
+def test_dirty_pages_dropped_after_a_failed_send_are_detected(
     pair: Pair, planted: bool, audit_pages: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An epoch that was cut short counts as shipped: its pages are nobody's. The oracle misses them, and where there
-    is an audit, that does.
-    """
+    """An aborted epoch counts as sent, so its dirty bits are lost. The oracle or the audit detects the stale pages."""
     guest, standby, engine = pair.protected(audit_pages=audit_pages)
 
     understand = PrimaryMachine._understand
@@ -209,18 +203,20 @@ def test_dirt_dropped_after_a_failed_ship(
         guest.consume("writer 1 set key value")
         failpoints.arm("ship.end=fail")
     engine.acked_beyond(2)
-    assert failpoints.armed()[0].passed >= 1, "no ship was cut short"
+    assert failpoints.armed()[0].passed >= 1, "no send was aborted"
     if planted and audit_pages:
-        until(lambda: standby.alarm(guest), "an alarm of the standby")
-        verdict(standby.alarm(guest), planted)
+        until(lambda: standby.alarm(guest), "the secondary's alarm")
+        assert_detected(standby.alarm(guest), planted)
         return
     engine.committed()
-    verdict(standby.alarm(guest) or standby.replica(guest).difference, planted)
+    assert_detected(standby.alarm(guest) or standby.replica(guest).difference, planted)
 
 
 @planted_or_not
-def test_dirt_dropped_with_a_lost_session(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A session ends with an epoch in flight, and the next one trusts the old log. The oracle misses its pages."""
+def test_dirty_pages_dropped_with_a_lost_session_are_detected(
+    pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A session ends with an epoch in flight, and the next one trusts the old log. The oracle finds stale pages."""
     guest, standby, engine = pair.protected(audit_pages=0)
     if planted:
         monkeypatch.setattr(DirtySet, "mark_all", lambda _: None)
@@ -237,7 +233,7 @@ def test_dirt_dropped_with_a_lost_session(pair: Pair, planted: bool, monkeypatch
     engine.gate.let_go()
     engine.wait("protected")
     engine.committed()
-    verdict(standby.replica(guest).difference, planted)
+    assert_detected(standby.replica(guest).difference, planted)
 
 
 def _drop(dirty: DirtySet) -> None:
@@ -246,8 +242,8 @@ def _drop(dirty: DirtySet) -> None:
     dirty.unsettled.clear()
 
 
-class Blind:
-    """A hypervisor that forgets the dirty bits of one harvest: all but the guest's first page, which tells the step."""
+class LostDirtyBits:
+    """A hypervisor that loses the dirty bits of one harvest, except for page 0, which holds the step counter."""
 
     on = False
     missed = 0
@@ -269,11 +265,11 @@ class Blind:
 
 
 @planted_or_not
-def test_a_missed_dirty_bit(pair: Pair, planted: bool) -> None:
-    """Found by the audit: the replica is retired, copied anew, and right in the end."""
-    plants: list[Blind] = []
+def test_missed_dirty_bit_is_detected(pair: Pair, planted: bool) -> None:
+    """The audit detects it. The replica is invalidated, and is correct after a full sync."""
+    plants: list[LostDirtyBits] = []
     guest, standby, engine = pair.protected(
-        tap=lambda table: plants.append(Blind(table)), audit_pages=32, interval=10 * MS
+        tap=lambda table: plants.append(LostDirtyBits(table)), audit_pages=32, interval=10 * MS
     )
     (plant,) = plants
     session = engine.service._peer.session
@@ -285,20 +281,20 @@ def test_a_missed_dirty_bit(pair: Pair, planted: bool) -> None:
         assert plant.missed
         assert "invalidated" in standby.states
     else:
-        engine.acked_beyond(guest.info.nr_pfns // 32 + 1)  # each page's turn has come
+        engine.acked_beyond(guest.info.nr_pfns // 32 + 1)  # a full pass of the audit
     found = standby.alarm(guest)
     engine.wait("protected")
     engine.committed()
     assert standby.replica(guest).equal
-    verdict(found, planted)
+    assert_detected(found, planted)
 
 
-# -------------------------------------------------------------------- output and activation
+# -------------------------------------------------------------------- output and failover
 
 
 @planted_or_not
-def test_output_released_before_its_ack(pair: Pair, planted: bool) -> None:
-    """A client sees the answer of an epoch that dies with its host: after the failover the write has vanished."""
+def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -> None:
+    """A client receives a reply from an epoch that is lost with its host, so the write vanishes in the failover."""
     guest, standby, engine = pair.protected()
     checker = Checker()
     client, checked = guest.client("writer"), "writer.key"
@@ -318,7 +314,7 @@ def test_output_released_before_its_ack(pair: Pair, planted: bool) -> None:
         engine.gate.hold(lambda header: header.epoch >= held)
         sniffer = guest.transport()
         sniffer.send(f"writer 2 set {checked} new".encode())
-        until(lambda: engine.domain.output.stats().buffered_packets, "an answer held")
+        until(lambda: engine.domain.output.stats().buffered_packets, "a buffered reply")
     until(lambda: engine.epoch == held + 2, "its epoch closed, and the next")
     answer = sniffer.receive(10.0 if planted else 0.0)
     if answer is not None:
@@ -330,11 +326,11 @@ def test_output_released_before_its_ack(pair: Pair, planted: bool) -> None:
     guest.kill()
     standby.wait(guest, "active")
     checker.answer("get", checked, "", guest.client("reader").get(checked))
-    verdict("; ".join(checker.violations), planted)
+    assert_detected("; ".join(checker.violations), planted)
 
 
 def _steps(standby: Standby, guest: Guest) -> dict[int, int]:
-    """Filled from now on: the guest's step at each epoch that the standby commits."""
+    """Return a dictionary that records the guest's step at each epoch that the secondary commits from now on."""
     worker, steps = standby.driver(guest)._worker, {}
     commit = worker.commit
 
@@ -347,14 +343,14 @@ def _steps(standby: Standby, guest: Guest) -> dict[int, int]:
 
 
 def _commit_at_start(standby: Standby, guest: Guest) -> None:
-    """The plant: what has arrived of the unacked epoch is kept, and applied before the guest is started."""
+    """Plant the bug: keep the received frames of the unacknowledged epoch, and apply them before the failover."""
     driver = standby.driver(guest)
     worker = driver._worker
     start = worker.start
     assert driver._intake.assembler is not None
     driver._intake.assembler.leave = lambda: None  # type: ignore[method-assign]  # the plant
 
-    def hasty(term: int, *, paused: bool) -> Any:
+    def premature(term: int, *, paused: bool) -> Any:
         assembler, replica, key = driver._intake.assembler, worker._replica, worker._key
         assert assembler is not None
         assert replica is not None
@@ -373,15 +369,14 @@ def _commit_at_start(standby: Standby, guest: Guest) -> None:
         replica.commit(torn, key)
         return start(term, paused=paused)
 
-    worker.start = hasty  # type: ignore[method-assign]  # the plant
+    worker.start = premature  # type: ignore[method-assign]  # the plant
 
 
 @planted_or_not
 @pytest.mark.parametrize("cut", [Kind.PART_END, Kind.CONTEXT], ids=["before-its-end", "torn"])
-def test_activation_from_an_unacked_epoch(pair: Pair, planted: bool, cut: Kind) -> None:
-    """The standby has all pages of an epoch, but not its end. A guest started from that is in a state that nobody
-    promised; and if its context is missing, the pages and the context are of two moments, which the hypervisor refuses
-    to start.
+def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut: Kind) -> None:
+    """The secondary has all pages of an epoch, but not its end frame. The guest would start from an unacknowledged
+    state. If the context is missing too, it does not match the pages, and the hypervisor refuses to start the guest.
     """
     guest, standby, engine = pair.protected("dirty:64@200", audit_pages=0)
     acks, steps = standby.acks(guest), _steps(standby, guest)
@@ -393,24 +388,24 @@ def test_activation_from_an_unacked_epoch(pair: Pair, planted: bool, cut: Kind) 
         engine.gate.hold(lambda header: header.epoch > held or (header.epoch == held and header.kind is cut))
     until(lambda: engine.gate.waiting, "an epoch cut short")
     driver = standby.driver(guest)
-    until(lambda: _arrived(driver._intake.assembler, held), "its pages at the standby")
+    until(lambda: _arrived(driver._intake.assembler, held), "its pages on the secondary")
     guest.kill()
     standby.wait(guest, "active", "failed")
     found = ""
     if standby.state(guest) == "failed":
         found = standby.alarm(guest)
         assert "torn" in found
-        standby.owe_nobody()  # it would wait for the guest, which never starts
+        standby.owe_nobody()  # otherwise its shutdown would wait for the failover forever
     else:
         began = inputlog.read(guest.logs[1]).base_step
         if began != steps[max(acks.sent)]:
             found = f"began at step {began}, and the last acked epoch is of {steps[max(acks.sent)]}"
-    verdict(found, planted)
+    assert_detected(found, planted)
 
 
 @planted_or_not
-def test_a_device_model_of_an_earlier_epoch(pair: Pair, planted: bool) -> None:
-    """The standby commits the memory of each epoch, and keeps the state of the device as it came first."""
+def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
+    """The secondary commits the memory of each epoch, but keeps the device state of the first."""
     guest, standby, engine = pair.protected("dirty:64@200")
     worker = standby.driver(guest)._worker
     commit = worker.commit
@@ -428,9 +423,9 @@ def test_a_device_model_of_an_earlier_epoch(pair: Pair, planted: bool) -> None:
     standby.wait(guest, "active", "failed")
     if standby.state(guest) == "failed":
         assert "its device does not fit its memory" in standby.alarm(guest)
-        standby.owe_nobody()  # it would wait for the guest, which never starts
+        standby.owe_nobody()  # otherwise its shutdown would wait for the failover forever
     assert (standby.state(guest) == "failed") == bool(found)
-    verdict(found, planted)
+    assert_detected(found, planted)
 
 
 def _arrived(assembler: Any, epoch: int) -> bool:

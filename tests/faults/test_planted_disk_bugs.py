@@ -1,5 +1,5 @@
-"""Bugs planted on purpose in the way of a guest's disk writes to its standby: each must be found by the system's own
-checks or by the oracle, and the same scenario without the bug must pass.
+"""Planted bugs in disk replication. The product's own checks or the oracle must detect each bug, and the same scenario
+must pass without it.
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ from checkpointd.wire.frames import BytesLike, Header, Kind
 from tests.support.processes import until
 from tests.support.rigs.pair import Guest, Pair, Standby
 
-LOAD = "disk:300@1"  # 300 writes a second, all over the disk; a busy machine's standby has to keep up with its copy
-WIDE = "disk:600@1"  # writes to more blocks than there is room for in the record
+LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
+WIDE = "disk:600@1"  # writes more blocks than the write log can hold
 SIZE = 4 << 20  # bytes
-JOURNAL = 1 << 20  # bytes; less than a copy of the disk takes, and more than an epoch
-STEPS = 200  # steps of the guest, which takes two for a write: several times what it can have in flight
+JOURNAL = 1 << 20  # bytes; smaller than a full sync, and larger than an epoch
+STEPS = 200  # guest steps, two per write: several times the writes that can be in flight
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 
 
-def verdict(found: str, planted: bool) -> None:
+def assert_detected(found: str, planted: bool) -> None:
     assert bool(found) == planted, found or "the planted bug was not found"
 
 
 def let_write(guest: Guest) -> None:
-    """Wait until the guest has written many blocks. Its steps count, because a busy machine gives it no time."""
+    """Wait until the guest has written many blocks. Counts steps, because a busy machine may starve the guest."""
     end = guest.step + STEPS
     until(lambda: guest.step >= end, "the guest's writes")
 
 
 @planted_or_not
-def test_an_epoch_of_the_disks_that_ends_before_the_guest_stands_still(pair: Pair, planted: bool) -> None:
-    """The guest writes in between: its memory has that as written, and its disk of the same epoch lacks it."""
+def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: bool) -> None:
+    """The guest writes in between, so the epoch's memory records writes that are missing from its disk."""
     early: list[int] = []
 
     def suspend(original: Any, *arguments: Any) -> int:
@@ -64,12 +64,12 @@ def test_an_epoch_of_the_disks_that_ends_before_the_guest_stands_still(pair: Pai
         early.append(0)
         until(lambda: len(early) > 1, "a pause")
     engine.committed()
-    verdict(standby.replica(guest).difference, planted)
+    assert_detected(standby.replica(guest).difference, planted)
 
 
 @planted_or_not
-def test_an_ack_before_the_last_frame_of_writes(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A frame gets lost on the way. The standby has to ask for it again, and must not ack what it has."""
+def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A frame is lost in transit. The secondary must request it again instead of acknowledging the epoch."""
     guest, standby, engine = pair.protected(LOAD, disk=SIZE)
     send, lost = engine.gate.send, set[tuple[int, int, int]]()
 
@@ -82,7 +82,7 @@ def test_an_ack_before_the_last_frame_of_writes(pair: Pair, planted: bool, monke
 
     join = PartBuffer.join
 
-    def hasty(self: PartBuffer) -> Any:
+    def premature(self: PartBuffer) -> Any:
         if self.end and len(self.frames) < self.end.frames:
             self.frames = dict(enumerate(frame for _, frame in sorted(self.frames.items())))
             nbytes = sum(len(content) for _, content in self.frames.values())
@@ -90,21 +90,21 @@ def test_an_ack_before_the_last_frame_of_writes(pair: Pair, planted: bool, monke
         return join(self)
 
     if planted:
-        monkeypatch.setattr(PartBuffer, "join", hasty)
+        monkeypatch.setattr(PartBuffer, "join", premature)
     engine.gate.send = losing  # type: ignore[method-assign]  # the fault
     until(lambda: lost, "a frame of writes")
     engine.committed()
-    verdict(standby.replica(guest).difference, planted)
+    assert_detected(standby.replica(guest).difference, planted)
 
 
 @planted_or_not
-def test_volumes_written_without_the_journal_when_the_power_goes(
+def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
     pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The power goes when only the newest block of an epoch is on the volume, for a disk writes in any order. The next
-    process has to make a whole epoch of it.
+    """A disk may reorder writes, so the power is cut when only the newest block of an epoch is on the volume. The next
+    process must recover a consistent epoch.
 
-    The epoch has more blocks than the guest can have in flight. A part of a smaller one may be a true disk.
+    The epoch has more blocks than the guest can have in flight. Part of a smaller epoch could be a valid disk state.
     """
     if planted:
         monkeypatch.setattr(DiskStore, "_write_ahead", lambda self, batch: None)
@@ -136,16 +136,14 @@ def test_volumes_written_without_the_journal_when_the_power_goes(
         step = moment(guest.logs[:1], left[1])
         with replay(guest.logs[:1], step) as memory:
             wrong = memory.diff_disk(left[1])
-    verdict(f"blocks {wrong} are not of step {step}" if wrong else "", planted)
+    assert_detected(f"blocks {wrong} are not of step {step}" if wrong else "", planted)
 
 
 @planted_or_not
-def test_a_guest_that_starts_from_disks_that_are_being_copied(
-    pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The link hangs for so long that writes are lost, and what has to be copied then does not fit the journal. So the
-    standby has to give up its replica before it touches the disks. If the host dies in the midst of the copy, there is
-    nothing to start.
+def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The link stalls until the write log overflows, and the resync does not fit the journal. The secondary must
+    therefore invalidate its replica before it writes to the volumes. If the primary dies during the resync, there must
+    be no failover.
     """
     guest, standby = pair.guest(WIDE, disk=SIZE), pair.standby(disk_journal=JOURNAL)
     engine = pair.engine(guest, standby)
@@ -164,17 +162,17 @@ def test_a_guest_that_starts_from_disks_that_are_being_copied(
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.recorder
     engine.gate.hold(lambda header: True)
-    until(lambda: recorder.lost, "a write that finds no room")
+    until(lambda: recorder.lost, "the write log's overflow")
     engine.gate.hold(lambda header: are_copied())
-    until(are_copied, "a copy of the disks")
+    until(are_copied, "the resync")
     guest.kill()
     until(lambda: standby.state(guest) in ("failed", "active") or _nothing_to_start(standby, guest), "a decision")
     found = standby.alarm(guest) if standby.state(guest) == "failed" else ""
     assert standby.state(guest) != "active"
     standby.owe_nobody()
-    verdict(found, planted)
+    assert_detected(found, planted)
 
 
 def _nothing_to_start(standby: Standby, guest: Guest) -> bool:
-    silent = str(standby.driver(guest).status()["reason"]).startswith("the primary is silent")
-    return silent and standby.state(guest) == "syncing"
+    timed_out = str(standby.driver(guest).status()["reason"]).startswith("the primary is silent")
+    return timed_out and standby.state(guest) == "syncing"

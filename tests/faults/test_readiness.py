@@ -1,4 +1,4 @@
-"""A standby is ready only as long as a failover would succeed: what it needs is taken away and put back."""
+"""The secondary reports readiness only while a failover would succeed. Each test removes a prerequisite."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PYTHON = sys.executable
 
 @pytest.fixture
 def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A script in place of this process's interpreter, which a test can take away. The secondary looks all the time."""
+    """A removable wrapper script for the interpreter. Also makes the secondary check its readiness continuously."""
     path = tmp_path / "python"
     script(path, f'exec {PYTHON} "$@"')
     monkeypatch.setattr(sys, "executable", str(path))
@@ -31,22 +31,24 @@ def protected(pair: Pair) -> tuple[Guest, Standby]:
     guest, standby = pair.guest(), pair.standby()
     pair.engine(guest, standby).wait("protected")
     standby.wait(guest, "standby")
-    until(lambda: standby.service.not_ready() == [], "that it is ready")
+    until(lambda: standby.service.not_ready() == [], "readiness")
     return guest, standby
 
 
-def goes_and_comes(standby: Standby, says: str, take: Callable[[], object], put: Callable[[], object]) -> None:
-    take()
-    until(lambda: says in str(standby.service.not_ready()), f"not ready: {says}")
-    put()
-    until(lambda: standby.service.not_ready() == [], "that it is ready again")
+def check_readiness_follows(
+    standby: Standby, expected: str, remove: Callable[[], object], restore: Callable[[], object]
+) -> None:
+    remove()
+    until(lambda: expected in str(standby.service.not_ready()), f"not ready: {expected}")
+    restore()
+    until(lambda: standby.service.not_ready() == [], "readiness after the repair")
 
 
-def test_a_standby_is_not_ready_without_what_its_guest_would_run_on(pair: Pair, python: Path) -> None:
+def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, python: Path) -> None:
     guest, standby = protected(pair)
     away = python.with_name("away")
-    goes_and_comes(standby, "No such file", lambda: python.rename(away), lambda: away.rename(python))
-    goes_and_comes(
+    check_readiness_follows(standby, "No such file", lambda: python.rename(away), lambda: away.rename(python))
+    check_readiness_follows(
         standby,
         "No module named 'encodings'",
         lambda: script(python, f'PYTHONHOME=/nonexistent exec {PYTHON} "$@"'),
@@ -59,21 +61,21 @@ def test_a_standby_is_not_ready_without_what_its_guest_would_run_on(pair: Pair, 
             namespace.rename(away)
         namespace.touch()
 
-    goes_and_comes(standby, f"cannot make {namespace}", clear, namespace.unlink)
+    check_readiness_follows(standby, f"cannot make {namespace}", clear, namespace.unlink)
     guest.kill()
     standby.wait(guest, "active")
 
 
-def test_what_waits_for_a_failover_and_dies_is_replaced(pair: Pair, python: Path) -> None:
+def test_prepared_host_process_is_replaced_after_a_kill(pair: Pair, python: Path) -> None:
     guest, standby = protected(pair)
 
     def waiting() -> int:
         incoming = standby.driver(guest)._worker._restorer._incoming  # type: ignore[attr-defined]  # an EmbeddedRestorer
         return int(incoming._process.pid) if incoming is not None else 0
 
-    until(waiting, "the process that waits")
+    until(waiting, "the prepared host process")
     first = waiting()
     os.kill(first, signal.SIGKILL)
-    until(lambda: waiting() not in (0, first), "another one")
+    until(lambda: waiting() not in (0, first), "its replacement")
     guest.kill()
     standby.wait(guest, "active")

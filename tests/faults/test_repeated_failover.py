@@ -1,4 +1,4 @@
-"""A guest that goes on elsewhere again and again, with its disk: each standby in turn becomes its host."""
+"""A guest with a disk fails over back and forth between two hosts."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from checkpointd.wire.keys import loopback_pair
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
 
-PATIENCE = 60.0  # s; for an answer that a failure, and nothing else, keeps away
+TIMEOUT = 60.0  # s; expires only if the test fails
 DOMID = 4
 DISK = 8 << 20  # bytes, as are all sizes here
-KEYS = 100  # saved on most stretches of the disk
+KEYS = 100  # enough to touch most regions of the disk
 
 
 def protect(host: Rig, other: Rig, namespace: str) -> Daemon:
-    """The guest that lives on `host`, by the standby on `other`."""
+    """Start a primary on `host` that replicates the guest to `other`."""
     to = f"127.0.0.1:{other.ports['control']}:{other.ports['bulk']}"
     return host.start(
         f"primary-to-{other.directory.name}",
@@ -33,11 +33,11 @@ def protect(host: Rig, other: Rig, namespace: str) -> Daemon:
     )
 
 
-def lives(host: Rig, namespace: str) -> DomainInfo:
+def guest_on(host: Rig, namespace: str) -> DomainInfo:
     return EmbeddedHypervisor(namespace, host.run_dir).find(domid=DOMID)
 
 
-def test_a_guest_wanders_between_two_hosts_and_loses_no_answer(tmp_path: Path) -> None:
+def test_repeated_failovers_lose_no_acknowledged_write(tmp_path: Path) -> None:
     loopback_pair(tmp_path / "keys")
     for name in ("a", "b"):
         shutil.copytree(tmp_path / "keys", tmp_path / name / "state" / "keys")
@@ -47,11 +47,11 @@ def test_a_guest_wanders_between_two_hosts_and_loses_no_answer(tmp_path: Path) -
         standby = {host: host.secondary("--engine-restart-timeout", "0s").ready() for host in (a, b)}
         host, other, namespace = a, b, "primary"
         with closing(UdpTransport(address)) as transport:
-            client = KvClient(transport, "c", patience=PATIENCE)
+            client = KvClient(transport, "c", patience=TIMEOUT)
             for key in map(str, range(KEYS)):
                 client.set(key, "first")
                 client.save(key)
-            sent = []  # bytes of the disk, by each engine
+            sent = []  # disk bytes sent by each engine
             for turn in range(1, 5):
                 since = standby[other].catch_up()
                 engine = protect(host, other, namespace)
@@ -60,18 +60,18 @@ def test_a_guest_wanders_between_two_hosts_and_loses_no_answer(tmp_path: Path) -
                 sent.append(host.status("primary")["disks"]["sent_bytes"])
                 assert client.incr("n").value == str(turn)
                 assert client.save("n").value == str(turn)
-                os.kill(lives(host, namespace).host.pid, signal.SIGKILL)
+                os.kill(guest_on(host, namespace).host.pid, signal.SIGKILL)
                 engine.kill()
                 standby[other].state("active", since=since)
                 host, other, namespace = other, host, "secondary"
                 assert client.incr("m").value == str(turn)
-                assert lives(host, namespace).promoted_term == turn + 1
-            # A standby has its disks in a namespace of its own, so that the first two copies are to new files.
+                assert guest_on(host, namespace).promoted_term == turn + 1
+            # A secondary keeps its disks in a separate namespace, so the first two syncs write to new files.
             assert min(sent[:2]) > DISK // 2
-            assert max(sent[2:]) < DISK // 4, "a host's disk lacks only what was written since the guest left it"
-            guest = lives(host, namespace)
+            assert max(sent[2:]) < DISK // 4, "a resync must send only the writes since the failover"
+            guest = guest_on(host, namespace)
             client.request("poweroff")
-            until(lambda: not EmbeddedHypervisor(namespace, host.run_dir).domains(), "the guest's end")
+            until(lambda: not EmbeddedHypervisor(namespace, host.run_dir).domains(), "the guest's shutdown")
             options = ("--uuid", guest.uuid, "--namespace", namespace, "--disk", f"{DISK >> 20}MiB")
             host.guest_is_up(host.guest(DOMID, "--listen", address, *options))
             assert client.get("n").value == "4", "saved by the guest on the other host"

@@ -86,9 +86,9 @@ def guest(pair: Pair) -> Guest:
     return made
 
 
-@pytest.mark.parametrize("first_copy", [True, False], ids=["first copy", "resync"])
+@pytest.mark.parametrize("first_copy", [True, False], ids=["initial sync", "resync"])
 @pytest.mark.parametrize("lost", ["secondary", "engine", "link"])
-def test_copy_after_an_interruption_reads_and_sends_only_the_remainder(
+def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
     pair: Pair, guest: Guest, first_copy: bool, lost: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     standby = pair.standby(**OPTIONS) if first_copy else outdated_standby(pair, guest)
@@ -112,7 +112,7 @@ def test_copy_after_an_interruption_reads_and_sends_only_the_remainder(
         link = standby.acks(guest)
         link.mute = True
         with monkeypatch.context() as patch:
-            patch.setattr(machine, "FULL_SYNC_TIMEOUT_FACTOR", 0)  # the timeout expires at once
+            patch.setattr(machine, "FULL_SYNC_TIMEOUT_FACTOR", 0)  # the timeout expires immediately
             until(lambda: engine.machine.state != "syncing", "the engine's timeout")
     else:
         engine.gate.let_go = lambda: None  # type: ignore[method-assign]  # nothing more may leave

@@ -1,4 +1,4 @@
-"""`checkpointd disk freeze` and `resize`, and growing an embedded guest's disk, with each daemon in its own process."""
+"""`checkpointd disk freeze` and `resize`, and growing an embedded guest's disk, with real daemon processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""After an activation, terms hold: whoever comes back with an old one is sent away, and its guest stopped."""
+"""After a failover, an engine with an older term is refused, and its guest is stopped."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SEED = 7
 
 @pytest.fixture
 def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
-    """A protected guest with clients; secondary and primary run."""
+    """A running guest with clients. Each test starts the daemons."""
     on = Installation(tmp_path_factory.mktemp("t"), seed=SEED)
     try:
         on.start_guest()
@@ -37,77 +37,77 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installat
 
 
 def all_proved(on: Installation) -> list[str]:
-    """The activated guest answers, has kept its word, and is what its inputs make it."""
-    wrong = [] if on.clients.all_answered(TIMEOUT) else ["not every client is answered"]
+    """Check that the promoted guest replies, has lost no visible state, and equals a replay of its inputs."""
+    violations = [] if on.clients.all_served(TIMEOUT) else ["a client receives no replies"]
     places = [place for place, _ in on.hosts()]
-    wrong += [] if places == ["secondary"] else [f"guests live at {places}"]
-    return wrong + on.clients.finish() + on.prove_guest("secondary") + on.prove_answers()
+    violations += [] if places == ["secondary"] else [f"guests run in {places}"]
+    return violations + on.clients.finish() + on.prove_guest("secondary") + on.prove_replies()
 
 
-def test_both_daemons_restarted_after_an_activation(installation: Installation) -> None:
-    """The guest lives on through the restart of the secondary that started it; the old term is over for good."""
+def test_stale_engine_is_refused_across_secondary_restarts(installation: Installation) -> None:
+    """The promoted guest survives the restart of the secondary, and the old term stays invalid."""
     on = installation
     on.start_secondary()
     on.start_primary().state("protected")
     assert on.guest is not None
-    on.named("primary").kill()
+    on.process_of("primary").kill()
     on.guest.kill()
     assert wait_failover(on) is not None
-    assert on.clients.all_answered(TIMEOUT)
-    assert on.named("secondary").stop() == 0
-    assert on.clients.all_answered(TIMEOUT), "the guest does not need the secondary"
+    assert on.clients.all_served(TIMEOUT)
+    assert on.process_of("secondary").stop() == 0
+    assert on.clients.all_served(TIMEOUT), "the guest does not need the secondary"
     on.start_secondary()
-    assert on.standby()["state"] == "active"
-    assert on.standby()["term"] == 2
+    assert on.secondary_status()["state"] == "active"
+    assert on.secondary_status()["term"] == 2
     assert stale_engine_refused(on) == []
-    assert stale_engine_refused(on) == [], "asking twice makes no difference"
-    on.named("secondary").kill()
+    assert stale_engine_refused(on) == [], "a second attempt must be refused too"
+    on.process_of("secondary").kill()
     on.start_secondary()
     assert stale_engine_refused(on) == []
     assert all_proved(on) == []
 
 
-def test_an_old_guest_that_still_lives_is_stopped_by_its_engine(installation: Installation) -> None:
-    """--unsafe-no-fencing: the old guest was not stopped. It holds its address, so nothing starts beside it; its output
-    is shut; and the engine that comes back for it stops it. When its host is taken away, the other side goes on.
+def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Installation) -> None:
+    """With --unsafe-no-fencing the old guest keeps running. It holds the address, so the new one cannot start, and its
+    output is blocked. The restarted engine pauses it. Once it is destroyed, the failover completes.
     """
     on = installation
     secondary = on.start_secondary("--unsafe-no-fencing")
     on.start_primary().state("protected")
-    on.named("primary").kill()
+    on.process_of("primary").kill()
     secondary.state("promoting")
-    assert on.look().shut, "nothing may leave the old guest"
-    assert on.clients.silent(0.3)
-    secondary.state("failed")  # the address is the old guest's: two of them never answer
+    assert on.guest_view().shut, "nothing may leave the old guest"
+    assert on.clients.no_replies_for(0.3)
+    secondary.state("failed")  # the old guest holds the address, so two guests never reply
     assert [place for place, _ in on.hosts()] == ["primary"]
 
     assert check_exit(on.start_primary(), RefusedError.exit_code) == []
-    view = on.look()
+    view = on.guest_view()
     assert view.paused, "the returning engine stops its guest"
     assert view.shut
-    assert on.clients.silent(0.3)
+    assert on.clients.no_replies_for(0.3)
 
     toolstack.destroy(view.info)
-    until(lambda: on.standby()["state"] == "active", "the activation, once the address is free")
+    until(lambda: on.secondary_status()["state"] == "active", "the failover, once the address is free")
     assert all_proved(on) == []
 
 
-def test_unsafe_stays_visible(installation: Installation) -> None:
+def test_status_with_fencing_disabled_lists_the_unsafe_option(installation: Installation) -> None:
     installation.start_secondary("--unsafe-no-fencing")
     assert any("no-fencing" in text for text in installation.rig.status("secondary")["unsafe"])
 
 
-def test_a_secondary_without_a_session_never_acts(installation: Installation) -> None:
-    """Primary, host and secondary die; a new secondary knows of no session and so does nothing."""
+def test_secondary_without_a_session_never_fails_over(installation: Installation) -> None:
+    """The primary, the guest and the secondary die. A new secondary has no session, so it takes no action."""
     on = installation
     on.start_secondary()
     on.start_primary().state("protected")
     assert on.guest is not None
-    for daemon in (on.named("secondary"), on.named("primary"), on.guest):
+    for daemon in (on.process_of("secondary"), on.process_of("primary"), on.guest):
         daemon.kill()
     secondary = on.start_secondary()
-    assert on.clients.silent(2 * PEER_TIMEOUT)
+    assert on.clients.no_replies_for(2 * PEER_TIMEOUT)
     assert not reported(secondary, *FAILOVER_STATES)
     assert on.hosts() == []
-    assert on.clients.give_up() == []
-    assert on.prove_answers() == []
+    assert on.clients.abort() == []
+    assert on.prove_replies() == []

@@ -1,4 +1,4 @@
-"""Waits for processes that stop or end, and finds those that were left behind."""
+"""Polling, and helpers to wait for, find and signal processes."""
 
 from __future__ import annotations
 
@@ -12,38 +12,38 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-# s; for what should be there in a moment, on a machine that is ten times slower than it should be
+# s; default for events that should take milliseconds, with margin for an overloaded machine
 TIMEOUT = 60.0
-# s; between two looks at what tells of itself by no event: at first, and after a while
+# s between two polls: the initial value, and the upper bound of the backoff
 POLL_INTERVAL, MAX_POLL_INTERVAL = 0.002, 0.02
 
 
 class WaitTimeoutError(Exception):
-    """A test has waited in vain."""
+    """A wait has timed out."""
 
 
-def until(there: Callable[[], object], what: str, timeout: float = TIMEOUT) -> None:
-    """Look until it is there: only for what can be seen but not waited for."""
+def until(condition: Callable[[], object], description: str, timeout: float = TIMEOUT) -> None:
+    """Poll until the condition is true. Only for conditions that have no event to wait on."""
     deadline, wait = time.monotonic() + timeout, POLL_INTERVAL
-    while not there():
+    while not condition():
         if time.monotonic() > deadline:
-            raise WaitTimeoutError(f"{what}: not within {timeout:.0f} s")
+            raise WaitTimeoutError(f"{description}: not within {timeout:.0f} s")
         time.sleep(wait)
         wait = min(1.1 * wait, MAX_POLL_INTERVAL)
 
 
 def wait_stopped(child: int, timeout: float = TIMEOUT) -> bool:
-    """Wait until a child of ours has stopped (SIGSTOP): True; False if it has ended instead.
+    """Wait until a child process has stopped (SIGSTOP). Return False if it has exited instead.
 
-    The child is not reaped, and the news of its stop stays for others to see.
+    The child is not reaped, and its stop status is not consumed.
     """
     found: queue.SimpleQueue[bool] = queue.SimpleQueue()
 
     def wait() -> None:
-        # waitid() has no time limit of its own; the thread ends with the child at the latest.
+        # waitid() has no timeout. The thread exits with the child at the latest.
         with suppress(ChildProcessError):
-            news = os.waitid(os.P_PID, child, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-            found.put(news is not None and news.si_code == os.CLD_STOPPED)
+            status = os.waitid(os.P_PID, child, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            found.put(status is not None and status.si_code == os.CLD_STOPPED)
             return
         found.put(False)
 
@@ -55,16 +55,17 @@ def wait_stopped(child: int, timeout: float = TIMEOUT) -> bool:
 
 
 PTRACE_SEIZE = 0x4206  # <sys/ptrace.h>
-WALL = 0x40000000  # __WALL of <linux/wait.h>: threads, too
+WALL = 0x40000000  # __WALL of <linux/wait.h>: also wait for threads
 
 
 @contextmanager
 def delayed_exit(pid: int) -> Iterator[None]:
-    """Once killed, the child `pid` is not gone before this ends, as one whose memory the kernel takes its time to take
-    back: a thread that is traced stays until its tracer has seen it end. It needs more threads than one.
+    """Delay the exit of the killed child `pid` until the block ends, as freeing a large address space does.
+
+    A traced thread persists until its tracer has reaped it. The child must have at least two threads.
     """
     thread = max(int(name) for name in os.listdir(f"/proc/{pid}/task"))
-    assert thread != pid, "it has one thread only"
+    assert thread != pid, "the process has only one thread"
     libc = ctypes.CDLL(None, use_errno=True)
     libc.ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]
     if libc.ptrace(PTRACE_SEIZE, thread, None, None):
@@ -77,7 +78,7 @@ def delayed_exit(pid: int) -> Iterator[None]:
 
 
 def state_of(pid: int) -> str:
-    """The state of a process in /proc's letters: R, S, T (stopped), Z, ...; "" if there is no such process."""
+    """Return a process's state letter from /proc (R, S, T, Z, ...), or "" if there is no such process."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -86,11 +87,11 @@ def state_of(pid: int) -> str:
 
 
 def with_environment(assignment: str) -> list[int]:
-    """The live processes, other than this one, that were started with this variable set so."""
+    """Return the running processes, except this one, whose environment contains `assignment` (NAME=VALUE)."""
     found = []
     for path in Path("/proc").glob("[0-9]*/environ"):
         pid = int(path.parent.name)
-        with suppress(OSError):  # it has ended, or is somebody else's
+        with suppress(OSError):  # it has exited, or belongs to another user
             assignments = path.read_bytes().split(b"\0")
             if assignment.encode() in assignments and pid != os.getpid() and state_of(pid) != "Z":
                 found.append(pid)

@@ -1,11 +1,11 @@
-"""Users of the campaign of random operators find what they are there for, with real guests."""
+"""The clients of the random operators detect a split brain and lost writes on real guests."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 from checkpointd.demo.rig import Daemon, Rig
-from tests.support.chaos.operators.clients import Users
+from tests.support.chaos.operators.clients import ClientGroup
 from tests.support.processes import until
 
 
@@ -14,30 +14,30 @@ def guest(rig: Rig, domid: int, port: int) -> Daemon:
     return rig.guest_is_up(started)
 
 
-def users(*ports: int) -> Users:
-    return Users("u", {host: ("127.0.0.1", port) for host, port in zip("ab", ports, strict=True)}, seed=1)
+def clients(*ports: int) -> ClientGroup:
+    return ClientGroup("u", {host: ("127.0.0.1", port) for host, port in zip("ab", ports, strict=True)}, seed=1)
 
 
-def test_two_guests_that_answer_are_found(tmp_path: Path) -> None:
+def test_clients_with_two_running_guests_detect_a_split_brain(tmp_path: Path) -> None:
     with Rig(tmp_path) as rig:
         here, there = rig.udp_port(), rig.udp_port()
         guest(rig, 4, here)
-        seen = users(here, there)
-        until(lambda: seen.answers > 50, "answers of the one guest")
+        seen = clients(here, there)
+        until(lambda: seen.replies > 50, "replies of the first guest")
         assert seen.violations() == []
         guest(rig, 5, there)
-        until(lambda: any("two guests answer" in text for text in seen.violations()), "the second guest to be found")
-        seen.close(guest_answers=True)
+        until(lambda: any("split brain" in text for text in seen.violations()), "the detection of the second guest")
+        seen.close(guest_replies=True)
 
 
-def test_a_guest_that_has_forgotten_its_writes_is_found(tmp_path: Path) -> None:
+def test_clients_after_a_guest_restart_detect_lost_writes(tmp_path: Path) -> None:
     with Rig(tmp_path) as rig:
-        here, nobody = rig.udp_port(), rig.udp_port()
+        here, unused = rig.udp_port(), rig.udp_port()
         old = guest(rig, 4, here)
-        seen = users(here, nobody)
-        until(lambda: seen.answers > 200, "some writes")
+        seen = clients(here, unused)
+        until(lambda: seen.replies > 200, "some writes")
         old.kill()
         guest(rig, 4, here)
-        until(lambda: any("vanished" in text for text in seen.violations()), "a lost write to be missed")
-        until(lambda: any("went back" in text for text in seen.violations()), "the lost steps to be missed")
-        seen.close(guest_answers=True)
+        until(lambda: any("vanished" in text for text in seen.violations()), "the detection of a lost write")
+        until(lambda: any("rolled back" in text for text in seen.violations()), "the detection of the rollback")
+        seen.close(guest_replies=True)

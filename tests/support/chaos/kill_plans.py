@@ -1,4 +1,4 @@
-"""Plans that kills.py carries out: which processes are killed, and at which point."""
+"""Plans for kills.py: which processes are killed, and at which failpoint."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 HOST, PRIMARY, SECONDARY = "host", "primary", "secondary"
-NEW_HOST = "new-host"  # the process that an activation makes the guest's host
+NEW_HOST = "new-host"  # the process that hosts the guest after a failover
 
 Victims = frozenset[str]
-STALL: Victims = frozenset()  # nobody dies; the one at the point stands still for too long
+STALL: Victims = frozenset()  # no kill; the process at the failpoint stays stopped beyond all timeouts
 ENGINE: Victims = frozenset({PRIMARY})
 GUEST: Victims = frozenset({HOST})
-STANDBY: Victims = frozenset({SECONDARY})
-MACHINE: Victims = frozenset({PRIMARY, HOST})  # as when a whole machine is lost
+SECONDARY_ONLY: Victims = frozenset({SECONDARY})
+MACHINE: Victims = frozenset({PRIMARY, HOST})  # the loss of the primary host
 DAEMONS: Victims = frozenset({PRIMARY, SECONDARY})
 BOTH_COPIES: Victims = frozenset({HOST, SECONDARY})  # of the guest's memory
-POWER: Victims = frozenset({HOST, PRIMARY, SECONDARY})  # of both machines: only their disks are left
+POWER: Victims = frozenset({HOST, PRIMARY, SECONDARY})  # power cut on both hosts: only the disks survive
 
 ENGINE_POINTS = (
     "primary.before-pause",
@@ -36,7 +36,7 @@ ENGINE_POINTS = (
     "primary.before-release",
     "primary.after-release",
 )
-STANDBY_POINTS = (
+SECONDARY_POINTS = (
     "secondary.frame",
     "secondary.part-whole",
     "secondary.before-ack",
@@ -48,77 +48,77 @@ STANDBY_POINTS = (
     "disk.journalled",
     "disk.mid-apply",
 )
-SAVE_POINTS = ("disk.stamp", "disk.recorded", "disk.written", "disk.done")  # passed for one request of six
-# Passed for each request: clients come only once the guest is protected.
+SAVE_POINTS = ("disk.stamp", "disk.recorded", "disk.written", "disk.done")  # hit by one request in six
+# Hit by each request, so the clients start only once the guest is protected.
 REQUEST_POINTS = ("host.step", "host.input-logged", "host.release", *SAVE_POINTS)
 HOST_POINTS = (*REQUEST_POINTS, "host.suspended")
-DISK_COPY = "disk.copy"  # of the host, in the first copy
-EPOCH_POINTS = ENGINE_POINTS + STANDBY_POINTS + HOST_POINTS
-# Of a copy with the guest running: before the first epoch, and when an engine comes back.
-COPY_POINTS = ("primary.before-round", "hv.harvest", "hv.types", "ship.frame", "ship.end")
+DISK_COPY = "disk.copy"  # in the guest's host process, during the initial sync
+EPOCH_POINTS = ENGINE_POINTS + SECONDARY_POINTS + HOST_POINTS
+# Hit during pre-copy: before the first epoch, and after an engine restart.
+PRECOPY_POINTS = ("primary.before-round", "hv.harvest", "hv.types", "ship.frame", "ship.end")
 BEFORE_FENCE = ("secondary.before-probe", "secondary.before-fence")
-# From host.before-bind on the guest comes to life without its creator, and stays alive without it.
-GUEST_ON_ITS_OWN = ("host.before-bind", "host.started", "secondary.after-start")
+# From host.before-bind on, the guest starts and keeps running even if the secondary dies.
+GUEST_INDEPENDENT = ("host.before-bind", "host.started", "secondary.after-start")
 TERM_STORED = (
     "secondary.after-term",
     "disk.before-open",
     "disk.after-open",
     "secondary.before-start",
-    *GUEST_ON_ITS_OWN,
+    *GUEST_INDEPENDENT,
 )
-ACTIVATION_POINTS = (*BEFORE_FENCE, "secondary.after-fence", *TERM_STORED)
+FAILOVER_POINTS = (*BEFORE_FENCE, "secondary.after-fence", *TERM_STORED)
 
 
 class Phase(StrEnum):
-    FIRST_COPY = "first copy"  # nothing is committed yet
+    INITIAL_SYNC = "initial sync"  # nothing is committed yet
     STEADY = "steady"
-    SECOND_COPY = "second copy"  # by a second engine; the replica is an epoch of the first one's
-    ACTIVATION = "activation"
+    RESYNC = "resync"  # by a second engine; the replica holds an epoch of the first
+    FAILOVER = "failover"
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     seed: int
     phase: Phase
-    victims: Victims  # killed while a process stands at the point
-    point: str = ""  # "": at no point, but at a random moment
-    passage: int = 1
-    returns: bool = True  # an engine that dies alone comes back in time; else never
-    trigger: Victims = STALL  # of an activation: the kills that bring it about
+    victims: Victims  # killed while a process is stopped at the failpoint
+    point: str = ""  # "": kill at a random time instead
+    hit: int = 1
+    returns: bool = True  # whether an engine that is killed alone is restarted in time
+    trigger: Victims = STALL  # in the failover phase: the kills that cause the failover
 
     @property
-    def stands(self) -> str:
-        """The process that stops at the point of an epoch or a copy."""
+    def target_role(self) -> str:
+        """The process that stops at a failpoint of an epoch or a sync."""
         if self.point in (*HOST_POINTS, DISK_COPY):
             return HOST
-        return SECONDARY if self.point in STANDBY_POINTS else PRIMARY
+        return SECONDARY if self.point in SECONDARY_POINTS else PRIMARY
 
     @property
-    def victims_named(self) -> str:
+    def victims_label(self) -> str:
         names = "+".join(sorted(self.victims)) or "none"
-        if self.phase is Phase.ACTIVATION:
-            return names + ", engine back" * self.returns
+        if self.phase is Phase.FAILOVER:
+            return names + ", engine restarted" * self.returns
         return names + ", not restarted" * (self.victims == ENGINE and not self.returns)
 
     def __str__(self) -> str:
-        where = f"{self.point}@{self.passage}" if self.point else "a random moment"
+        where = f"{self.point}@{self.hit}" if self.point else "a random time"
         cause = f" after {'+'.join(sorted(self.trigger))}" if self.trigger else ""
-        return f"{self.phase}{cause}, {where}: {self.victims_named} (seed {self.seed})"
+        return f"{self.phase}{cause}, {where}: {self.victims_label} (seed {self.seed})"
 
 
-# What is killed together, and whether an engine that is killed alone comes back.
+# Victims, and whether an engine that is killed alone is restarted.
 EPOCH_KILLS = (
     (ENGINE, True),
     (GUEST, True),
-    (STANDBY, True),
+    (SECONDARY_ONLY, True),
     (MACHINE, True),
     (DAEMONS, True),
     (BOTH_COPIES, True),
     (POWER, True),
     (ENGINE, False),
 )
-TRIGGERS = (MACHINE, GUEST, ENGINE)  # what brings an activation about
-# Where there is a host that waits for its guest, or runs it already.
+TRIGGERS = (MACHINE, GUEST, ENGINE)  # kills that cause a failover
+# Failpoints at which the new host process exists.
 NEW_HOST_KILLS = {
     "secondary.before-start": (frozenset({NEW_HOST}), frozenset({NEW_HOST, SECONDARY})),
     "host.before-bind": (frozenset({NEW_HOST, SECONDARY}),),
@@ -128,51 +128,49 @@ NEW_HOST_KILLS = {
 
 
 def steady(point: str, victims: Victims, seed: int, *, returns: bool = True) -> Plan:
-    """A kill under full protection: every point is passed a few times an epoch at most, so this passage comes long
-    after the first commit.
+    """Return a kill under full protection. A failpoint is hit only a few times per epoch, so the chosen hit comes
+    long after the first commit.
     """
-    passage = random.Random(f"{seed} {point}").randint(25, 60)
+    hit = random.Random(f"{seed} {point}").randint(25, 60)
     if point in REQUEST_POINTS and point not in SAVE_POINTS:
-        passage *= 3
-    return Plan(seed, Phase.STEADY, victims, point, passage, returns)
+        hit *= 3
+    return Plan(seed, Phase.STEADY, victims, point, hit, returns)
 
 
-def activation(point: str, trigger: Victims, victims: Victims, seed: int, *, returns: bool = False) -> Plan:
-    """A kill in the middle of an activation that the kills of `trigger` bring about."""
-    return Plan(seed, Phase.ACTIVATION, victims, point, returns=returns, trigger=trigger)
+def during_failover(point: str, trigger: Victims, victims: Victims, seed: int, *, returns: bool = False) -> Plan:
+    """Return a kill during the failover that the kills of `trigger` cause."""
+    return Plan(seed, Phase.FAILOVER, victims, point, returns=returns, trigger=trigger)
 
 
 def matrix(seed: int, each: int) -> list[Plan]:
-    """Plans of at least `each` kills at every point of every phase, spread over all that can be killed there; and of
-    stalls.
-    """
+    """Return at least `each` kills for every failpoint of every phase, spread over all victim sets, plus stalls."""
     plans = []
     for point in EPOCH_POINTS:
         for n in range(each):
             victims, returns = EPOCH_KILLS[n % len(EPOCH_KILLS)]
             plans.append(steady(point, victims, seed + n, returns=returns))
         plans.append(steady(point, STALL, seed))
-    for phase, points in ((Phase.FIRST_COPY, (*COPY_POINTS, DISK_COPY)), (Phase.SECOND_COPY, COPY_POINTS)):
+    for phase, points in ((Phase.INITIAL_SYNC, (*PRECOPY_POINTS, DISK_COPY)), (Phase.RESYNC, PRECOPY_POINTS)):
         for point in points:
             for n in range(each):
                 victims, returns = EPOCH_KILLS[n % len(EPOCH_KILLS)]
                 plans.append(Plan(seed + n, phase, victims, point, returns=returns))
-    for point in ACTIVATION_POINTS:
-        kills = [(trigger, STANDBY) for trigger in TRIGGERS]
+    for point in FAILOVER_POINTS:
+        kills = [(trigger, SECONDARY_ONLY) for trigger in TRIGGERS]
         for victims in NEW_HOST_KILLS.get(point, ()):
             kills += [(MACHINE, victims), (ENGINE, victims)]
-        plans += [activation(point, *kills[n % len(kills)], seed + n) for n in range(each)]
-        plans += [activation(point, trigger, STALL, seed) for trigger in TRIGGERS]
+        plans += [during_failover(point, *kills[n % len(kills)], seed + n) for n in range(each)]
+        plans += [during_failover(point, trigger, STALL, seed) for trigger in TRIGGERS]
         if point in BEFORE_FENCE:
-            plans.append(activation(point, ENGINE, STALL, seed, returns=True))
+            plans.append(during_failover(point, ENGINE, STALL, seed, returns=True))
     return plans
 
 
-def moments(seed: int, count: int) -> list[Plan]:
-    """Random sets at random moments of protection."""
-    chance = random.Random(f"{seed} moments")
+def random_kills(seed: int, count: int) -> list[Plan]:
+    """Return kills of random victim sets at random times during protection."""
+    rng = random.Random(f"{seed} moments")
     plans = []
     for n in range(count):
-        victims, returns = chance.choice(EPOCH_KILLS)
+        victims, returns = rng.choice(EPOCH_KILLS)
         plans.append(Plan(seed + n, Phase.STEADY, victims, returns=returns))
     return plans

@@ -1,10 +1,12 @@
-"""Kills at named points: what is done, and what must come of it.
+"""Runs kill plans and checks their outcome.
 
-A plan stops one process at a point of an epoch, a copy or an activation (CHECKPOINTD_FAULTS, `POINT@N=stop`), kills a
-set of processes while it stands there, lets it run on if it was not one of them, and checks all that can be seen:
-whether the secondary activated, and only where it had to; that the replica is one committed epoch, bit for bit; that
-the guest which runs afterwards is what its inputs make it; and that no client ever saw an answer that the surviving
-history does not contain.
+A plan stops one process at a failpoint of an epoch, a sync or a failover (CHECKPOINTD_FAULTS, `POINT@N=stop`), kills a
+set of processes, and resumes the stopped process if it survived. It then checks that:
+
+- the secondary failed over if and only if it had to;
+- the replica equals one committed epoch, bit for bit;
+- the guest that runs afterwards equals a replay of its inputs;
+- no client received a reply that is missing from the surviving history.
 """
 
 from __future__ import annotations
@@ -19,23 +21,23 @@ from checkpointd.util.errors import HostLostError, NoSuchDomainError, RefusedErr
 from tests.support.chaos.kill_plans import (
     BEFORE_FENCE,
     BOTH_COPIES,
-    COPY_POINTS,
     DAEMONS,
     DISK_COPY,
     ENGINE,
     ENGINE_POINTS,
     GUEST,
-    GUEST_ON_ITS_OWN,
+    GUEST_INDEPENDENT,
     HOST,
     HOST_POINTS,
     NEW_HOST,
     POWER,
+    PRECOPY_POINTS,
     PRIMARY,
     REQUEST_POINTS,
     SECONDARY,
+    SECONDARY_ONLY,
+    SECONDARY_POINTS,
     STALL,
-    STANDBY,
-    STANDBY_POINTS,
     TERM_STORED,
     Phase,
     Plan,
@@ -58,361 +60,355 @@ from tests.support.rigs.installation import (
 if TYPE_CHECKING:
     from pathlib import Path
 
-ENGINE_RESTART = "300ms"  # where no engine is to come back
-SETTLED = 1.2 * PEER_TIMEOUT  # s; by then a secondary that wants to act has begun to
-MOMENTS = 1.5  # s; random kills come within this time after the guest is protected
-MOST_BETWEEN = 0.03  # s between two kills of one set, in random order
+ENGINE_RESTART = "300ms"  # the timeout for plans that do not restart the engine
+SETTLED = 1.2 * PEER_TIMEOUT  # s; by then a failover would have started
+RANDOM_KILL_WITHIN = 1.5  # s; random kills come within this time after the guest is protected
+MAX_KILL_DELAY = 0.03  # s between two kills of one set, in random order
 
 
 @dataclass(slots=True)
 class Report:
     plan: Plan
-    activated: bool = False
-    wrong: list[str] = field(default_factory=list)
-    answers: int = 0
+    failed_over: bool = False
+    violations: list[str] = field(default_factory=list)
+    replies: int = 0
 
 
-def play(plan: Plan, directory: Path) -> Report:
-    """Carry the plan out in `directory`, a new and short one, and check all that can be seen."""
+def run_plan(plan: Plan, directory: Path) -> Report:
+    """Run the plan in `directory`, which must be new and have a short path, and check the outcome."""
     report = Report(plan)
-    dies_for_good = not plan.returns or plan.phase is Phase.ACTIVATION
-    restart = ENGINE_RESTART if dies_for_good else NEVER
+    no_restart = not plan.returns or plan.phase is Phase.FAILOVER
+    restart = ENGINE_RESTART if no_restart else NEVER
     installation = Installation(directory, seed=plan.seed, engine_restart_timeout=restart)
     try:
-        if plan.phase is Phase.ACTIVATION:
-            _Activation(plan, installation, report).play()
+        if plan.phase is Phase.FAILOVER:
+            _FailoverScenario(plan, installation, report).run()
         else:
-            _Epoch(plan, installation, report).play()
-    except Exception as error:  # noqa: BLE001 - told with the logs, like every other thing that went wrong
-        report.wrong.append(f"{type(error).__name__}: {error}")
-    if report.wrong:
-        report.wrong.append(installation.rig.logs())
-    report.wrong += [f"left behind: {stray}" for stray in installation.close()]
+            _EpochScenario(plan, installation, report).run()
+    except Exception as error:  # noqa: BLE001 - reported with the logs, like any other violation
+        report.violations.append(f"{type(error).__name__}: {error}")
+    if report.violations:
+        report.violations.append(installation.rig.logs())
+    report.violations += [f"left behind: {stray}" for stray in installation.close()]
     return report
 
 
-class _Scene:
-    """Begins, kills, and checks the endings, for both kinds of plan."""
+class _Scenario:
+    """Kills and outcome checks that both kinds of plan share."""
 
     def __init__(self, plan: Plan, installation: Installation, report: Report) -> None:
         self.plan = plan
         self.on = installation
         self.report = report
-        # How much primary and secondary had said when somebody was killed.
+        # The number of status notifications of each daemon at the time of the kill.
         self._since = self._secondary_since = 0
 
-    def check(self, holds: bool, otherwise: str) -> None:
+    def check(self, holds: bool, violation: str) -> None:
         if not holds:
-            self.report.wrong.append(otherwise)
+            self.report.violations.append(violation)
 
     def kill(self, victims: Victims) -> None:
-        """Kill them. The seed chooses the order and the gaps."""
-        chance = random.Random(f"{self.plan.seed} order")
+        """Kill the victims. The seed determines the order and the delays."""
+        rng = random.Random(f"{self.plan.seed} order")
         order = sorted(victims - {NEW_HOST})
-        chance.shuffle(order)
+        rng.shuffle(order)
         for name in order:
-            self.on.named(name).kill()
-            threading.Event().wait(chance.uniform(0, MOST_BETWEEN))
+            self.on.process_of(name).kill()
+            threading.Event().wait(rng.uniform(0, MAX_KILL_DELAY))
 
-    # ------------------------------------------------------------ endings
+    # ------------------------------------------------------------ outcomes
 
-    def ends_active(self, known_acked: int | None = None) -> None:
-        """The secondary runs the guest."""
-        takeover = wait_failover(self.on)
-        if takeover is None:
-            # Nothing was committed: then nothing must run.
-            never = not reported(self.on.named(SECONDARY), "standby", *FAILOVER_STATES)
-            self.check(never, "a replica was there, and was not activated")
+    def expect_failover(self, known_acked: int | None = None) -> None:
+        """Check that the guest runs on the secondary, if there was a replica."""
+        epochs = wait_failover(self.on)
+        if epochs is None:
+            # No epoch was committed, so the secondary must not start the guest.
+            never = not reported(self.on.process_of(SECONDARY), "standby", *FAILOVER_STATES)
+            self.check(never, "a replica existed and was not promoted")
             if HOST in self.plan.victims:
-                self.ends_lost()
-            else:  # the guest lives, its output perhaps shut already, and waits for an engine
+                self.expect_lost()
+            else:  # the guest still runs, possibly with blocked output, and needs a new engine
                 self.on.start_primary()
-                self.ends_protected(0)
+                self.expect_protected(0)
             return
-        self.report.activated = True
-        acked = takeover.acked or takeover.epoch  # none in this session: an epoch of the one before
+        self.report.failed_over = True
+        acked = epochs.acked or epochs.epoch  # no ack in this session: the epoch is from the previous one
         self.check(
-            takeover.epoch == acked >= (known_acked or 0),
-            f"epoch {takeover.epoch} was activated; acknowledged were {acked}, and {known_acked} as the engine knew",
+            epochs.epoch == acked >= (known_acked or 0),
+            f"epoch {epochs.epoch} was promoted; the last ack was {acked} (secondary), {known_acked} (primary)",
         )
-        self.report.wrong += self.on.prove_replica(takeover.epoch)
-        self.ends_alive("secondary")
+        self.report.violations += self.on.prove_replica(epochs.epoch)
+        self.expect_running("secondary")
 
-    def ends_alive(self, namespace: str) -> None:
-        """Check that one guest, there, answers every client, and that no client has seen what did not happen."""
-        self.check(self.on.clients.all_answered(TIMEOUT), "not every client is answered again")
+    def expect_running(self, namespace: str) -> None:
+        """Check that the guest runs only in `namespace`, serves every client, and has lost no visible state."""
+        self.check(self.on.clients.all_served(TIMEOUT), "a client receives no replies")
         places = [place for place, _ in self.on.hosts()]
-        self.check(places == [namespace], f"guests live at {places}")
-        self.report.wrong += self.on.clients.finish()
-        if namespace == "primary" and self.on.look().engine:
-            self._replica_as_well()
-        self.report.wrong += self.on.prove_guest(namespace)
-        self._conclude(namespace)
+        self.check(places == [namespace], f"guests run in {places}")
+        self.report.violations += self.on.clients.finish()
+        if namespace == "primary" and self.on.guest_view().engine:
+            self._check_replica()
+        self.report.violations += self.on.prove_guest(namespace)
+        self._check_replies_and_disk(namespace)
 
-    def ends_lost(self) -> None:
-        """Check that nothing answers and nothing is started, because both of the guest's places are gone. Its disk is
-        left where it ran last.
-        """
-        self.check(self.on.clients.silent(SETTLED), "an answer came from a guest that is lost")
-        self.check(not self.on.hosts(), f"a guest lives at {self.on.hosts()}")
-        self.report.wrong += self.on.clients.give_up()
-        lived = [namespace for namespace, _ in zip(("primary", "secondary"), self.on.logs(), strict=False)]
-        if lived == ["primary"]:
-            self.report.wrong += self.on.prove_standbys_disk()
-        self._conclude(lived[-1])
+    def expect_lost(self) -> None:
+        """Check that no guest runs or replies after both copies of its memory were lost, and that its disk boots."""
+        self.check(self.on.clients.no_replies_for(SETTLED), "a lost guest has replied")
+        self.check(not self.on.hosts(), f"a guest runs in {self.on.hosts()}")
+        self.report.violations += self.on.clients.abort()
+        ran_in = [namespace for namespace, _ in zip(("primary", "secondary"), self.on.logs(), strict=False)]
+        if ran_in == ["primary"]:
+            self.report.violations += self.on.prove_secondary_disk()
+        self._check_replies_and_disk(ran_in[-1])
 
-    def ends_protected(self, since: int, acting: tuple[str, ...] = FAILOVER_STATES) -> None:
-        """The guest was never lost, and is protected again. `acting`: states in which the secondary never was."""
-        self.on.named(PRIMARY).state("protected", since=since)
-        self.check(not reported(self.on.named(SECONDARY), *acting), "the secondary acted")
-        self.ends_alive("primary")
+    def expect_protected(self, since: int, forbidden: tuple[str, ...] = FAILOVER_STATES) -> None:
+        """Check that the guest is protected again, and that the secondary was never in a `forbidden` state."""
+        self.on.process_of(PRIMARY).state("protected", since=since)
+        self.check(not reported(self.on.process_of(SECONDARY), *forbidden), "unexpected failover")
+        self.expect_running("primary")
 
-    def _replica_as_well(self) -> None:
-        """End both daemons in order, the secondary first, so that it leaves its replica behind."""
-        epoch = self.on.standby()["committed_epoch"]
-        self.report.wrong += wait_ended_after_stop(self.on, SECONDARY)
+    def _check_replica(self) -> None:
+        """Stop the secondary cleanly, check the replica that it exports, and kill the primary."""
+        epoch = self.on.secondary_status()["committed_epoch"]
+        self.report.violations += stop_cleanly(self.on, SECONDARY)
         images = sorted(
             (path for path in self.on.image(0).parent.glob("*.xen") if not path.is_symlink()),
             key=lambda path: int(path.suffixes[-2][1:]),
         )
         newest = int(images[-1].suffixes[-2][1:]) if images else 0
         self.check(newest >= epoch, f"image of epoch {newest} is kept, {epoch} was committed")
-        self.report.wrong += self.on.prove_replica(newest, disk=True)
-        self.on.named(PRIMARY).kill()
-        until(lambda: not self.on.look().engine, "the host to see that its engine is gone")
+        self.report.violations += self.on.prove_replica(newest, disk=True)
+        self.on.process_of(PRIMARY).kill()
+        until(lambda: not self.on.guest_view().engine, "the host to detect the engine's exit")
 
-    def _conclude(self, namespace: str) -> None:
-        """Check all answers, and what a boot finds on the disk there."""
-        self.report.wrong += self.on.prove_answers()
-        self.report.answers = len(self.on.clients.seen)
+    def _check_replies_and_disk(self, namespace: str) -> None:
+        """Check all replies, then boot the guest from the disk in `namespace` and check its keys."""
+        self.report.violations += self.on.prove_replies()
+        self.report.replies = len(self.on.clients.seen)
         self.on.boot(namespace)
-        self.report.wrong += self.on.clients.booted()
+        self.report.violations += self.on.clients.booted()
 
 
-class _Epoch(_Scene):
-    """A kill in the middle of an epoch or of a copy."""
+class _EpochScenario(_Scenario):
+    """A kill during an epoch or a sync."""
 
-    def play(self) -> None:
-        self._begin()
-        known = self._strike()
+    def run(self) -> None:
+        self._start()
+        known = self._inject()
         victims = self.plan.victims
         if victims == STALL:
             self._stalled()
         elif victims == ENGINE and self.plan.returns:
             self._engine_restarted()
-        elif victims == STANDBY:
+        elif victims == SECONDARY_ONLY:
             self.on.start_secondary()
-            self.ends_protected(self._since)
+            self.expect_protected(self._since)
         elif victims == DAEMONS:
             self.on.start_secondary()
             self.on.start_primary()
-            self.ends_protected(0)
+            self.expect_protected(0)
         elif victims == POWER:
-            self.ends_lost()
+            self.expect_lost()
         elif victims == BOTH_COPIES:
             self._host_lost()
             self.on.start_secondary()
-            self.ends_lost()
-            self.check(not reported(self.on.named(SECONDARY), *FAILOVER_STATES), "the secondary acted")
+            self.expect_lost()
+            self.check(not reported(self.on.process_of(SECONDARY), *FAILOVER_STATES), "unexpected failover")
         else:
             if victims == GUEST:
                 self._host_lost()
-            self.ends_active(known)
+            self.expect_failover(known)
 
     def _armed(self, points: tuple[str, ...]) -> str:
         wanted = self.plan.point in points
-        return f"{self.plan.point}@{self.plan.passage}=stop" if wanted else ""
+        return f"{self.plan.point}@{self.plan.hit}=stop" if wanted else ""
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         self.on.start_guest(faults=self._armed((*HOST_POINTS, DISK_COPY)))
         early = self.plan.point not in REQUEST_POINTS
         if early:
             self.on.clients.start()
-        self.on.start_secondary(faults=self._armed(STANDBY_POINTS))
-        engine = self._armed((*ENGINE_POINTS, *COPY_POINTS))
-        if self.plan.phase is Phase.SECOND_COPY:
+        self.on.start_secondary(faults=self._armed(SECONDARY_POINTS))
+        engine = self._armed((*ENGINE_POINTS, *PRECOPY_POINTS))
+        if self.plan.phase is Phase.RESYNC:
             self.on.start_primary().state("protected")
-            self.on.named(PRIMARY).kill()
+            self.on.process_of(PRIMARY).kill()
         self.on.start_primary(faults=engine)
         if not early:
-            self.on.named(PRIMARY).state("protected")
+            self.on.process_of(PRIMARY).state("protected")
             self.on.clients.start()
 
-    def _strike(self) -> int | None:
-        """Kill them; the last epoch of which the engine knew just before that it was acked, where it can say so."""
+    def _inject(self) -> int | None:
+        """Kill the victims. Return the primary's last acknowledged epoch before that, if it can be queried."""
         plan = self.plan
         if not plan.point:
-            self.on.named(PRIMARY).state("protected")
-            moment = random.Random(f"{plan.seed} moment").uniform(0, MOMENTS)
-            threading.Event().wait(moment)  # not for anything: it is the random moment
-            struck = None
+            self.on.process_of(PRIMARY).state("protected")
+            moment = random.Random(f"{plan.seed} moment").uniform(0, RANDOM_KILL_WITHIN)
+            threading.Event().wait(moment)  # picks the random time
+            target = None
         else:
-            struck = self.on.named(plan.stands)
-            assert wait_stopped(struck.pid), f"{struck.name} ended before it was stopped\n{struck.tail()}"
+            target = self.on.process_of(plan.target_role)
+            assert wait_stopped(target.pid), f"{target.name} exited before the failpoint\n{target.tail()}"
         known: int | None = None
-        if struck is not self.on.primary:
+        if target is not self.on.primary:
             known = self.on.rig.status(PRIMARY).get("acked_epoch")
-        self._since = self.on.named(PRIMARY).catch_up()
-        self._secondary_since = self.on.named(SECONDARY).catch_up()
+        self._since = self.on.process_of(PRIMARY).catch_up()
+        self._secondary_since = self.on.process_of(SECONDARY).catch_up()
         self.kill(plan.victims)
-        if plan.victims and struck is not None and struck.process.returncode is None:
-            resume(struck.pid)
+        if plan.victims and target is not None and target.process.returncode is None:
+            resume(target.pid)
         return known
 
     def _stalled(self) -> None:
-        """Check the end of a plan in which nobody dies: one process stands still for longer than anybody waits, and
-        goes on.
-        """
-        struck = self.on.named(self.plan.stands)
-        match self.plan.stands:
+        """Check a plan without kills: one process stays stopped beyond all timeouts, and then resumes."""
+        target = self.on.process_of(self.plan.target_role)
+        match self.plan.target_role:
             case "primary":
-                self.on.named(SECONDARY).state("active", since=self._secondary_since)
-                resume(struck.pid)
-                code = struck.wait()
+                self.on.process_of(SECONDARY).state("active", since=self._secondary_since)
+                resume(target.pid)
+                code = target.wait()
                 left = (HostLostError.exit_code, RefusedError.exit_code)
-                self.check(code in left, f"the engine came back and ended with {code}, not {left}")
-                self.ends_active()
+                self.check(code in left, f"the resumed engine exited with {code}, not {left}")
+                self.expect_failover()
             case "secondary":
-                self.on.named(PRIMARY).state("holding", since=self._since)
-                self.check(self.on.clients.silent(0.3), "an answer left while the standby stood")
-                resume(struck.pid)
-                self.ends_protected(self.on.named(PRIMARY).catch_up())
+                self.on.process_of(PRIMARY).state("holding", since=self._since)
+                self.check(self.on.clients.no_replies_for(0.3), "output was released while the secondary was stopped")
+                resume(target.pid)
+                self.expect_protected(self.on.process_of(PRIMARY).catch_up())
             case _:
-                self.check(self.on.clients.silent(SETTLED), "an answer left a host that stood")
-                resume(struck.pid)
-                self.check(not reported(self.on.named(SECONDARY), *FAILOVER_STATES), "the secondary acted")
-                self.ends_alive("primary")
+                self.check(self.on.clients.no_replies_for(SETTLED), "a stopped host has replied")
+                resume(target.pid)
+                self.check(not reported(self.on.process_of(SECONDARY), *FAILOVER_STATES), "unexpected failover")
+                self.expect_running("primary")
 
     def _host_lost(self) -> None:
-        self.report.wrong += check_exit(self.on.named(PRIMARY), HostLostError.exit_code)
+        self.report.violations += check_exit(self.on.process_of(PRIMARY), HostLostError.exit_code)
 
     def _engine_restarted(self) -> None:
-        """The guest goes on alone, its output shut if it was, until a new engine takes it up."""
-        whole = self.plan.phase is not Phase.FIRST_COPY
-        if whole:
-            self.on.named(SECONDARY).state("engine-lost", since=self._secondary_since)
-            view = self.on.look()
-            self.check(not view.engine and not view.paused, f"engine or pause left: {view}")
-            self.check(view.shut, "the output was opened by the engine's death")
-            self.check(self.on.clients.silent(0.3), "an answer left without an engine")
-            until(lambda: self.on.look().step > view.step, "the guest to run on by itself")
+        """Check that the guest keeps running, with its output blocked, until a new engine attaches."""
+        has_replica = self.plan.phase is not Phase.INITIAL_SYNC
+        if has_replica:
+            self.on.process_of(SECONDARY).state("engine-lost", since=self._secondary_since)
+            view = self.on.guest_view()
+            self.check(not view.engine and not view.paused, f"still attached or paused: {view}")
+            self.check(view.shut, "the engine's death has unblocked the output")
+            self.check(self.on.clients.no_replies_for(0.3), "output was released without an engine")
+            until(lambda: self.on.guest_view().step > view.step, "a guest step without an engine")
         self.on.start_primary()
-        self.ends_protected(0)
+        self.expect_protected(0)
 
 
-class _Activation(_Scene):
-    """A kill (or a stall) while the secondary takes over."""
+class _FailoverScenario(_Scenario):
+    """A kill or a stall during a failover."""
 
-    def play(self) -> None:
+    def run(self) -> None:
         plan = self.plan
         self.on.start_guest()
         self.on.clients.start()
-        struck = self.on.start_secondary(faults=f"{plan.point}@{plan.passage}=stop")
+        target = self.on.start_secondary(faults=f"{plan.point}@{plan.hit}=stop")
         self.on.start_primary().state("protected")
-        self.check(self.on.clients.all_answered(TIMEOUT), "no answers under protection")
+        self.check(self.on.clients.all_served(TIMEOUT), "no replies under protection")
         self.kill(plan.trigger)
         if PRIMARY not in plan.trigger:
-            self.report.wrong += check_exit(self.on.named(PRIMARY), HostLostError.exit_code)
+            self.report.violations += check_exit(self.on.process_of(PRIMARY), HostLostError.exit_code)
         if plan.point.startswith("host."):
-            stopped = self.on.waiting_host_stopped()
+            stopped = self.on.wait_new_host_stopped()
         else:
-            stopped = struck.pid
-            assert wait_stopped(stopped), f"the secondary ended before it was stopped\n{struck.tail()}"
-        new_host = self.on.waiting_host()
+            stopped = target.pid
+            assert wait_stopped(stopped), f"the secondary exited before the failpoint\n{target.tail()}"
+        new_host = self.on.new_host_pid()
         self.kill(plan.victims)
         if NEW_HOST in plan.victims:
             assert new_host, "no new host to kill"
             send_signal(new_host)
         if plan.returns:
-            self.on.start_primary().ready()  # it has attached, and cannot be heard yet
+            self.on.start_primary().ready()  # it has attached, but the stopped secondary cannot receive its hello yet
         if state_of(stopped) == "T":
             resume(stopped)
         if plan.returns:
-            self._engine_came_back()
+            self._race_with_engine()
         elif SECONDARY in plan.victims:
             self._after_restart()
         elif plan.point == "secondary.after-start" and plan.victims:
-            struck.state("active")  # it was, and nobody watches over a guest that nobody protects
-            self.ends_lost()
+            target.state("active")  # the failover succeeded, and an unprotected guest is not monitored
+            self.expect_lost()
         else:
-            self.ends_active()
+            self.expect_failover()
 
-    def _engine_came_back(self) -> None:
-        """Check the end after an engine that came back at the last moment: either it goes on, or the guest runs at the
-        standby.
-        """
-        primary = self.on.named(PRIMARY)
+    def _race_with_engine(self) -> None:
+        """Check the race with a restarted engine: either protection resumes, or the guest runs on the secondary."""
+        primary = self.on.process_of(PRIMARY)
         until(
             lambda: primary.ended(0) or reported(primary, "protected") or _active(self.on),
-            "the end of the race between engine and standby",
+            "the outcome of the race between primary and secondary",
         )
         if reported(primary, "protected"):
-            self.ends_protected(0, ("promoting", "active"))  # a fence that has not begun is called off
+            self.expect_protected(0, ("promoting", "active"))  # fencing that has not started is cancelled
             return
         code = primary.wait()
         left = (HostLostError.exit_code, RefusedError.exit_code)
-        self.check(code in left, f"the engine that came too late ended with {code}, not {left}")
-        self.ends_active()
+        self.check(code in left, f"the late engine exited with {code}, not {left}")
+        self.expect_failover()
 
     def _after_restart(self) -> None:
-        """The secondary died in the middle of it: its memory, and so the replica, went with it."""
+        """Check the outcome after the secondary was killed during the failover, which destroyed the replica."""
         plan = self.plan
         self.on.start_secondary()
         if plan.point in BEFORE_FENCE and HOST not in plan.trigger:
             self.on.start_primary()
-            self.ends_protected(0)
+            self.expect_protected(0)
             return
-        if plan.point in GUEST_ON_ITS_OWN and NEW_HOST not in plan.victims:
-            self.report.activated = True
+        if plan.point in GUEST_INDEPENDENT and NEW_HOST not in plan.victims:
+            self.report.failed_over = True
             self._old_engine_refused()
-            self.ends_alive("secondary")
+            self.expect_running("secondary")
             return
         if plan.point in TERM_STORED:
             self._old_engine_refused()
         else:
             self.on.start_primary()
-            self.report.wrong += check_exit(self.on.named(PRIMARY), NoSuchDomainError.exit_code)
-        self.ends_lost()
+            self.report.violations += check_exit(self.on.process_of(PRIMARY), NoSuchDomainError.exit_code)
+        self.expect_lost()
 
     def _old_engine_refused(self) -> None:
         """A stale copy of the guest is neither started nor protected."""
-        self.report.wrong += stale_engine_refused(self.on)
+        self.report.violations += stale_engine_refused(self.on)
 
 
 def _active(on: Installation) -> bool:
-    return on.standby().get("state") == "active"
+    return on.secondary_status().get("state") == "active"
 
 
 def stale_engine_refused(on: Installation, *, domid: int = DOMID + 1) -> list[str]:
-    """Check that the start gate refuses a stale copy of the guest on the primary's side. Then start one past the gate,
-    and an engine with the old state for it. That is a split brain if the guest runs on the secondary's side; otherwise
-    the engine's term is over. Finally kill that copy.
+    """Check that the start gate refuses a stale copy of the guest on the primary host. Then bypass the gate, and check
+    that an engine for that copy is refused: as a split brain if the guest runs on the secondary, otherwise for its
+    stale term. Kills the copy afterwards.
     """
     assert on.info is not None
-    words = "--uuid", on.info.uuid, "--memory", "4MiB"
-    if wait_booted(on.rig.guest(domid, *words)):
+    argv = "--uuid", on.info.uuid, "--memory", "4MiB"
+    if wait_booted(on.rig.guest(domid, *argv)):
         return ["the start gate has admitted a stale guest"]
-    stale = on.rig.guest_is_up(on.rig.guest(domid, *words, "--state-dir", str(on.rig.directory / "no-state")))
+    stale = on.rig.guest_is_up(on.rig.guest(domid, *argv, "--state-dir", str(on.rig.directory / "no-state")))
     error = SplitBrainError if on.hypervisor("secondary").domains() else RefusedError
-    wrong = check_exit(on.start_primary(domid=domid), error.exit_code)
+    violations = check_exit(on.start_primary(domid=domid), error.exit_code)
     stale.kill()
-    return wrong
+    return violations
 
 
-def wait_ended_after_stop(on: Installation, name: str) -> list[str]:
-    """SIGTERM, and exit code 0."""
-    code = on.named(name).stop()
-    return [] if code == 0 else [f"{name} ended with {code} at SIGTERM\n{on.named(name).tail()}"]
+def stop_cleanly(on: Installation, name: str) -> list[str]:
+    """Send SIGTERM. Return a violation unless the exit code is 0."""
+    code = on.process_of(name).stop()
+    return [] if code == 0 else [f"{name} exited with {code} after SIGTERM\n{on.process_of(name).tail()}"]
 
 
-def play_one(base: Path, numbered: tuple[int, Plan]) -> Report:
-    """Play a numbered plan in a folder of its own, which stays if something was wrong. This stands here because the
-    campaign's processes cannot import a module of tests.
+def run_numbered(base: Path, numbered: tuple[int, Plan]) -> Report:
+    """Run a numbered plan in a separate directory, which is kept on failure. Defined here because the campaign's worker
+    processes cannot import a test module.
     """
     number, plan = numbered
     directory = base / str(number)
     directory.mkdir()
-    report = play(plan, directory)
-    if not report.wrong:
+    report = run_plan(plan, directory)
+    if not report.violations:
         shutil.rmtree(directory)
     return report

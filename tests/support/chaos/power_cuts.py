@@ -1,12 +1,12 @@
-"""Disks that lose power, again and again, under a real DiskStore.
+"""A model of repeated power cuts under a real DiskStore.
 
-A PowerCutScenario plays one guest's disks through many lives of the store. In each life the store takes up what the
-last one has left, and goes on with random epochs, copies, rollbacks and takeovers. Then, at a random write or sync, the
-power goes, or only the store's process is killed. A power cut keeps or loses whatever was not synced, sector by sector.
-The story keeps books of its own: what the guest's disks contained at each epoch, and what the store has promised.
+A PowerCutScenario runs one guest's disks through many runs of the store. In each run the store recovers the previous
+run's state, and continues with random epochs, resyncs, rollbacks and failovers. At a random write or sync, the power is
+cut or only the process is killed. A power cut keeps or loses each unsynced sector at random. The scenario independently
+tracks the contents of the guest's disks at each epoch, and what the store has guaranteed.
 
-Whenever a store takes up an interrupted copy, the story checks its resume point against the volumes, and rolls a clone
-of the files back to check the undo log.
+Whenever the store recovers an interrupted resync, the scenario checks the resume point against the volumes, and rolls
+back a clone of the files to check the undo log.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ SECTOR = 512  # bytes; a power cut leaves each sector old or new
 DISKS = {"xvda": 16 * SECTOR, "xvdb": 8 * SECTOR}
 JOURNAL = "journal"
 UNDO = "undo"
-# An area takes most epochs of a story, and not all. The undo log takes most copies, and not all.
+# Most epochs fit a journal area, and most resyncs fit the undo log, but not all.
 SIZES = {JOURNAL: AREAS + 2 * 2 * BLOCK, UNDO: 5 * BLOCK, **DISKS}
-# The story's regions, for resume points, are sectors: disk and offset of each.
+# The model's regions, for resume points, are sectors: (disk, offset).
 REGIONS = [(disk, at) for disk, size in DISKS.items() for at in range(0, size, SECTOR)]
-LIVES = 10  # of one story
-KILLS = 0.5  # share of lives that end with the process, and not with the power
+RUNS = 10  # per scenario
+KILLS = 0.5  # share of runs that end with a kill instead of a power cut
 ERRORS = (errno.EIO, errno.ENOSPC)
 
 Contents: TypeAlias = dict[str, bytearray]
@@ -84,7 +84,7 @@ def in_memory(contents: Contents) -> dict[str, File]:
 
 
 def on_disk(directory: Path) -> Callable[[Contents], dict[str, File]]:
-    """Return what makes real files of contents."""
+    """Return a factory that writes the contents to real files."""
 
     def files(contents: Contents) -> dict[str, File]:
         for name, content in contents.items():
@@ -101,52 +101,52 @@ class Action:
     file: str
     offset: int = 0
     data: bytes | None = None
-    doubtful: bool = False  # a write whose sync has failed: no later sync of this process covers it
+    sync_failed: bool = False  # a write whose sync has failed: no later sync of this process covers it
 
 
 @dataclass
 class Log:
-    """All that was written and synced since the last power cut, in order."""
+    """The writes and syncs since the last power cut, in order."""
 
-    chance: Random
+    rng: Random
     errors: float = 0.0  # share of calls that fail
-    deaf: str = ""  # a planted mistake: this kind of sync is left out (LoggedFile)
+    skip_sync: str = ""  # planted bug: this kind of sync is skipped (LoggedFile)
     actions: list[Action] = field(default_factory=list)
 
     def kill(self, at: int) -> None:
-        """Forget what came after the first `at` actions, because the store's process was killed there."""
+        """Drop all but the first `at` actions, because the store's process was killed there."""
         del self.actions[at:]
         for action in self.actions:
-            # Access is direct, so the disk has what it took, however its last sync ended. The next process can have it
-            # synced.
-            action.doubtful = False
+            # With direct I/O the device keeps what it has accepted, even after a failed sync. The next process can
+            # sync it.
+            action.sync_failed = False
 
     def cut(self, contents: Contents, at: int, kept: float) -> Contents:
-        """Return what is on the disks if the power goes after the first `at` actions.
+        """Return the disks' contents after a power cut that follows the first `at` actions.
 
-        `kept` is the share of sectors that were written and not synced, and are there all the same.
+        `kept` is the share of unsynced sectors that survive.
         """
         after = {name: bytearray(content) for name, content in contents.items()}
         synced = {action.file: place for place, action in enumerate(self.actions[:at]) if action.data is None}
         for place, action in enumerate(self.actions[:at]):
             if action.data is None:
                 continue
-            certain = place < synced.get(action.file, 0) and not action.doubtful
+            certain = place < synced.get(action.file, 0) and not action.sync_failed
             for start in range(0, len(action.data), SECTOR):
-                if certain or self.chance.random() < kept:
+                if certain or self.rng.random() < kept:
                     offset = action.offset + start
                     after[action.file][offset : offset + SECTOR] = action.data[start : start + SECTOR]
         return after
 
 
 class LoggedFile:
-    """Logs what is done to a file, and lets some calls fail."""
+    """Logs the writes and syncs of a file, and injects errors."""
 
     def __init__(self, name: str, file: File, log: Log) -> None:
         self.name, self.size, self.sector = name, file.size, SECTOR
         self.read, self.close = file.read, file.close
         self._file, self._log = file, log
-        # What the next sync is for: what was written last, or what an earlier process has left.
+        # What the next sync covers: the last write, or the writes of an earlier process.
         self._kind = {JOURNAL: "left", UNDO: "undo"}.get(name, "volume")
         self.limit = file.size  # of the undo log
 
@@ -166,42 +166,42 @@ class LoggedFile:
             raise OSError(fails, os.strerror(fails))
 
     def sync(self) -> None:
-        if self._kind == self._log.deaf:
+        if self._kind == self._log.skip_sync:
             return
         if fails := self._fails():
             for action in reversed(self._log.actions):
                 if action.file == self.name:
                     if action.data is None:
                         break
-                    action.doubtful = True
+                    action.sync_failed = True
             raise OSError(fails, os.strerror(fails))
         self._file.sync()
         self._log.actions.append(Action(self.name))
 
     def _fails(self) -> int:
-        chance = self._log.chance
-        return chance.choice(ERRORS) if self._log.errors and chance.random() < self._log.errors else 0
+        rng = self._log.rng
+        return rng.choice(ERRORS) if self._log.errors and rng.random() < self._log.errors else 0
 
 
-class Promise(NamedTuple):
-    """What a power cut may leave from an action on."""
+class Guarantee(NamedTuple):
+    """The states that a power cut may leave, from one action onwards."""
 
-    at: int  # actions before it
+    at: int  # number of preceding actions
     states: frozenset[DiskState]
-    least: EpochId  # if WHOLE, or after a rollback: this epoch or a later one
-    bootable: bool = False  # if COPYING: there is an undo log, or the store reports that it has overflowed
+    least: EpochId  # if consistent, or after a rollback: this epoch or a later one
+    bootable: bool = False  # if inconsistent: there is an undo log, or the store reports that it has overflowed
 
 
-class WrongDisksError(AssertionError):
-    """The store took up disks that are not what it promised."""
+class DiskGuaranteeError(AssertionError):
+    """The recovered disks violate the store's guarantees."""
 
 
 class SessionFailedError(Exception):
-    """A copy could not begin, so the secondary closes the store."""
+    """A resync could not start, so the secondary closes the store."""
 
 
 class PowerCutScenario:
-    """One guest's disks. `seed` decides all that happens, `files` makes files of what is on the disks."""
+    """One guest's disks. `seed` determines all events. `files` creates files from the disks' contents."""
 
     def __init__(
         self,
@@ -209,129 +209,131 @@ class PowerCutScenario:
         files: Callable[[Contents], dict[str, File]] = in_memory,
         *,
         errors: float = 0.0,
-        deaf: str = "",
+        skip_sync: str = "",
         exchanges: float = 0.0,
     ) -> None:
-        """`exchanges`: share of lives before which an empty or a used volume takes the place of another one."""
-        self.chance = Random(seed)
+        """`exchanges`: share of runs before which a volume is replaced by a blank or a foreign one."""
+        self.rng = Random(seed)
         self.exchanges = exchanges
-        self.errors, self.deaf, self._make = errors, deaf, files
-        self.disks = {disk: bytearray(self.chance.randbytes(size)) for disk, size in DISKS.items()}  # the guest's own
-        self.was: dict[EpochId, dict[str, bytes]] = {}  # what they were at each epoch
+        self.errors, self.skip_sync, self._make = errors, skip_sync, files
+        self.disks = {disk: bytearray(self.rng.randbytes(size)) for disk, size in DISKS.items()}  # the guest's own
+        self.was: dict[EpochId, dict[str, bytes]] = {}  # their contents at each epoch
         self.epoch = EpochId(1, 0)
-        self.cuts = 0  # of the power
-        # How often the store took up disks in each state, and whether no guest had written to them.
+        self.cuts = 0  # power cuts so far
+        # How often the store recovered each state, and whether no guest had written to the disks.
         self.seen: Counter[tuple[DiskState, bool]] = Counter()
-        self.undone: Counter[UndoState] = Counter()  # how often it took up a copy with each state of the undo log
-        self.resumed = 0  # copies that continued at a resume point
+        self.undone: Counter[UndoState] = Counter()  # how often it recovered a resync with each state of the undo log
+        self.resumed = 0  # resyncs that continued at a resume point
         self._stamp = 0
-        self._written = dict.fromkeys(REGIONS, 1)  # the recorder: the last of its epochs that wrote to each region
-        self._open = 2  # the recorder's open epoch
+        self._written = dict.fromkeys(REGIONS, 1)  # the write log: its last epoch that wrote to each region
+        self._open = 2  # the write log's open epoch
         self._session = 0
 
-    def play(self, lives: int = LIVES) -> None:
-        """Play some lives. Each ends with a power cut, or with the store's process alone. Raises WrongDisksError."""
-        contents = {name: bytearray(size) for name, size in SIZES.items()}  # as the last power cut has left them
-        self.log = Log(self.chance, deaf=self.deaf)  # since then
-        promise = Promise(0, frozenset({DiskState.UNKNOWN}), EpochId(0, 0))
-        untouched = True  # whether no guest has written to volumes that it was given
-        for _ in range(lives):
-            if self.exchanges and self.chance.random() < self.exchanges:
-                disk = self.chance.choice([*DISKS])
+    def play(self, runs: int = RUNS) -> None:
+        """Simulate several runs, each ending with a power cut or a kill. Raises DiskGuaranteeError."""
+        contents = {name: bytearray(size) for name, size in SIZES.items()}  # after the last power cut
+        self.log = Log(self.rng, skip_sync=self.skip_sync)  # since then
+        guarantee = Guarantee(0, frozenset({DiskState.UNKNOWN}), EpochId(0, 0))
+        untouched = True  # no guest has written to the volumes since their hand-over
+        for _ in range(runs):
+            if self.exchanges and self.rng.random() < self.exchanges:
+                disk = self.rng.choice([*DISKS])
                 size = DISKS[disk]
-                content = self.chance.choice((bytes(size), self.chance.randbytes(size)))
+                content = self.rng.choice((bytes(size), self.rng.randbytes(size)))
                 self.log.actions += [Action(disk, 0, content), Action(disk)]
             begin = len(self.log.actions)
             there = self._make(self.log.cut(contents, begin, kept=1.0))
             files = {name: LoggedFile(name, file, self.log) for name, file in there.items()}
             try:
-                self._live(files, promise._replace(at=begin), untouched=untouched)
+                self._run_store(files, guarantee._replace(at=begin), untouched=untouched)
             finally:
                 for file in files.values():
                     file.close()
             at = self._end(begin)
-            # What held as the last call before the end returned, or else what holds during a call.
-            promise = next((each for each in self.promises if each.at == at), None) or next(
-                each for each in reversed(self.promises) if each.at < at
+            # The guarantee after the last completed call, or else the one that holds during a call.
+            guarantee = next((each for each in self.guarantees if each.at == at), None) or next(
+                each for each in reversed(self.guarantees) if each.at < at
             )
-            if at >= self.promises[1].at:  # not before the store had taken the disks up
+            if at >= self.guarantees[1].at:  # only after the store has recovered the disks
                 untouched = self._first_write is None or at <= self._first_write
-            if self.chance.random() < KILLS:
+            if self.rng.random() < KILLS:
                 self.log.kill(at)
             else:
                 self.cuts += 1
-                contents = self.log.cut(contents, at, self.chance.choice((0.0, 0.1, 0.5, 0.9, 1.0)))
-                self.log = Log(self.chance, deaf=self.deaf)
+                contents = self.log.cut(contents, at, self.rng.choice((0.0, 0.1, 0.5, 0.9, 1.0)))
+                self.log = Log(self.rng, skip_sync=self.skip_sync)
 
     def _end(self, begin: int) -> int:
-        """Choose after how many actions this life ends: often right before a sync, when most can be lost."""
+        """Choose after how many actions this run ends: often just before a sync, when most can be lost."""
         syncs = [at for at in range(begin, len(self.log.actions)) if self.log.actions[at].data is None]
-        if syncs and self.chance.random() < 0.5:
-            return self.chance.choice(syncs)
-        return self.chance.randint(begin, len(self.log.actions))
+        if syncs and self.rng.random() < 0.5:
+            return self.rng.choice(syncs)
+        return self.rng.randint(begin, len(self.log.actions))
 
-    def _live(self, files: dict[str, LoggedFile], promise: Promise, *, untouched: bool) -> None:
-        """Take the disks up, check them, and go on with some steps."""
+    def _run_store(self, files: dict[str, LoggedFile], guarantee: Guarantee, *, untouched: bool) -> None:
+        """Recover the disks, check them, and perform some random steps."""
         self.volumes = {disk: files[disk] for disk in DISKS}
-        self._resynced = False  # the store has got what it lost by the end of the last life
+        self._resynced = False  # the store has received what it lost at the end of the previous run
         self.log.errors = 0.0
         if not untouched:  # this host is the former primary now
             self.was[EpochId(0, 0)] = self._contents(self.volumes)
-            promise = promise._replace(least=EpochId(0, 0))
+            guarantee = guarantee._replace(least=EpochId(0, 0))
         self.store = DiskStore(files[JOURNAL], self.volumes, files[UNDO], untouched=untouched, booted=True)
-        self._check(promise, untouched=untouched)
+        self._check(guarantee, untouched=untouched)
         if self.store.state is DiskState.INCONSISTENT:
-            self._check_copy(files, promise)
+            self._check_copy(files, guarantee)
         self._first_write: int | None = None  # actions before a guest wrote to its volumes; None: none did
-        self._given = False  # the volumes were handed over in this life
-        if not untouched:  # the store may have stored its first mark, which makes any later start an ordinary one
-            promise = promise._replace(states=promise.states | {DiskState.INCONSISTENT})
-        taken_up = self._promise(self.store.state)
-        if self.store.exchanged:  # the mark stays, and the next exchange may bring an equal volume back
-            taken_up = taken_up._replace(states=taken_up.states | promise.states)
-        self.promises = [promise, taken_up]
+        self._handed_over = False  # the volumes were handed over in this run
+        if (
+            not untouched
+        ):  # the store may have written its first superblock, which makes any later start an ordinary one
+            guarantee = guarantee._replace(states=guarantee.states | {DiskState.INCONSISTENT})
+        recovered = self._guarantee(self.store.state)
+        if self.store.exchanged:  # the superblock stays, and the next exchange may bring an equal volume back
+            recovered = recovered._replace(states=recovered.states | guarantee.states)
+        self.guarantees = [guarantee, recovered]
         self.log.errors = self.errors
         with suppress(SessionFailedError):
-            for _ in range(self.chance.choice((0, 2, 6, 12))):
+            for _ in range(self.rng.choice((0, 2, 6, 12))):
                 with suppress(DiskFailedError, OSError):  # OSError: the guest's own write
                     self._step()
 
-    def _check(self, promise: Promise, *, untouched: bool) -> None:
-        """Compare what the store took up with what it may be."""
+    def _check(self, guarantee: Guarantee, *, untouched: bool) -> None:
+        """Check the recovered state against the guarantee."""
         store = self.store
         self.seen[store.state, untouched] += 1
         left = {DiskState.IN_USE: DiskState.CONSISTENT if untouched else DiskState.INCONSISTENT}
         if store.exchanged and not self.exchanges:
-            raise WrongDisksError("taken for exchanged")
-        if not store.exchanged and store.state not in {left.get(state, state) for state in promise.states}:
-            raise WrongDisksError(f"{store.state}, after {set(promise.states)}")
-        written = {action.file for action in self.log.actions[promise.at :] if action.data}
+            raise DiskGuaranteeError("wrongly detected as exchanged")
+        if not store.exchanged and store.state not in {left.get(state, state) for state in guarantee.states}:
+            raise DiskGuaranteeError(f"{store.state}, after {set(guarantee.states)}")
+        written = {action.file for action in self.log.actions[guarantee.at :] if action.data}
         if (store.exchanged or not untouched) and written & DISKS.keys():
-            raise WrongDisksError("written to, though they are another's, or a guest has run on them")
-        if store.state is DiskState.CONSISTENT and store.synced < promise.least:
-            raise WrongDisksError(f"{store.synced}, and {promise.least} was synced")
+            raise DiskGuaranteeError("wrote to foreign volumes, or to volumes on which a guest has run")
+        if store.state is DiskState.CONSISTENT and store.synced < guarantee.least:
+            raise DiskGuaranteeError(f"{store.synced}, and {guarantee.least} was synced")
         if store.state is DiskState.CONSISTENT and self._contents(self.volumes) != self.was[store.synced]:
-            raise WrongDisksError(f"not epoch {store.synced}")
+            raise DiskGuaranteeError(f"not epoch {store.synced}")
 
-    def _check_copy(self, files: Mapping[str, File], promise: Promise) -> None:
-        """Check the resume point and the undo log of an interrupted copy."""
+    def _check_copy(self, files: Mapping[str, File], guarantee: Guarantee) -> None:
+        """Check the resume point and the undo log of an interrupted resync."""
         store = self.store
         self.undone[store.undo] += 1
         missing = self._to_send(store.resume)
         for disk, at in REGIONS:
             if (disk, at) not in missing and self.volumes[disk].read(at, SECTOR) != self.disks[disk][at : at + SECTOR]:
-                raise WrongDisksError(f"the resume point omits byte {at} of {disk}, which differs")
-        if store.undo is UndoState.NONE and promise.bootable and not self.exchanges:
-            raise WrongDisksError("the consistent state was overwritten without an undo log")
+                raise DiskGuaranteeError(f"the resume point omits byte {at} of {disk}, which differs")
+        if store.undo is UndoState.NONE and guarantee.bootable and not self.exchanges:
+            raise DiskGuaranteeError("the consistent state was overwritten without an undo log")
         if store.undo is UndoState.ACTIVE:
             clone = in_memory({name: bytearray(content) for name, content in self._contents(files).items()})
             volumes = {disk: clone[disk] for disk in DISKS}
-            undo = LoggedFile(UNDO, clone[UNDO], Log(self.chance))
+            undo = LoggedFile(UNDO, clone[UNDO], Log(self.rng))
             other = DiskStore(clone[JOURNAL], volumes, undo, untouched=True)
             if not other.roll_back():
-                raise WrongDisksError(f"no rollback: {other.undo_lost}")
-            if other.synced < promise.least or self._contents(volumes) != self.was[other.synced]:
-                raise WrongDisksError(f"rolled back, and not epoch {other.synced} or older than {promise.least}")
+                raise DiskGuaranteeError(f"no rollback: {other.undo_lost}")
+            if other.synced < guarantee.least or self._contents(volumes) != self.was[other.synced]:
+                raise DiskGuaranteeError(f"rolled back, and not epoch {other.synced} or older than {guarantee.least}")
 
     def _contents(self, files: Mapping[str, File]) -> dict[str, bytes]:
         return {name: file.read(0, file.size) for name, file in files.items()}
@@ -341,21 +343,21 @@ class PowerCutScenario:
     def _step(self) -> None:
         state = self.store.state
         if state is DiskState.CONSISTENT:
-            self.chance.choices((self._commit, self._sync, self._hand_over, self._copy), (12, 8, 1, 1))[0]()
-        elif self._given:
-            if self.chance.random() < 0.5:
+            self.rng.choices((self._commit, self._sync, self._hand_over, self._copy), (12, 8, 1, 1))[0]()
+        elif self._handed_over:
+            if self.rng.random() < 0.5:
                 self._first_write = len(self.log.actions) if self._first_write is None else self._first_write
-                self.volumes["xvda"].write(0, self.chance.randbytes(SECTOR))
+                self.volumes["xvda"].write(0, self.rng.randbytes(SECTOR))
         elif state is DiskState.IN_USE:
             self._hand_over()
-        elif self.store.undo is not UndoState.NONE and state is DiskState.INCONSISTENT and self.chance.random() < 0.25:
+        elif self.store.undo is not UndoState.NONE and state is DiskState.INCONSISTENT and self.rng.random() < 0.25:
             self._roll_back()
         else:
             self._copy()
 
     def _commit(self) -> None:
-        """Commit an epoch, which may be an earlier one that was given up, too."""
-        for given_up in self.chance.choice(((False,), (True, False))):
+        """Commit an epoch, sometimes after an aborted one."""
+        for aborted in self.rng.choice(((False,), (True, False))):
             self.epoch = self.epoch._replace(number=self.epoch.number + 1)
             writes = [*self._missing(), *self._writes()]
             try:
@@ -370,10 +372,10 @@ class PowerCutScenario:
                 self._finish()
                 return
             except DiskFailedError:
-                self._copy()  # these writes were not taken, and only a copy brings them again
+                self._copy()  # these writes were rejected, and only a resync sends them again
                 return
             self._resynced = True
-            if not given_up:
+            if not aborted:
                 self._remember()
                 self.store.commit(self.epoch)
 
@@ -382,7 +384,7 @@ class PowerCutScenario:
 
     def _hand_over(self) -> None:
         self._call(self.store.hand_over, DiskState.IN_USE)
-        self._given = True
+        self._handed_over = True
 
     def _roll_back(self) -> None:
         """Recover the volumes as a forced failover does."""
@@ -390,12 +392,12 @@ class PowerCutScenario:
         self._call(self.store.roll_back, DiskState.CONSISTENT if consistent else DiskState.IN_USE)
         self._resynced = False
         if consistent and self._contents(self.volumes) != self.was[self.store.synced]:
-            raise WrongDisksError(f"rolled back, and not epoch {self.store.synced}")
-        self._given = not consistent
+            raise DiskGuaranteeError(f"rolled back, and not epoch {self.store.synced}")
+        self._handed_over = not consistent
 
     def _copy(self) -> None:
-        """Copy what the store's resume point does not cover, while the guest writes. Some copies are interrupted."""
-        self.epoch = EpochId(self.epoch.term + self.chance.randrange(2), self.epoch.number + 1)
+        """Resync what the resume point does not cover, while the guest writes. Some resyncs are interrupted."""
+        self.epoch = EpochId(self.epoch.term + self.rng.randrange(2), self.epoch.number + 1)
         self.store.forget()
         self._session += 1
         there = self.store.resume
@@ -405,7 +407,7 @@ class PowerCutScenario:
         if self.store.state is not DiskState.INCONSISTENT:
             self._begin_copy(point)
         while missing:
-            count = self.chance.randint(1, len(REGIONS))
+            count = self.rng.randint(1, len(REGIONS))
             copied = [
                 Write(disk, at, SECTOR, bytes(self.disks[disk][at : at + SECTOR])) for disk, at in missing[:count]
             ]
@@ -414,7 +416,7 @@ class PowerCutScenario:
             self._lay([*copied, *self._writes()], point)
             point = point.advanced(REGIONS.index(missing[0]) if missing else len(REGIONS), self._open)
             self._open += 1
-            if self.chance.random() < 0.2:
+            if self.rng.random() < 0.2:
                 return
         self._finish()
 
@@ -434,7 +436,7 @@ class PowerCutScenario:
             raise SessionFailedError from error
 
     def _lay(self, writes: list[Write], point: ResumePoint | None) -> None:
-        if self.chance.random() < 0.3:
+        if self.rng.random() < 0.3:
             self.store.sync()
         try:
             self.store.lay(writes, point)
@@ -451,24 +453,22 @@ class PowerCutScenario:
         self.was[self.epoch] = {disk: bytes(content) for disk, content in self.disks.items()}
 
     def _call(self, call: Callable[[], object], state: DiskState) -> None:
-        """Make a call after which the disks are in `state`. Until it returns, also after an error, what was before may
-        be so, too.
-        """
-        last = self.promises[-1]
-        self.promises.append(last._replace(at=len(self.log.actions), states=last.states | {state}))
+        """Make a call that moves the disks to `state`. Until it succeeds, the previous states are also allowed."""
+        last = self.guarantees[-1]
+        self.guarantees.append(last._replace(at=len(self.log.actions), states=last.states | {state}))
         call()
-        self.promises.append(self._promise(state, bootable=last.bootable))
+        self.guarantees.append(self._guarantee(state, bootable=last.bootable))
 
-    def _promise(self, state: DiskState, *, bootable: bool = False) -> Promise:
-        """Return what holds now that the store is in `state`."""
+    def _guarantee(self, state: DiskState, *, bootable: bool = False) -> Guarantee:
+        """Return the guarantee that holds once the store is in `state`."""
         bootable = bootable or state is DiskState.CONSISTENT or self.store.undo is not UndoState.NONE
         states = {state}
         if state is DiskState.IN_USE and self.store.undo is UndoState.OVERFLOWED:
-            states = {DiskState.INCONSISTENT}  # a mixture must never be taken up as an epoch
-        return Promise(len(self.log.actions), frozenset(states), self.store.synced, bootable)
+            states = {DiskState.INCONSISTENT}  # a mixture must never be recovered as an epoch
+        return Guarantee(len(self.log.actions), frozenset(states), self.store.synced, bootable)
 
     def _missing(self) -> Iterator[Write]:
-        """Yield what the guest has written since the epoch that the store took up, as the primary's bitmap has it."""
+        """Yield the guest's writes since the recovered epoch, as the primary's bitmap would."""
         if self._resynced:
             return
         for disk, content in self.disks.items():
@@ -479,12 +479,12 @@ class PowerCutScenario:
 
     def _writes(self) -> Iterator[Write]:
         """Make the guest write to its disks, and yield the writes."""
-        for _ in range(self.chance.randrange(5)):
-            disk = self.chance.choice([*DISKS])
-            length = self.chance.randint(1, 6) * SECTOR
-            offset = self.chance.randrange(0, DISKS[disk] - length + 1, SECTOR)
+        for _ in range(self.rng.randrange(5)):
+            disk = self.rng.choice([*DISKS])
+            length = self.rng.randint(1, 6) * SECTOR
+            offset = self.rng.randrange(0, DISKS[disk] - length + 1, SECTOR)
             self._stamp += 1
-            data = struct.pack("<Q", self._stamp) * (length // 8) if self.chance.random() < 0.8 else None
+            data = struct.pack("<Q", self._stamp) * (length // 8) if self.rng.random() < 0.8 else None
             self.disks[disk][offset : offset + length] = data or bytes(length)
             self._written.update({(disk, at): self._open for at in range(offset, offset + length, SECTOR)})
             yield Write(disk, offset, length, data)

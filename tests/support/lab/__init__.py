@@ -1,4 +1,4 @@
-"""Two real Xen hosts on one ordinary machine, in QEMU's software emulation: `deploy/lab`, and what the tests in
-tests/system/xen drive. docs/design/lab.md says what it can do. It needs nothing but Python and Debian packages
-(requirements.py).
+"""The lab: two real Xen hosts on one machine, emulated by QEMU, for `deploy/lab` and the tests in tests/system/xen.
+
+See docs/design/lab.md. It needs only Python and the Debian packages in requirements.py.
 """

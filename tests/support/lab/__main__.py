@@ -1,4 +1,4 @@
-"""deploy/lab: see docs/design/lab.md."""
+"""The command line of deploy/lab. See docs/design/lab.md."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 EXAMPLE = """
-  deploy/lab boot                       both hosts, with checkpointd and a guest; builds what is missing
+  deploy/lab boot                       boot both hosts; builds and installs whatever is missing
   deploy/lab ssh a xl create pvh.cfg
   deploy/lab ssh a tail -f /var/log/xen/console/guest-pvh.log
-  deploy/lab pull-plug a                a power failure
-  deploy/lab boot a:bookworm b:trixie   hosts of two releases
+  deploy/lab pull-plug a                simulate a power failure
+  deploy/lab boot a:bookworm b:trixie   boot two different Debian releases
 """
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     print(f"deploy/lab: {text}", file=sys.stderr, flush=True)
 
 
 def build(place: Place, arguments: argparse.Namespace) -> None:
     for name in arguments.suite or ["bookworm"]:
-        print(image.ensure(place, SUITES[name], say))
+        print(image.ensure(place, SUITES[name], log))
 
 
 def boot(place: Place, arguments: argparse.Namespace) -> None:
@@ -41,9 +41,9 @@ def boot(place: Place, arguments: argparse.Namespace) -> None:
         record = Machine(place, name).record
         suite = suite or (record.facts["suite"] if record else next(iter(SUITES)))
         if suite not in SUITES:
-            raise LabError(f"no suite {suite!r}: there are {', '.join(SUITES)}")
+            raise LabError(f"unknown suite {suite!r}. Choose one of: {', '.join(SUITES)}")
         chosen[name] = SUITES[suite]
-    provision.provision(machine.boot(place, chosen, say, cpus=arguments.cpus), say)
+    provision.provision(machine.boot(place, chosen, log, cpus=arguments.cpus), log)
 
 
 def ssh(place: Place, arguments: argparse.Namespace) -> int:
@@ -83,17 +83,17 @@ def test(place: Place, arguments: argparse.Namespace) -> int:
     return subprocess.run(command, env=environment, check=False).returncode
 
 
-# What a campaign is made of: hosts of other releases, or with more processors, are other hosts.
+# The parts of a campaign. The hosts are recreated for each, because they differ in release or processor count.
 CAMPAIGN = (
-    ("-k", "not beside"),
-    ("-k", "beside", "--xen-cpus", "2"),
+    ("-k", "not compare_xl_remus"),
+    ("-k", "compare_xl_remus", "--xen-cpus", "2"),
     ("-k", "power_failures", "--xen-suites", "a:bookworm,b:trixie", "--rounds", "1"),
     ("-k", "inside or conformance or lifecycle", "--xen-suites", "a:trixie,b:trixie"),
 )
 
 
 def campaign(place: Place, arguments: argparse.Namespace) -> int:
-    """Run the whole campaign, or the part that arguments for pytest choose."""
+    """Run the whole campaign, or the part that the pytest arguments select."""
     if arguments.for_pytest:
         return test(place, arguments)
     codes = []
@@ -115,7 +115,7 @@ def parser() -> argparse.ArgumentParser:
         epilog=EXAMPLE,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    top.add_argument("--dir", type=Path, help="where the lab is kept (default: ~/.cache/checkpointd/lab)")
+    top.add_argument("--dir", type=Path, help="the lab's directory (default: ~/.cache/checkpointd/lab)")
     commands = top.add_subparsers(required=True, metavar="COMMAND")
 
     def add(name: str, body: object, text: str) -> argparse.ArgumentParser:
@@ -123,50 +123,50 @@ def parser() -> argparse.ArgumentParser:
         command.set_defaults(body=body)
         return command
 
-    suites = add("build", build, "make the image of a host: two minutes, as root")
-    suites.add_argument("--suite", action="append", choices=SUITES, help="Debian's release (default: bookworm)")
-    hosts = add("boot", boot, "switch hosts on, and install this checkout on them")
+    suites = add("build", build, "build a host image (takes two minutes, requires root)")
+    suites.add_argument("--suite", action="append", choices=SUITES, help="Debian release (default: bookworm)")
+    hosts = add("boot", boot, "power hosts on, and install this checkout on them")
     hosts.add_argument("host", nargs="*", metavar="HOST[:SUITE]", help="a, b, b:trixie (default: a b)")
-    hosts.add_argument("--cpus", type=int, help=f"processors of a host that is off (default: {machine.CPUS})")
-    shell = add("ssh", ssh, "a command, or a shell, in a host's dom0")
+    hosts.add_argument("--cpus", type=int, help=f"processors per newly booted host (default: {machine.CPUS})")
+    shell = add("ssh", ssh, "run a command or a shell in a host's dom0")
     shell.add_argument("host", choices=HOSTS)
     shell.add_argument("command", nargs=argparse.REMAINDER)
     copy = add("put", put, "copy files or directories into a directory of a host's dom0")
     copy.add_argument("host", choices=HOSTS)
     copy.add_argument("into", metavar="DIRECTORY")
     copy.add_argument("path", nargs="+", type=Path)
-    add("power-off", power_off, "switch a host off in order").add_argument("host", choices=HOSTS)
-    add("pull-plug", pull_plug, "a power failure: SIGKILL to the host's QEMU").add_argument("host", choices=HOSTS)
-    add("status", status, "which hosts are on")
-    add("down", down, "pull all plugs and forget the hosts' disks; the images stay")
-    tests = add("test", test, "deploy/test --xen with this lab; arguments go to pytest, e.g. -k failover")
+    add("power-off", power_off, "shut a host down cleanly").add_argument("host", choices=HOSTS)
+    add("pull-plug", pull_plug, "cut a host's power by killing its QEMU").add_argument("host", choices=HOSTS)
+    add("status", status, "show which hosts are on")
+    add("down", down, "kill all hosts and delete their disks; keeps the images")
+    tests = add("test", test, "run deploy/test --xen with this lab; arguments go to pytest, e.g. -k failover")
     tests.set_defaults(which="--xen")
     add(
         "campaign",
         campaign,
-        "run all tests with full counts, and record their results (takes a day); with arguments for "
-        "pytest that part of it, e.g. -k failover",
+        "run all tests with full repetitions on every pair of releases, and update the report (takes a day); "
+        "pytest arguments select a part, e.g. -k failover",
     ).set_defaults(which="--xen-campaign")
-    add("serve-fence", serve_fence, "the lab's fence, which boot starts")
+    add("serve-fence", serve_fence, "run the fence server (started by `boot`)")
     return top
 
 
-def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
-    """argparse, but that `for_pytest` has what follows `test` or `campaign`; SystemExit for what nobody knows."""
-    # Not argparse.REMAINDER: that takes no option as the first word.
-    arguments, rest = parser().parse_known_args(words)
+def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
+    """Parse the arguments. `test` and `campaign` collect unknown ones in `for_pytest`; other commands exit on them."""
+    # argparse.REMAINDER does not accept an option as the first argument.
+    arguments, rest = parser().parse_known_args(argv)
     if rest and "which" not in arguments:
         parser().error(f"unrecognized arguments: {' '.join(rest)}")
     arguments.for_pytest = rest
     return arguments
 
 
-def main(words: Sequence[str] | None = None) -> int:
-    arguments = parse(words)
+def main(argv: Sequence[str] | None = None) -> int:
+    arguments = parse(argv)
     try:
         return arguments.body(Place.open(arguments.dir), arguments) or 0
     except LabError as error:
-        say(str(error))
+        log(str(error))
         return 1
     except KeyboardInterrupt:
         return 130

@@ -1,4 +1,4 @@
-"""The Xen adapter of the hypervisor port with the toolstack that its conformance tests need. Runs in dom0."""
+"""The Xen backend, with the toolstack operations that the hypervisor conformance tests need. Runs in dom0."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from tests.support.lab.guests import TSC
 from tests.support.rigs.backends import Table
 from tests.support.rigs.host_processes import PATIENCE
 
-BOOT = 180  # s; Linux in two layers of software emulation, beside others
-LOOK = 0.05  # s; between two looks at something that has no event
-# Shutdown reasons, public/sched.h, by the name of the end.
+BOOT = 180  # s; Linux boots under two layers of emulation, next to other guests
+POLL_INTERVAL = 0.05  # s between two polls
+# Shutdown reason codes (public/sched.h).
 REASONS = {"poweroff": 0, "reboot": 1, "crash": 3}
 MEMORY = 128  # MiB
 KERNEL = Path("/root/vmlinuz")
-RAMDISKS = (Path("/root/initrd.gz"), Path("/root/guest-initrd.gz"))  # the lab's, or the one by hand
+RAMDISKS = (Path("/root/initrd.gz"), Path("/root/guest-initrd.gz"))  # the lab's, or one that was built by hand
 
 
 class XenAdapter:
-    """Guests of 128 MiB, PVH, created by xl without its daemon: who looks on is the test."""
+    """Creates PVH guests of 128 MiB without xl's monitor daemon, so that only the test reacts to their shutdown."""
 
     def __init__(self, run_dir: Path) -> None:
         self.run_dir = run_dir
@@ -39,7 +39,7 @@ class XenAdapter:
         self._libs = open_libs()
 
     def guest(self, program: str = "dirty:16@1", name: str = "", vcpus: int = 1) -> DomainInfo:
-        """`program`: "dirty:PAGES@RATE", pages written at random, so many a second."""
+        """Create a guest. `program` is "dirty:PAGES@RATE": RATE random writes per second over PAGES pages."""
         pages, rate = program.removeprefix("dirty:").split("@")
         ramdisk = next(path for path in RAMDISKS if path.exists())
         name = name or f"conformance-{uuid.uuid4().hex[:8]}"
@@ -57,12 +57,12 @@ class XenAdapter:
         return info
 
     def _await_boot(self, info: DomainInfo) -> None:
-        """Wait until the guest says that it can be suspended (Linux, setup_shutdown_watcher)."""
+        """Wait until the guest announces that it can be suspended (Linux, setup_shutdown_watcher)."""
         store = Xenstore(self._libs)
         deadline = time.monotonic() + BOOT
         while store.read(f"/local/domain/{info.domid}/control/feature-suspend") != "1":
             assert time.monotonic() < deadline, f"{info.name} does not boot"
-            time.sleep(LOOK)
+            time.sleep(POLL_INTERVAL)
         store.close()
 
     def attach(self, info: DomainInfo) -> tuple[Domain, Table]:
@@ -71,17 +71,17 @@ class XenAdapter:
         return domain, Table(domain)
 
     def stop(self, info: DomainInfo) -> None:
-        """Pause the guest, which answers nothing until go_on()."""
+        """Pause the guest, which then responds to nothing."""
         check(lib.xen_pause(self._libs, info.domid), "pause")
 
     def go_on(self, info: DomainInfo) -> None:
         check(lib.xen_unpause(self._libs, info.domid), "unpause")
 
     def end(self, info: DomainInfo, how: str) -> None:
-        """Let the guest end as if it had wanted to: "poweroff", "reboot", "crash"."""
+        """Shut the guest down as if by its own request: "poweroff", "reboot" or "crash"."""
         found = ctypes.util.find_library("xenctrl")
         assert found, "no libxenctrl"
-        xenctrl = ctypes.CDLL(found)  # a call that nothing but a test needs
+        xenctrl = ctypes.CDLL(found)  # the product has no binding for this call
         xenctrl.xc_interface_open.restype = ctypes.c_void_p
         handle = ctypes.c_void_p(xenctrl.xc_interface_open(None, None, 0))
         assert xenctrl.xc_domain_shutdown(handle, ctypes.c_uint32(info.domid), REASONS[how]) == 0
@@ -99,12 +99,12 @@ class XenAdapter:
         deadline = time.monotonic() + PATIENCE
         while not self.is_running(info):
             assert time.monotonic() < deadline, f"{info.name} does not run"
-            time.sleep(LOOK)
+            time.sleep(POLL_INTERVAL)
 
     @staticmethod
     def timeless(context: bytes) -> object:
-        """The part of a context that does not change while the guest stands still. Xen's devices go on counting by the
-        clock (the TSC, the PIT, the PM timer), so of HVM_CONTEXT only the list of devices is compared.
+        """Return the part of a context that is constant while the guest is paused. Xen's clock devices (TSC, PIT, PM
+        timer) keep counting, so only the list of devices in HVM_CONTEXT is compared.
         """
         return [
             (type_, list(_devices(body)) if type_ == RecordType.HVM_CONTEXT else bytes(body))
@@ -121,10 +121,10 @@ class XenAdapter:
 
 
 def _devices(context: memoryview) -> Iterator[tuple[int, int, int]]:
-    """Type, instance and length in bytes of each entry (public/hvm/save.h, struct hvm_save_descriptor)."""
+    """Yield the type, instance and length in bytes of each entry (public/hvm/save.h, struct hvm_save_descriptor)."""
     at = 0
     while at < len(context):
         type_, instance, length = struct.unpack_from("<HHI", context, at)
         yield type_, instance, length
         at += 8 + length
-    assert at == len(context), "the last entry is cut short"
+    assert at == len(context), "the last entry is truncated"

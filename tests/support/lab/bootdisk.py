@@ -1,4 +1,4 @@
-"""Makes the disk that an HVM guest boots from: firmware reads a disk far faster than a kernel out of a file of dom0."""
+"""Builds the boot disk of an HVM guest. Firmware loads a kernel far faster from a disk than from a file in dom0."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SIZE: Final = 16  # MiB; kernel and ramdisk take 11
-# The boot loaders start the kernel at once, and wait for no key: syslinux for BIOS, systemd-boot for UEFI.
+# Boot loader configurations without a prompt: syslinux for BIOS, systemd-boot for UEFI.
 MENUS: Final = {
     "syslinux.cfg": "DEFAULT guest\nPROMPT 0\nLABEL guest\n LINUX vmlinuz\n INITRD initrd.gz\n APPEND {line}\n",
     "loader/entries/guest.conf": "linux /vmlinuz\ninitrd /initrd.gz\noptions {line}\n",
 }
-# A boot sector that loads and starts that of another disk. It enters the BIOS so that the call returns to 0:7c00.
+# A boot sector that chain-loads that of another disk. It enters the BIOS so that the call returns to 0:7c00.
 CHAIN: Final = (
     "31c0 8ed8 8ec0"  # ds = es = 0
     "9c 50 bb007c 53"  # push flags, 0 and bx = 0x7c00
     "b80102 b90100 ba{drive:02x}00"  # read one sector, the first of the drive, to es:bx
-    "ff2e4c00"  # jump by the vector of interrupt 0x13
+    "ff2e4c00"  # jump through the vector of interrupt 0x13
 )
 
 
 def make_chain(path: Path, disk: int) -> None:
-    """Write a disk image of 1 MiB that has the BIOS boot from another disk instead. `disk`: its number, from 0."""
+    """Write a disk image of 1 MiB that chain-loads another disk. `disk`: that disk's number, from 0."""
     sector = bytes.fromhex(CHAIN.format(drive=0x80 + disk))
     path.write_bytes((sector.ljust(510, b"\0") + b"\x55\xaa").ljust(1 << 20, b"\0"))
 

@@ -1,4 +1,4 @@
-"""What users of a guest see of it, from outside both hosts (lab/switch.py, tests/system/xen/guest/serve.c)."""
+"""Checks of a guest's network output, from outside both hosts (lab/switch.py, tests/system/xen/guest/serve.c)."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ if TYPE_CHECKING:
     from tests.support.lab.daemons import Daemon
     from tests.support.lab.switch import Wire
 
-PACE = 0.2  # s between an answer and the next request
-PROTOCOLS = 5  # of the beacon frames, by number in turn
-UNDER_WAY = 3.0  # s in which a frame that was let out comes to the wire; milliseconds on real hosts
-SILENT = 6.0  # s for which nothing may come; the guest sends 30 frames meanwhile, or 6 by an emulated card
+PACE = 0.2  # s between a reply and the next request
+PROTOCOLS = 5  # beacon frames rotate through this many protocols
+TRANSIT_TIME = 3.0  # s until a released frame reaches the switch; milliseconds on real hosts
+QUIET_TIME = 6.0  # s in which no frame may arrive; the guest sends 30 meanwhile, or 6 with an emulated NIC
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Reply:
     at: float  # s, time.monotonic()
     number: int
 
 
-class User(Closing):
-    """Asks the guest's service for its next number, again and again, over one TCP connection that stays open."""
+class Client(Closing):
+    """Repeatedly requests the next number from the guest's service, over one persistent TCP connection."""
 
     def __init__(self, wire: Wire) -> None:
-        self.answers: list[Answer] = []
-        self._ended = ""  # why there is no further answer
+        self.replies: list[Reply] = []
+        self._ended = ""  # the error that closed the connection
         self._changed = threading.Condition()
         self._leaving = threading.Event()
-        self._connection = wire.connect(ADDRESS, SERVICE_PORT, PROTECT_LIMIT)  # an answer may wait for a new engine
+        self._connection = wire.connect(ADDRESS, SERVICE_PORT, PROTECT_LIMIT)  # a reply may wait for a new engine
         self._thread = threading.Thread(target=self._ask, name="user", daemon=True)
         self._thread.start()
 
@@ -46,47 +46,47 @@ class User(Closing):
                 while not self._leaving.wait(PACE):
                     stream.write("\n")
                     stream.flush()
-                    answer = Answer(time.monotonic(), int(stream.readline()))
+                    reply = Reply(time.monotonic(), int(stream.readline()))
                     with self._changed:
-                        self.answers.append(answer)
+                        self.replies.append(reply)
                         self._changed.notify_all()
         except (OSError, ValueError) as error:  # ValueError: the guest has closed the connection
             with self._changed:
                 self._ended = repr(error)
                 self._changed.notify_all()
 
-    def wait(self, count: int, limit: float = FAILOVER_LIMIT, *, after: float = 0.0) -> list[Answer]:
-        """Wait for so many answers after the moment `after`, and return them. The number of each answer until now is
-        that of the last one and 1: else the guest has forgotten, or given twice, what this user was told.
+    def wait(self, count: int, limit: float = FAILOVER_LIMIT, *, after: float = 0.0) -> list[Reply]:
+        """Wait for `count` replies after the time `after`, and return them. Also checks that all numbers so far are
+        consecutive: a gap or a repetition means that the guest has lost state that the client has seen.
         """
 
-        def come() -> list[Answer]:
-            return [answer for answer in self.answers if answer.at > after]
+        def arrived() -> list[Reply]:
+            return [reply for reply in self.replies if reply.at > after]
 
         with self._changed:
-            self._changed.wait_for(lambda: self._ended or len(come()) >= count, limit)
-            seen = come()
-            numbers = [answer.number for answer in self.answers]
+            self._changed.wait_for(lambda: self._ended or len(arrived()) >= count, limit)
+            seen = arrived()
+            numbers = [reply.number for reply in self.replies]
         if len(seen) < count:
-            why = self._ended or f"none came within {limit:.0f} s"
-            raise LabError(f"the user has {len(seen)} answers of {count}: {why}; the last numbers: {numbers[-5:]}")
+            why = self._ended or f"timeout after {limit:.0f} s"
+            raise LabError(f"the client has {len(seen)} of {count} replies: {why}; the last numbers: {numbers[-5:]}")
         assert numbers == list(range(numbers[0], numbers[0] + len(numbers))), numbers
         return seen
 
     def close(self) -> None:
         self._leaving.set()
-        self._connection.shutdown(2)  # ends a read, too
+        self._connection.shutdown(2)  # also interrupts a read
         self._thread.join()
         self._connection.close()
 
 
 def numbers(wire: Wire, host: str, source: str = MAC) -> list[int]:
-    """The numbers of all beacon frames from this host and hardware address. Those of one protocol have to grow: none
-    comes twice, and none overtakes another. (Between protocols the guest's own queue, fq_codel, changes the order.)
+    """Return the numbers of all beacon frames from this host and MAC address. Checks that they strictly increase
+    within each protocol. The guest's queue (fq_codel) may reorder different protocols.
     """
     found = [frame.number for frame in wire.seen(lambda f: f.host == host and f.source == source) if frame.number]
     for same in _by_protocol(found):
-        assert same == sorted(set(same)), f"out of order, or twice: {same}"
+        assert same == sorted(set(same)), f"reordered or duplicated: {same}"
     return found
 
 
@@ -94,29 +94,29 @@ def _by_protocol(found: list[int]) -> list[list[int]]:
     return [[number for number in found if number % PROTOCOLS == rest] for rest in range(PROTOCOLS)]
 
 
-def nothing_leaves(wire: Wire, source: str = MAC, host: str = "a") -> None:
-    """Check that this host sends no frame of any kind from this hardware address, for SILENT seconds."""
-    time.sleep(UNDER_WAY)
+def check_no_output(wire: Wire, source: str = MAC, host: str = "a") -> None:
+    """Check that this host sends no frame from this MAC address for QUIET_TIME seconds."""
+    time.sleep(TRANSIT_TIME)
     begin = time.monotonic()
-    time.sleep(SILENT)
+    time.sleep(QUIET_TIME)
     seen = wire.seen(lambda f: f.at > begin and f.host == host and f.source == source)
     assert not seen, f"{len(seen)} frames left, first {seen[0].data.hex()}"
 
 
-def held_without_acks(wire: Wire, user: User, secondary: Daemon, host: str = "a") -> None:
-    """Check that no frame leaves this host while its secondary is frozen, and that the user is answered before and
+def check_blocked_without_acks(wire: Wire, client: Client, secondary: Daemon, host: str = "a") -> None:
+    """Check that no frame leaves this host while its secondary is frozen, and that the client gets replies before and
     afterwards.
     """
-    user.wait(3)
+    client.wait(3)
     secondary.kill("STOP")
-    nothing_leaves(wire, host=host)
+    check_no_output(wire, host=host)
     secondary.kill("CONT")
-    user.wait(3, after=time.monotonic())
+    client.wait(3, after=time.monotonic())
 
 
-def nothing_taken_back(wire: Wire, lost: str = "a", standby: str = "b") -> None:
-    """Check that the lost host let out no frame that the guest sent after its last acked epoch. The guest counts on
-    from that epoch, so its first number on the standby would not be greater than all that were seen.
+def check_no_rollback(wire: Wire, lost: str = "a", standby: str = "b") -> None:
+    """Check that the lost host released no frame from after the last acknowledged epoch. The guest resumes counting at
+    that epoch, so its first number on the secondary must exceed all earlier ones.
     """
     before, after = numbers(wire, lost), numbers(wire, standby)
     assert before, f"host {lost} never sent a beacon"

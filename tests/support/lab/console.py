@@ -1,4 +1,4 @@
-"""Reads a file in dom0 line by line as it grows, and notes when each line came."""
+"""Follows files in dom0 line by line, and records the arrival time of each line."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from tests.support.lab.guests import Felt, Tick, felt, ticks
+from tests.support.lab.guests import StallReport, Tick, stall_reports, ticks
 from tests.support.lab.paths import LabError
 
 if TYPE_CHECKING:
@@ -16,25 +16,25 @@ if TYPE_CHECKING:
 
     from tests.support.lab.machine import Machine
 
-TICK_LIMIT = 240.0  # s from the creation of a guest to its first tick; 20 s alone on an idle machine
+TICK_LIMIT = 240.0  # s from the creation of a guest to its first tick; 20 s on an idle machine
 CONSOLES = "/var/log/xen/console"
-SaidT = TypeVar("SaidT", Tick, Felt)
+ReportT = TypeVar("ReportT", Tick, StallReport)
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    at: float  # s, time.monotonic() of the machine that holds the lab
+    at: float  # s, time.monotonic() of the machine that runs the lab
     text: str
 
 
 class Follower:
-    """Lines of some files of a host. It ends with the host."""
+    """The lines of some files on a host. Stops when the host does."""
 
     def __init__(self, machine: Machine, *paths: str) -> None:
         self.lines: list[Line] = []
         self._changed = threading.Condition()
         self._process = subprocess.Popen(
-            # -F: they need not be there yet. A pipe's line is whole, for tail writes what it reads.
+            # -F: the files need not exist yet. Lines arrive unsplit, because tail writes what it reads.
             [*machine.ssh_command(), f"exec tail -q -n +1 -s 0.1 -F {' '.join(paths)} 2>/dev/null"],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -56,7 +56,7 @@ class Follower:
             return "\n".join(line.text for line in self.lines)
 
     def wait(self, found: Callable[[list[Line]], bool], limit: float, what: str) -> None:
-        """Wait until `found` is true of the lines; LabError with the last ones after `limit` seconds."""
+        """Wait until `found` is true for the lines. Raises LabError with the last lines after `limit` s."""
         with self._changed:
             if not self._changed.wait_for(lambda: found(self.lines), limit):
                 last = "\n".join(line.text for line in self.lines[-20:])
@@ -81,7 +81,7 @@ class Follower:
 
 
 class Console(Follower):
-    """A guest's console, on the host where the guest is or will be: libxl calls it NAME--incoming at first."""
+    """A guest's console on its current or future host. libxl names an incoming domain NAME--incoming."""
 
     def __init__(self, machine: Machine, guest: str) -> None:
         super().__init__(machine, *(f"{CONSOLES}/guest-{guest}{suffix}.log" for suffix in ("", "--incoming")))
@@ -92,22 +92,22 @@ class Console(Follower):
             return [(line.at, tick) for line in self.lines for tick in ticks(line.text)]
 
     def wait_ticks(self, count: int, limit: float = TICK_LIMIT, *, after: float = 0.0) -> list[tuple[float, Tick]]:
-        """Wait for at least `count` ticks after the moment `after`. Each must say that all was well."""
-        return self._wait_said(ticks, count, limit, after)
+        """Wait for at least `count` ticks after the time `after`. Raises LabError if the guest reports corruption."""
+        return self._wait_parsed(ticks, count, limit, after)
 
-    def wait_felt(self, count: int, limit: float, *, after: float) -> list[tuple[float, Felt]]:
-        """Wait for so many lines in which a spinning guest says what it felt."""
-        return self._wait_said(felt, count, limit, after)
+    def wait_stall_reports(self, count: int, limit: float, *, after: float) -> list[tuple[float, StallReport]]:
+        """Wait for `count` stall reports of a spinning guest."""
+        return self._wait_parsed(stall_reports, count, limit, after)
 
-    def _wait_said(
-        self, parse: Callable[[str], list[SaidT]], count: int, limit: float, after: float
-    ) -> list[tuple[float, SaidT]]:
-        def come(lines: list[Line]) -> list[tuple[float, SaidT]]:
-            return [(line.at, said) for line in lines if line.at > after for said in parse(line.text)]
+    def _wait_parsed(
+        self, parse: Callable[[str], list[ReportT]], count: int, limit: float, after: float
+    ) -> list[tuple[float, ReportT]]:
+        def parsed(lines: list[Line]) -> list[tuple[float, ReportT]]:
+            return [(line.at, item) for line in lines if line.at > after for item in parse(line.text)]
 
-        self.wait(lambda lines: len(come(lines)) >= count, limit, f"{count} words of the guest ({parse.__name__})")
-        seen = come(self.lines)
+        self.wait(lambda lines: len(parsed(lines)) >= count, limit, f"{count} lines from the guest ({parse.__name__})")
+        seen = parsed(self.lines)
         wrong = [line.text for line in self.lines if "CORRUPT" in line.text]
         if wrong:
-            raise LabError("the guest found its memory wrong:\n" + "\n".join(wrong[:20]))
+            raise LabError("the guest has detected corruption:\n" + "\n".join(wrong[:20]))
         return seen

@@ -1,4 +1,4 @@
-"""checkpointd in dom0, started as a user would by hand, and killed as no user would."""
+"""Starts, signals and inspects checkpointd daemons in dom0, without systemd."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 LOGS = "/var/log/checkpointd"
 STATE = "/var/lib/checkpointd"
-# With the name of the primary's host behind it, the same token on two hosts that have each other's keys.
+# Prefix of a file, completed by the primary host's name. It holds the same token on hosts that have exchanged keys.
 KEYS_KNOWN = f"{STATE}/keys/exchanged-"
-READY_LIMIT = 300.0  # s; Python with all its imports takes 5 s in software emulation, and all at once far more
+READY_LIMIT = 300.0  # s; the imports take 5 s under emulation, and far longer when several daemons start together
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class Daemon:
         return f"{LOGS}/{self.name}.log"
 
     def alive(self) -> bool:
-        # A zombie is dead.
+        # A zombie counts as dead.
         state = self.machine.ssh(f"sed 's/.*) //' /proc/{self.pid}/stat 2>/dev/null", check=False).out
         return bool(state) and not state.startswith("Z")
 
@@ -41,29 +41,29 @@ class Daemon:
         self.machine.ssh(f"kill -{signal} {self.pid}")
 
     def end(self, limit: float = READY_LIMIT) -> int:
-        """SIGTERM, and its exit code."""
+        """Send SIGTERM, and return the exit code."""
         self.machine.ssh(f"kill -TERM {self.pid}", check=False)
         return self.wait(limit)
 
     def wait(self, limit: float = READY_LIMIT) -> int:
-        """Wait until the daemon ends without being told to; its exit code."""
+        """Wait until the daemon exits, and return its exit code."""
         path = f"{LOGS}/{self.name}.code"
-        # tail starts no process for each look, as a loop in a shell does: with ten a second dom0 did little else.
+        # Unlike a shell loop, tail starts no process per poll. Ten per second would saturate dom0.
         ended = f"tail --pid={self.pid} -f /dev/null; until [ -s {path} ]; do sleep 1; done"
         command = f"timeout {limit:.0f} sh -c '{ended}'; cat {path}"
         return int(self.machine.ssh(command, timeout=limit + READY_LIMIT).out)
 
-    def said(self) -> str:
+    def read_log(self) -> str:
         return self.machine.ssh(f"cat {self.log}").out
 
     def follow(self) -> Follower:
         return Follower(self.machine, self.log)
 
 
-def start(machine: Machine, name: str, *words: str, environment: Mapping[str, str] | None = None) -> Daemon:
-    """`checkpointd WORDS` in the background, its stderr in LOGS/NAME.log and its exit code in NAME.code."""
+def start(machine: Machine, name: str, *argv: str, environment: Mapping[str, str] | None = None) -> Daemon:
+    """Run `checkpointd ARGV` in the background. Its output goes to LOGS/NAME.log, and its exit code to NAME.code."""
     variables = "".join(f"{key}={shlex.quote(value)} " for key, value in (environment or {}).items())
-    inner = f"{variables}checkpointd {shlex.join(words)} >>{LOGS}/{name}.log 2>&1 & echo $! >{LOGS}/{name}.pid; "
+    inner = f"{variables}checkpointd {shlex.join(argv)} >>{LOGS}/{name}.log 2>&1 & echo $! >{LOGS}/{name}.pid; "
     inner += f"wait $!; echo $? >{LOGS}/{name}.code"
     machine.ssh(
         f"mkdir -p {LOGS}; rm -f {LOGS}/{name}.pid {LOGS}/{name}.code;"
@@ -74,7 +74,7 @@ def start(machine: Machine, name: str, *words: str, environment: Mapping[str, st
 
 
 def exchange_keys(primary: Machine, secondary: Machine) -> None:
-    """Let each side trust the other's public key, as checkpointd keys --help says; once for each pair of disks."""
+    """Make each host trust the other's public key. Done once per pair of host disks."""
     known = KEYS_KNOWN + primary.name
     token = primary.ssh(f"cat {known}", check=False).out
     if token and secondary.ssh(f"cat {known}", check=False).out == token:
@@ -94,13 +94,13 @@ def exchange_keys(primary: Machine, secondary: Machine) -> None:
 
 
 def status(machine: Machine) -> dict[str, Any]:
-    """The answer of `checkpointd status --json` on that machine."""
+    """Return the output of `checkpointd status --json` on that machine."""
     document: dict[str, Any] = json.loads(machine.ssh("checkpointd status --json").out)
     return document
 
 
 def clear(machine: Machine) -> None:
-    """No daemon, no guest, nothing that either kept but keys."""
+    """Kill all daemons, destroy all guests, and delete all state except the keys."""
     machine.ssh(
         f"for pid in $(cat {LOGS}/*.pid 2>/dev/null); do kill -KILL $pid 2>/dev/null; done;"
         " pkill -KILL -f '^xl migrate-receive';"

@@ -1,7 +1,7 @@
-"""A guest with a database: Debian with PostgreSQL, on a writable disk that is a part of the guest's epochs.
+"""A Debian guest with PostgreSQL on a replicated disk.
 
-Its file system is made on this machine and kept in the lab's directory. A test plugs a copy of it into host a as a
-second drive, and an empty one of the same size into host b. So no emulated processor has to copy it.
+Its file system is built on this machine and cached in the lab's directory. A test attaches a copy to host a as a second
+drive, and an empty drive of the same size to host b, so that no emulated processor has to copy it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.lab.requirements import run
 FILES = ROOT / "tests/system/xen/database"
 SUITE = "bookworm"
 PACKAGES = "postgresql-15,busybox-static"
-# Host b gets a copy of the whole disk, and no test needs these. PostgreSQL works without LLVM, its compiler of queries.
+# Omitted to shorten the initial sync. PostgreSQL works without LLVM, its query compiler.
 LEFT_OUT = (
     "/usr/share/doc/*",
     "/usr/share/man/*",
@@ -29,16 +29,16 @@ LEFT_OUT = (
     "/usr/lib/*/libz3*",
     "/usr/lib/postgresql/*/lib/bitcode/*",
 )
-SIZE = 384 << 20  # bytes; a quarter of it is free for what the database writes
+SIZE = 384 << 20  # bytes; a quarter is free for the database's writes
 MODULES = ("xen-blkfront", "xen-netfront", "ext4")
 UUID = "0d5b8a52-3c0e-4f6e-8a55-6a0f3f0f7c11"
 DRIVE = "/dev/nvme0n1"  # in dom0 of either host
 MEMORY = 192  # MiB
-UNPLUGGED = 60  # s; dom0 lets go of a drive in milliseconds on real hosts
+UNPLUGGED = 60  # s; dom0 detaches a drive in milliseconds on real hosts
 
 
 class DatabaseGuest(Guest):
-    """PostgreSQL answers at ADDRESS, and trusts everybody there."""
+    """PostgreSQL listens on ADDRESS, without authentication."""
 
     def config(self) -> str:
         return f"""
@@ -58,12 +58,12 @@ extra = "console=hvc0 quiet rdinit=/init disk={DISK} address={ADDRESS}/24"
 DATABASE = DatabaseGuest("database")
 
 
-def ensure(place: Place, say: Callable[[str], None]) -> Path:
-    """Return the guest's file system, built if it is not there (three minutes, 300 MB)."""
+def ensure(place: Place, log: Callable[[str], None]) -> Path:
+    """Return the guest's file system image. Builds it if necessary (three minutes, 300 MB)."""
     key = digest([FILES / "root"], PACKAGES, *LEFT_OUT, str(SIZE))
     path = place.path / f"{DATABASE.name}-{key}.img"
     if not path.exists():
-        say("building the guest with a database")
+        log("building the database guest")
         requirements.install()
         for old in place.path.glob(f"{DATABASE.name}-*"):
             old.unlink()
@@ -84,7 +84,7 @@ def _build(directory: Path) -> Path:
 
 @contextmanager
 def plugged_in(host: Machine, drive: Path) -> Iterator[None]:
-    """Give a host that is on the file `drive` as DRIVE, and all that xl needs to start the guest from it."""
+    """Hot-plug the file `drive` into a running host as DRIVE, and install the guest's ramdisk."""
     name = DATABASE.name
     record = host.record
     assert record, host.name
@@ -94,8 +94,8 @@ def plugged_in(host: Machine, drive: Path) -> Iterator[None]:
         initrd.write_bytes(ramdisk.pack(tree))
         host.put("/root", initrd)
     host.monitor(f"drive_add 0 if=none,id={name},file={drive},format=raw")
-    if said := host.monitor(f"device_add nvme,id={name},drive={name},serial={name}"):
-        raise LabError(f"host {host.name}: QEMU has not plugged in {drive}: {said}")
+    if output := host.monitor(f"device_add nvme,id={name},drive={name},serial={name}"):
+        raise LabError(f"host {host.name}: QEMU cannot attach {drive}: {output}")
     host.ssh(f"modprobe nvme; until [ -b {DRIVE} ]; do sleep 0.2; done", timeout=UNPLUGGED)
     try:
         yield

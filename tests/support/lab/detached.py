@@ -1,4 +1,4 @@
-"""Processes of the lab that outlive whoever started them: known by pid and start time, and ended for certain."""
+"""Lab processes that outlive their parent. Each is identified by PID and start time, so it can be killed safely."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from typing import Any, Self
 
 from tests.support.lab.paths import LabError
 
-PATIENCE = 60.0  # s; SIGKILL takes a moment, or as long as the machine is busy writing memory away
+PATIENCE = 60.0  # s; SIGKILL can take this long while the machine writes memory back to disk
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
     pid: int
-    start_time: int  # clock ticks since boot (proc(5), stat 22): tells a process from a later one of its number
+    start_time: int  # clock ticks since boot (proc(5), field 22); distinguishes processes with the same PID
 
     @classmethod
     def of(cls, pid: int) -> Self:
@@ -32,13 +32,13 @@ class Process:
             return False
 
     def kill(self, patience: float = PATIENCE) -> None:
-        """SIGKILL; returns once it is gone."""
+        """Send SIGKILL, and wait for the exit."""
         try:
             handle = os.pidfd_open(self.pid)
         except ProcessLookupError:
             return
         try:
-            if self.alive():  # asked with the handle in hand, so its number cannot pass to another
+            if self.alive():  # checked after pidfd_open, so that the PID cannot have been reused
                 with suppress(ProcessLookupError):
                     signal.pidfd_send_signal(handle, signal.SIGKILL)
                 self._wait(handle, patience)
@@ -58,7 +58,7 @@ class Process:
 
     def _wait(self, handle: int, patience: float) -> None:
         if not select.select([handle], [], [], patience)[0]:
-            raise LabError(f"process {self.pid} is not gone after {patience:.0f} s")
+            raise LabError(f"process {self.pid} has not exited after {patience:.0f} s")
 
 
 def _start_time(pid: int) -> int:
@@ -70,13 +70,13 @@ def _state(pid: int) -> str:
 
 
 def _stat(pid: int) -> list[str]:
-    """The fields of a process's stat from the third one on: the second may hold blanks."""
+    """Return the fields of /proc/PID/stat from the third on. The second may contain spaces."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A file that says which process runs under which name. All commands of the lab read it."""
+    """A file that maps a name to a process. All lab commands read it."""
 
     name: str
     process: Process
@@ -90,7 +90,7 @@ class Record:
 
     @classmethod
     def last(cls, directory: Path, name: str) -> Record | None:
-        """The record of the last machine of this name, also after its end; None if there never was one."""
+        """Return the latest record with this name, even if its process has exited; None if there is none."""
         try:
             data = json.loads((directory / f"{name}.json").read_text())
         except FileNotFoundError:
@@ -99,6 +99,6 @@ class Record:
 
     @classmethod
     def read(cls, directory: Path, name: str) -> Record | None:
-        """The record of the machine of that name; None if it does not run."""
+        """Return the record with this name, or None if its process is not running."""
         record = cls.last(directory, name)
         return record if record and record.process.alive() else None

@@ -1,6 +1,4 @@
-"""A guest of the lab that writes to a disk of its own, and compares it with its memory
-(tests/system/xen/guest/store.c).
-"""
+"""A lab guest that writes to a replicated disk and checks it against its memory (tests/system/xen/guest/store.c)."""
 
 from __future__ import annotations
 
@@ -16,38 +14,38 @@ if TYPE_CHECKING:
     from tests.support.lab.machine import Machine
 
 STORED = Guest("stored", pages=256, rate=50, store=True)
-WORDS = 5  # of the guest about its disk, one a second, each after more writes
+REPORTS = 5  # progress reports to wait for; the guest prints one per second
 REPLACED = 60.0  # s until a dead recorder has a successor; two on real hosts
-_SAID = re.compile(r"^stored \d+ written (\d+)")
+_PROGRESS = re.compile(r"^stored \d+ written (\d+)")
 _FOUND = re.compile(r"^store found (\d+) of \d+ blocks, (\d+) too old")
 
 
-class Found(NamedTuple):
-    """The guest has found this on its disk as it began."""
+class DiskScan(NamedTuple):
+    """The result of the guest's disk scan at boot."""
 
-    blocks: int  # that it wrote in an earlier life
-    old: int  # other blocks know of later writes to these: the disk is of no single moment
+    blocks: int  # written before this boot
+    old: int  # older than other blocks imply, so the disk is not a point-in-time image
 
 
-def goes_on(console: Console, after: float, limit: float) -> None:
-    """Wait until the guest has written and compared for some seconds after the moment `after`, and check that nothing
-    was ever wrong. A disk that has lost what was flushed is wrong, too.
+def wait_disk_io(console: Console, after: float, limit: float) -> None:
+    """Wait until the guest has written and verified its disk for some seconds after the time `after`. Check that it
+    never reported corruption, which includes the loss of flushed writes.
     """
 
-    def said(lines: list[Line]) -> bool:
-        written = [word[1] for line in lines if line.at > after and (word := _SAID.match(line.text))]
-        return sum(now != before for before, now in pairwise(written)) >= WORDS
+    def progressed(lines: list[Line]) -> bool:
+        written = [word[1] for line in lines if line.at > after and (word := _PROGRESS.match(line.text))]
+        return sum(now != before for before, now in pairwise(written)) >= REPORTS
 
     try:
-        console.wait(said, limit, f"{WORDS} words of the guest about its disk")
+        console.wait(progressed, limit, f"{REPORTS} disk progress reports")
     finally:
         assert "CORRUPT" not in console.text, console.text
 
 
-def found(console: Console, after: float) -> Found:
-    """Return what the guest has said of its disk since the moment `after`, when it was started."""
+def found(console: Console, after: float) -> DiskScan:
+    """Return the result of the disk scan of the guest that was started at the time `after`."""
     matches = [match for line in console.lines if line.at > after and (match := _FOUND.match(line.text))]
-    return Found(int(matches[-1][1]), int(matches[-1][2]))
+    return DiskScan(int(matches[-1][1]), int(matches[-1][2]))
 
 
 class Recorders(NamedTuple):

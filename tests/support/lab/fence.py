@@ -1,5 +1,6 @@
-"""The lab's fence: pulls the plug of a host when another one asks (tools/lab-fence), and answers only
-when its QEMU is gone. One process for a lab, on loopback; hosts reach it as 10.0.2.2.
+"""The lab's fence server. It kills a host's QEMU on request (tools/lab-fence), and responds once that has exited.
+
+Each lab has one server, on the loopback interface. The hosts reach it as 10.0.2.2.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from tests.support.lab.detached import Process, Record
 from tests.support.lab.paths import HOSTS, LINK_NET, LabError, Place
 
 NAME = "fence"
-TIMEOUT = 10.0  # s in which a client must have asked
-# What a host may be called: the secondary's fence knows its primary's address.
+TIMEOUT = 10.0  # s within which a client must send its request
+# A host is identified by name or by address, because the secondary passes its primary's address.
 _NAMES = {word: name for name, number in HOSTS.items() for word in (name, f"{LINK_NET}.{number}")}
 READY = 30.0  # s in which the server must be up; Python starts in 0.1 s on an idle machine
 
@@ -56,10 +57,10 @@ def serve(place: Place) -> None:
 
 
 def ensure(place: Place) -> int:
-    """The port of this lab's fence, which is started if it does not run."""
+    """Return the port of this lab's fence server. Starts the server if necessary."""
     if not (record := Record.read(place.run, NAME)):
         with (place.run / "fence.log").open("a") as log:
-            # Through a shell, which leaves it to init: it outlives whoever boots the first host.
+            # The shell detaches it, so that it outlives the process that boots the first host.
             subprocess.run(
                 [
                     "/bin/sh",
@@ -82,6 +83,6 @@ def _await(place: Place) -> Record:
     deadline = time.monotonic() + READY
     while not (record := Record.read(place.run, NAME)):
         if time.monotonic() > deadline:
-            raise LabError(f"the fence does not start: {Path(place.run / 'fence.log').read_text()}")
+            raise LabError(f"the fence server did not start: {Path(place.run / 'fence.log').read_text()}")
         time.sleep(0.05)
     return record

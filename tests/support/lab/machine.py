@@ -1,4 +1,4 @@
-"""One host of the lab: a QEMU process that runs Xen. Killing it is a power failure."""
+"""One host of the lab: a QEMU process that runs Xen. Killing it simulates a power failure."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ if TYPE_CHECKING:
 
     from tests.support.lab.paths import Place, Suite
 
-BOOT_LIMIT = 900.0  # s from power on to a working `xl`; 40 s alone on an idle machine, 100 s for two on two cores
-OFF_LIMIT = 300.0  # s from `poweroff` to its end, with guests to shut down
-COMMAND_LIMIT = 600.0  # s; commands in software emulation are slow, but not that slow
-MONITOR_LIMIT = 30.0  # s for an answer of QEMU's monitor
-KEEP_LIMIT = 300.0  # s to write a host's memory to its disk, some hundred MiB
-KEPT = "ready"  # QEMU's name for that state
-# Processors of a host, unless told otherwise. Two hosts of two on a machine of two wait for each other's locks most of
-# the time: they boot in half the time with one each.
+BOOT_LIMIT = 900.0  # s from power-on to a working `xl`; 40 s for one host when idle, 100 s for two on two cores
+OFF_LIMIT = 300.0  # s for `poweroff`, including the shutdown of guests
+COMMAND_LIMIT = 600.0  # s; a generous limit for commands under emulation
+MONITOR_LIMIT = 30.0  # s for a response of QEMU's monitor
+SNAPSHOT_LIMIT = 300.0  # s to write a snapshot of several hundred MiB
+SNAPSHOT = "ready"  # the snapshot's name in QEMU
+# Default processors per host. On a two-core machine, two hosts with two processors each mostly wait for spinlocks. With
+# one each they boot twice as fast.
 CPUS = 1
-# Of dom0, to 256 of a guest: both want the host's only processor, and most that is waited for is done by dom0. With far
-# more a guest takes seconds to suspend.
+# dom0's scheduler weight; a guest has 256. They share one processor, and tests mostly wait for dom0. With a much higher
+# weight, a guest takes seconds to suspend.
 DOM0_WEIGHT = 512
-# Xen needs svm and npt for PVH guests. The rest is what any real processor has. (`max` crashes dom0's kernel.)
-# Without cx16: after cmpxchg16b QEMU 7.2 may leave an operand in the flags, of which Linux dies (docs/design/lab.md).
+# Xen needs svm and npt for PVH guests. Every real processor has the other features. (`max` crashes dom0's kernel.)
+# No cx16: after cmpxchg16b, QEMU 7.2 may leave an operand in the flags, which crashes Linux (docs/design/lab.md).
 CPU = "qemu64,-cx16,+svm,+npt,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq"
-MORE_OF_CPU = "CHECKPOINTD_LAB_CPU"  # in the environment: further features, as in docs/design/lab.md
-TRANSLATED = 256  # MiB for translated code; QEMU would take 1 GiB, and is no faster with it
+MORE_OF_CPU = "CHECKPOINTD_LAB_CPU"  # environment variable with additional CPU features (docs/design/lab.md)
+TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
 
 XEN_LINE = "dom0_mem=1024M,max:1024M console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"
 KERNEL_LINE = "root=/dev/sda rw console=hvc0 mitigations=off quiet"
@@ -59,7 +59,7 @@ class Machine:
 
     def __post_init__(self) -> None:
         if self.name not in HOSTS:
-            raise LabError(f"no host {self.name!r}: there are {' and '.join(HOSTS)}")
+            raise LabError(f"unknown host {self.name!r}: the hosts are {' and '.join(HOSTS)}")
 
     @property
     def address(self) -> str:
@@ -80,31 +80,31 @@ class Machine:
 
     # -- power -------------------------------------------------------------------------------------------------------
 
-    def power_on(self, suite: Suite, made: Path, *, cpus: int = CPUS, kept: bool = False) -> None:
-        """Returns as soon as QEMU runs; `made`: the suite's image directory. A host whose power was cut finds its disk
-        as it was, see forget_disk(); with `kept`, both disk and memory are as they were at keep().
+    def power_on(self, suite: Suite, made: Path, *, cpus: int = CPUS, from_snapshot: bool = False) -> None:
+        """Start QEMU, without waiting for the boot. `made`: the suite's image directory. The host's disk persists
+        until delete_disk(). `from_snapshot`: restore the disk and memory of take_snapshot().
         """
         if self.record:
-            raise LabError(f"host {self.name} is on already")
+            raise LabError(f"host {self.name} is already on")
         last = Record.last(self.place.run, self.name)
         if last and last.facts["image"] != str(made):
-            self.forget_disk()  # it lies over an image that is no more
+            self.delete_disk()  # its backing image no longer exists
             last = None
-        kept = kept and last is not None and last.facts["cpus"] == cpus
+        from_snapshot = from_snapshot and last is not None and last.facts["cpus"] == cpus
         fence_port = fence.ensure(self.place)
         disk = self._file("qcow2")
         if not disk.exists():
             run("qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", made / "dom0.img", disk)
         for suffix in ("serial", "monitor", "pid"):
             self._file(suffix).unlink(missing_ok=True)
-        run(*self._qemu(suite, made, disk, fence_port, cpus), *(["-loadvm", KEPT] if kept else []))
+        run(*self._qemu(suite, made, disk, fence_port, cpus), *(["-loadvm", SNAPSHOT] if from_snapshot else []))
         process = Process.of(int(self._file("pid").read_text()))
         facts = {
             "suite": suite.name,
             "image": str(made),
             "ssh_port": self._forwarded_port(),
             "cpus": cpus,
-            "kept": kept,
+            "kept": from_snapshot,
         }
         Record(self.name, process, facts).write(self.place.run)
 
@@ -112,7 +112,7 @@ class Machine:
         number = HOSTS[self.name]
         (peer,) = (name for name in HOSTS if name != self.name)
         line = f"{KERNEL_LINE} lab_name={self.name} lab_address={self.address} lab_fence={fence_port}"
-        # A wire of datagrams: either end may vanish and come back. Nothing is lost on it while both are there.
+        # A datagram link: either end may disappear and return. It loses nothing while both are up.
         ends = f"local.path={self._file('link')},remote.path={Machine(self.place, peer)._file('link')}"
         wire_here, wire_there = switch.port(self.place.run, self.name)
         return [
@@ -120,7 +120,7 @@ class Machine:
             "-daemonize",
             "-pidfile",
             str(self._file("pid")),
-            # TCG: alike on every machine.
+            # TCG behaves identically on every machine.
             "-accel",
             f"tcg,thread=multi,tb-size={TRANSLATED}",
             "-cpu",
@@ -139,7 +139,8 @@ class Machine:
             XEN_LINE,
             "-initrd",
             f"{made / 'vmlinuz'} {line},{made / 'initrd.img'}",
-            # AHCI and e1000: virtio does not work under a PV dom0. writeback: what dom0 synced survives a power cut.
+            # AHCI and e1000, because virtio does not work under a PV dom0. With writeback, synced data survives a power
+            # cut.
             "-drive",
             f"file={disk},format=qcow2,if=none,id=disk,cache=writeback",
             "-device",
@@ -165,14 +166,14 @@ class Machine:
         ]
 
     def _forwarded_port(self) -> int:
-        """The port for ssh, which QEMU chose among the free ones."""
+        """Return the local port that QEMU has chosen to forward to ssh."""
         found = re.search(r"HOST_FORWARD\]\s+\S+\s+127\.0\.0\.1\s+(\d+)\s+\S+\s+22\b", self.monitor("info usernet"))
         if not found:
             raise LabError(f"host {self.name}: QEMU forwards no port to ssh")
         return int(found[1])
 
     def monitor(self, command: str, limit: float = MONITOR_LIMIT) -> str:
-        """Ask QEMU's monitor; what it says, without the echo of the command."""
+        """Run a command in QEMU's monitor, and return its output without the echo."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
             connection.settimeout(limit)
             connection.connect(str(self._file("monitor")))
@@ -182,70 +183,70 @@ class Machine:
             return "\n".join(lines)
 
     def wait_up(self, limit: float = BOOT_LIMIT) -> None:
-        """Wait until ssh answers and the toolstack works."""
+        """Wait until ssh and the toolstack work."""
         deadline = time.monotonic() + limit
-        said = "nothing"
+        output = "no output"
         while time.monotonic() < deadline:
-            self._must_be_on()
+            self._require_on()
             with suppress(subprocess.TimeoutExpired):
                 result = self.ssh(
                     f"xl sched-credit2 -d 0 -w {DOM0_WEIGHT} && systemctl is-active xen", timeout=30, check=False
                 )
                 if result.code == 0:
-                    self._share()
-                    if self._must_be_on().facts.get("kept"):  # then its clock stood still since
+                    self._open_ssh()
+                    if self._require_on().facts.get("kept"):  # its clock has stopped since the snapshot
                         self.ssh(f"date -s @{time.time():.0f}")
                     return
-                said = (result.err or result.out).strip()
+                output = (result.err or result.out).strip()
             time.sleep(1)
-        raise LabError(f"host {self.name} is not up after {limit:.0f} s ({said}); its console: {self.serial}")
+        raise LabError(f"host {self.name} is not up after {limit:.0f} s ({output}); its console: {self.serial}")
 
     def power_off(self, limit: float = OFF_LIMIT) -> None:
-        """Shut the host down in order, as its administrator would."""
+        """Shut the host down cleanly."""
         if record := self.record:
             self.ssh("systemctl poweroff", check=False)
-            self._leave()
+            self._close_ssh()
             record.process.wait(limit)
 
     def pull_plug(self) -> None:
-        """A power failure: returns when the host is gone."""
+        """Simulate a power failure, and wait until QEMU has exited."""
         if record := self.record:
             record.process.kill()
-        self._leave()
+        self._close_ssh()
 
-    def forget_disk(self) -> None:
-        """Forget the host's disk: the next power_on() is that of a new machine."""
+    def delete_disk(self) -> None:
+        """Delete the host's disk and snapshot. The next power_on() starts from the image."""
         if self.record:
             raise LabError(f"host {self.name} is on: its disk is in use")
         for suffix in ("qcow2", "json", "serial", "monitor", "pid", "link", "kept"):
             self._file(suffix).unlink(missing_ok=True)
 
-    # -- a state to begin with ---------------------------------------------------------------------------------------
+    # -- snapshots ----------------------------------------------------------------------------------------------------
 
     @property
-    def kept(self) -> bool:
-        """Is there what keep() wrote?"""
+    def has_snapshot(self) -> bool:
+        """Whether a snapshot exists."""
         return self._file("kept").exists()
 
-    def keep(self) -> None:
-        """Write down what runs now, disk and memory, so that power_on() can begin with it: a boot takes minutes."""
-        if self.kept:
+    def take_snapshot(self) -> None:
+        """Save disk and memory, so that power_on() can skip a boot of several minutes."""
+        if self.has_snapshot:
             return
-        self._leave()  # the state has no connection of ours
-        if said := self.monitor(f"savevm {KEPT}", KEEP_LIMIT):
-            raise LabError(f"host {self.name}: savevm: {said}")
+        self._close_ssh()  # the snapshot must not contain an open ssh connection
+        if output := self.monitor(f"savevm {SNAPSHOT}", SNAPSHOT_LIMIT):
+            raise LabError(f"host {self.name}: savevm: {output}")
         self._file("kept").touch()
-        self._share()
+        self._open_ssh()
 
-    def keep_no_more(self) -> None:
-        """Forget the kept state, which is out of date."""
+    def discard_snapshot(self) -> None:
+        """Mark the snapshot as outdated."""
         self._file("kept").unlink(missing_ok=True)
 
     # -- ssh ---------------------------------------------------------------------------------------------------------
 
     def ssh_command(self, *options: str) -> list[str]:
-        """All sessions share the connection of wait_up(): a handshake takes seconds in software emulation."""
-        record = self._must_be_on()
+        """Return the ssh command. All sessions share one connection, because a handshake takes seconds."""
+        record = self._require_on()
         return [
             "ssh",
             "-q",
@@ -274,7 +275,7 @@ class Machine:
     def ssh(
         self, command: str, *, timeout: float = COMMAND_LIMIT, check: bool = True, stdin: IO[bytes] | None = None
     ) -> Result:
-        """Run `command` in dom0's shell; LabError if it fails, unless not `check`."""
+        """Run `command` in dom0's shell. With `check`, raise LabError if it fails."""
         done = subprocess.run(
             [*self.ssh_command(), command],
             stdin=stdin or subprocess.DEVNULL,
@@ -298,13 +299,13 @@ class Machine:
         if tar.returncode:
             raise LabError(f"tar of {paths} failed")
 
-    def _share(self) -> None:
-        """Open the connection that later sessions share; its process ends with the host."""
+    def _open_ssh(self) -> None:
+        """Open the shared ssh connection. Its process exits when the host does."""
         if not self._file("ssh").exists():
             self._quietly(*self.ssh_command("-o", "ControlMaster=yes", "-N", "-f"))
 
-    def _leave(self) -> None:
-        """Close the shared connection, which hangs once the host is gone."""
+    def _close_ssh(self) -> None:
+        """Close the shared connection, which would hang after the host is off."""
         self._quietly("ssh", "-q", "-o", f"ControlPath={self._file('ssh')}", "-O", "exit", "root@127.0.0.1")
         self._file("ssh").unlink(missing_ok=True)
 
@@ -313,7 +314,7 @@ class Machine:
         null = subprocess.DEVNULL
         subprocess.run(command, stdin=null, stdout=null, stderr=null, timeout=PATIENCE, check=False)
 
-    def _must_be_on(self) -> Record:
+    def _require_on(self) -> Record:
         if not (record := self.record):
             tail = self.serial.read_text(errors="replace")[-2000:] if self.serial.exists() else ""
             raise LabError(f"host {self.name} is off; the end of its console:\n{tail}")
@@ -321,39 +322,39 @@ class Machine:
 
 
 def _until_prompt(connection: socket.socket) -> str:
-    said = b""
-    while not said.endswith(b"(qemu) "):
+    output = b""
+    while not output.endswith(b"(qemu) "):
         if not (more := connection.recv(65536)):
             raise LabError("QEMU's monitor closed its socket")
-        said += more
-    return said.decode(errors="replace")
+        output += more
+    return output.decode(errors="replace")
 
 
 def boot(
     place: Place,
     suites: Mapping[str, Suite],
-    say: Callable[[str], None],
+    log: Callable[[str], None],
     limit: float = BOOT_LIMIT,
     *,
     cpus: int | None = None,
-    kept: bool = False,
+    from_snapshot: bool = False,
 ) -> list[Machine]:
-    """Switch on all hosts that are off, at the same time; return when all work. A host that is on keeps its image, also
-    if a newer one could be built. `cpus`: of each host; None: as many as it has, or CPUS. `kept`: see power_on(), of
-    those that have been kept.
+    """Boot all hosts that are off in parallel, and wait until all are up. A running host keeps its image, even if it is
+    outdated. `cpus`: per host; None accepts any running host and uses CPUS for others. `from_snapshot`: restore the
+    hosts that have a snapshot.
     """
     requirements.install()
     machines = [Machine(place, name) for name in suites]
     for machine in machines:
         suite = suites[machine.name]
         if not (record := machine.record):
-            path = image.ensure(place, suite, say)
-            say(f"host {machine.name}: {suite.name}, Xen {suite.xen}")
-            machine.power_on(suite, path, cpus=cpus or CPUS, kept=kept and machine.kept)
+            path = image.ensure(place, suite, log)
+            log(f"host {machine.name}: {suite.name}, Xen {suite.xen}")
+            machine.power_on(suite, path, cpus=cpus or CPUS, from_snapshot=from_snapshot and machine.has_snapshot)
         elif record.facts["suite"] != suite.name:
-            raise LabError(f"host {machine.name} runs {record.facts['suite']}: switch it off first")
+            raise LabError(f"host {machine.name} runs {record.facts['suite']}. Run `deploy/lab down`.")
         elif cpus not in (None, record.facts["cpus"]):
-            raise LabError(f"host {machine.name} has not {cpus} processors: switch it off first")
+            raise LabError(f"host {machine.name} does not have {cpus} processors. Run `deploy/lab down`.")
     deadline = time.monotonic() + limit
     for machine in machines:
         machine.wait_up(deadline - time.monotonic())
@@ -361,18 +362,18 @@ def boot(
 
 
 def suite_of(machine: Machine) -> str:
-    """The Debian suite of a machine, as it runs now or ran last."""
+    """Return the Debian suite that a machine runs, or last ran."""
     record = Record.last(machine.place.run, machine.name)
     assert record, machine.name
     return str(record.facts["suite"])
 
 
 def down(place: Place) -> None:
-    """Switch off all hosts and the fence at once. Only the images stay."""
+    """Kill all hosts and the fence server, and delete everything except the images."""
     for name in HOSTS:
         machine = Machine(place, name)
         machine.pull_plug()
-        machine.forget_disk()
+        machine.delete_disk()
     if record := Record.read(place.run, fence.NAME):
         record.process.kill()
     for path in place.run.iterdir():

@@ -1,4 +1,4 @@
-"""Where a lab keeps what it makes, and what it can be made of."""
+"""The lab's directories, addresses and Debian releases."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ if TYPE_CHECKING:
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]  # the checkout
 DOM0_FILES = HERE / "dom0"  # part of the image
-TOOLS = HERE / "tools"  # put into hosts that run
+TOOLS = HERE / "tools"  # installed into running hosts
 GUEST_FILES = ROOT / "tests/system/xen/guest"
-MANUAL = ROOT / "docs/guide/install.md"  # the lab installs what it tells administrators to install
+MANUAL = ROOT / "docs/guide/install.md"  # the lab installs the packages that this document lists
 ENVIRONMENT = "CHECKPOINTD_LAB_DIR"
 
-HOSTS = {"a": 1, "b": 2}  # name: last number of its address on the replication link
-LINK_NET = "198.18.0"  # of the range for benchmarks (RFC 2544): it is nobody's
-GUEST_NET = "10.77.0"  # dom0 is .1 in it, on both hosts, so that a guest finds it again after a failover
+HOSTS = {"a": 1, "b": 2}  # name: last byte of its address on the replication link
+LINK_NET = "198.18.0"  # from the unrouted benchmark range (RFC 2544)
+GUEST_NET = "10.77.0"  # dom0 is .1 on both hosts, so that a guest still reaches it after a failover
 
-_SOCKET_PATH = 107  # bytes that the path of a Unix socket may have (unix(7))
-_LONGEST_SOCKET = len("/run/a.ssh.0123456789abcdef")  # ssh adds 17 to its own while it makes it
+_SOCKET_PATH = 107  # maximum path length of a Unix socket (unix(7))
+_LONGEST_SOCKET = len("/run/a.ssh.0123456789abcdef")  # ssh appends 17 characters while it creates its socket
 
 
 class LabError(Exception):
-    """str() says what is wrong and what to do."""
+    """A lab failure. The message states the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Suite:
 
     name: str
     xen: str
-    memory: int  # MiB that its host machine needs
+    memory: int  # MiB per host
 
 
 SUITES = {"bookworm": Suite("bookworm", "4.17", 1536), "trixie": Suite("trixie", "4.20", 2560)}
@@ -54,7 +54,7 @@ def default_place() -> Path:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A lab's directory: what is built, kept between runs, and under run/ what belongs to the hosts that are on."""
+    """A lab's directory. It caches the images between runs; run/ holds the state of the running hosts."""
 
     path: Path
 
@@ -62,7 +62,7 @@ class Place:
     def open(cls, path: Path | None = None) -> Place:
         place = cls((path or default_place()).absolute())
         if len(os.fsencode(place.path)) + _LONGEST_SOCKET > _SOCKET_PATH:
-            raise LabError(f"{place.path}: too long a path for the sockets in it: choose another with --dir")
+            raise LabError(f"{place.path} is too long for Unix socket paths. Choose another with --dir.")
         place.run.mkdir(parents=True, exist_ok=True)
         return place
 
@@ -72,20 +72,20 @@ class Place:
 
     @property
     def identity(self) -> Path:
-        """The ssh key by which the machine enters its hosts, and they each other."""
+        """The ssh key for logins to the hosts, and between them."""
         return self.path / "id"
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Keep others from building while the block runs."""
+        """Hold the build lock during the block."""
         with (self.path / "lock").open("w") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
 
-def digest(paths: Iterable[Path], *words: str) -> str:
-    """A key for what is made of these files (directories with all in them) and words."""
-    total = hashlib.sha256("\0".join(words).encode())
+def digest(paths: Iterable[Path], *argv: str) -> str:
+    """Return a cache key for these files, directories (recursively) and strings."""
+    total = hashlib.sha256("\0".join(argv).encode())
     for top in paths:
         files = sorted(top.rglob("*")) if top.is_dir() else [top]
         for path in files:

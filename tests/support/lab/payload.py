@@ -1,7 +1,7 @@
-"""Puts the guest and checkpointd into running hosts, and builds them anew when their sources change.
+"""Builds the guest and checkpointd for the lab's hosts, and rebuilds them when their sources change.
 
-Both are built on the machine, natively: a compiler in software emulation takes minutes, and so does pip. checkpointd is
-built and installed in the files of the host's own suite, by that suite's pip, setuptools and compiler.
+Both are built natively on this machine, because the compiler and pip take minutes under emulation. checkpointd is built
+in a chroot of the host's suite, with that suite's pip, setuptools and compiler.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-# What is installed from. Links in checkpointd/ lead to the last three.
+# The inputs of the installation. Symlinks in checkpointd/ point to the last three.
 SOURCES = (
     *("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"),
     *("checkpointd", "primary", "secondary", "docs/reference/runbook.md"),
 )
 MODULES = ("xen-netfront", "xen-blkfront", "8139cp", "ata_piix", "sd_mod")  # the last three for emulated devices
 PACKAGES = "lib/python3*/site-packages"  # of VENV
-DISK_BLOCKS = 2048  # of 4 KiB: 8 MiB, which no page cache of the guest holds whole for long
+DISK_BLOCKS = 2048  # of 4 KiB: 8 MiB, too much to stay in the guest's page cache
 
 
 def guest(image: Path) -> Path:
-    """A directory with initrd.gz and disk.img for the suite of `image`."""
+    """Return a directory with initrd.gz and disk.img for the suite of `image`."""
     path = image / f"guest-{digest([GUEST_FILES])}"
     if path.exists():
         return path
@@ -49,11 +49,11 @@ def guest(image: Path) -> Path:
     return path
 
 
-def package(image: Path, say: Callable[[str], None]) -> Path:
-    """An archive of what pip installs into VENV of the checkout as it is now, committed or not."""
+def package(image: Path, log: Callable[[str], None]) -> Path:
+    """Return an archive of what pip installs into VENV from the working tree, including uncommitted changes."""
     path = image / f"package-{digest([ROOT / name for name in SOURCES])}.tar"
     if not path.exists():
-        say("building and installing checkpointd")
+        log("building and installing checkpointd")
         for old in image.glob("package-*"):
             old.unlink()
         root = image / "root"
@@ -68,8 +68,8 @@ def package(image: Path, say: Callable[[str], None]) -> Path:
                 (source / name).parent.mkdir(exist_ok=True)
                 shutil.copy2(ROOT / name, source / name)
         pip = ("chroot", root, f"{VENV}/bin/pip")
-        run(*pip, "uninstall", "--quiet", "--yes", "checkpointd")  # of another checkout, if there is one
-        # The manual's command, which fails if Debian lacks one of its packages.
+        run(*pip, "uninstall", "--quiet", "--yes", "checkpointd")  # left by an earlier build, if any
+        # The manual's command. It fails if a dependency is missing from Debian.
         run(*pip, "install", "--quiet", "--no-index", "--no-build-isolation", "/build/checkpointd")
         shutil.rmtree(source.parent)
         venv = root / VENV.lstrip("/")

@@ -1,4 +1,4 @@
-"""Makes hosts that run ready for tests: checkpointd by pip, the guest."""
+"""Installs checkpointd and the guest on running hosts."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ if TYPE_CHECKING:
 
     from tests.support.lab.machine import Machine
 
-STAMP = "/var/lib/lab-provisioned"  # says what is there; written last
+STAMP = "/var/lib/lab-provisioned"  # identifies the installed versions; written last
 GUEST_DIR = "/root"
 HOTPLUG = ROOT / "deploy/xen/block-checkpointd"
 OVS_SCRIPT = ROOT / "deploy/xen/vif-openvswitch-checkpointd"
 HOOK = ROOT / "deploy/xen/checkpointd.hook"
 
 
-def provision(machines: Sequence[Machine], say: Callable[[str], None]) -> None:
-    """Install on all hosts at the same time. What is there already is left as it is."""
+def provision(machines: Sequence[Machine], log: Callable[[str], None]) -> None:
+    """Install on all hosts in parallel. Skips hosts that are up to date."""
     images = {machine: _image(machine) for machine in machines}
-    made = {image: (payload.package(image, say), payload.guest(image)) for image in set(images.values())}
+    made = {image: (payload.package(image, log), payload.guest(image)) for image in set(images.values())}
     with ThreadPoolExecutor() as pool:
-        for done in [pool.submit(_install, machine, *made[image], say) for machine, image in images.items()]:
+        for done in [pool.submit(_install, machine, *made[image], log) for machine, image in images.items()]:
             done.result()
 
 
 def put_boot_disk(machine: Machine, guest: Guest) -> None:
-    """Give a host the disk that an HVM guest boots from."""
+    """Copy the boot disk of an HVM guest to a host."""
     image = _image(machine)
     with tempfile.TemporaryDirectory() as temporary:
         disk = Path(temporary) / Path(BOOT).name
         bootdisk.make(disk, image / "vmlinuz", payload.guest(image) / "initrd.gz", guest.kernel_line())
         if guest.chains:
             disk.rename(disk.with_name(Path(KERNEL_DISK).name))
-            bootdisk.make_chain(disk, 2 if guest.store else 1)  # behind the IDE disks
+            bootdisk.make_chain(disk, 2 if guest.store else 1)  # numbered after the IDE disks
         machine.put(GUEST_DIR, *Path(temporary).iterdir())
 
 
@@ -51,12 +51,12 @@ def _image(machine: Machine) -> Path:
     return Path(record.facts["image"])
 
 
-def _install(machine: Machine, package: Path, guest: Path, say: Callable[[str], None]) -> None:
+def _install(machine: Machine, package: Path, guest: Path, log: Callable[[str], None]) -> None:
     content = f"{package.name} {guest.name} samples-{digest([TOOLS, HOTPLUG, HOOK], *SAMPLES.values())}"
     if machine.ssh(f"cat {STAMP}", check=False).out == content:
         return
-    say(f"host {machine.name}: installing checkpointd and the guest")
-    machine.keep_no_more()
+    log(f"host {machine.name}: installing checkpointd and the guest")
+    machine.discard_snapshot()
     with tempfile.TemporaryDirectory() as temporary:
         samples = []
         for name, text in SAMPLES.items():

@@ -1,4 +1,4 @@
-"""Checks whether this machine can hold a lab."""
+"""Checks and installs what this machine needs to run the lab."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.lab.paths import LabError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# A program that shows that a Debian package is there.
+# Required programs, and their Debian packages.
 PROGRAMS = {
     "qemu-system-x86_64": "qemu-system-x86",
     "qemu-img": "qemu-utils",
@@ -26,27 +26,27 @@ PROGRAMS = {
     "gcc": "gcc",
     "xz": "xz-utils",
 }
-EFI_LOADER = Path("/usr/lib/systemd/boot/efi/systemd-bootx64.efi")  # what a guest with UEFI boots by
-# A file that shows the same. The guest's program is linked statically against libc.
+EFI_LOADER = Path("/usr/lib/systemd/boot/efi/systemd-bootx64.efi")  # the boot loader of UEFI guests
+# Required files, and their Debian packages. The guest's programs are linked statically against libc.
 FILES = {Path("/usr/include/stdio.h"): "libc6-dev", EFI_LOADER: "systemd-boot-efi"}
-MEMORY_MIB = 5120  # two hosts, each with the memory of its suite and QEMU itself, and a little
-# Programs of system administrators are not on everybody's path.
+MEMORY_MIB = 5120  # two hosts, including QEMU's overhead and some margin
+# The sbin directories are not on every user's path.
 PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
 
 
 def missing() -> list[str]:
-    """Debian packages that a lab needs and the machine has not."""
+    """Return the Debian packages that the lab needs and that are not installed."""
     packages = [package for program, package in PROGRAMS.items() if not shutil.which(program, path=PATH)]
     return packages + [package for file, package in FILES.items() if not file.exists()]
 
 
 def install(packages: Sequence[str] | None = None) -> None:
-    """Install these, or what the lab misses, as root; else say what it is."""
+    """Install these packages, by default the missing ones. Without root, raise LabError with the command."""
     packages = missing() if packages is None else packages
     if not packages:
         return
     if os.geteuid() or not shutil.which("apt-get"):
-        raise LabError(f"these Debian packages are needed: apt-get install {' '.join(packages)}")
+        raise LabError(f"Debian packages are missing. Run: apt-get install {' '.join(packages)}")
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     for command in (["update"], ["install", "-y", "--no-install-recommends", *packages]):
         done = subprocess.run(["apt-get", "-q", *command], env=environment, capture_output=True, text=True, check=False)
@@ -54,8 +54,8 @@ def install(packages: Sequence[str] | None = None) -> None:
             raise LabError(f"apt-get {' '.join(command)} failed:\n{done.stdout}{done.stderr}")
 
 
-def impossible() -> str | None:
-    """Why no QEMU can run here at all; None if it can. All else that is missing is an error, not a reason to skip."""
+def unsupported_reason() -> str | None:
+    """Return why this machine cannot run the lab, or None. Any other missing prerequisite is an error, not a skip."""
     if os.uname().machine != "x86_64":
         return f"this machine is {os.uname().machine}: the lab's hosts and guests are x86_64"
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 20

@@ -1,11 +1,10 @@
-"""The network outside the hosts: a switch that records what comes from them, and a client.
+"""The network outside the hosts: a switch that records their frames, and a client.
 
-The third card of each host is a port of its bridge `guests`, and leads here. Without a Wire, what the hosts send there
-is lost.
+The third NIC of each host is a port of its bridge `guests`, and connects to this switch. Without a Wire, frames sent
+there are dropped.
 
-The switch learns behind which host a hardware address is, as every switch does. So the client reaches a guest that has
-moved only after a frame from that guest's address came from its new host. The two hosts do not hear each other: their
-dom0s have the same address on `guests`.
+The switch learns MAC addresses, so the client reaches a promoted guest only after its new host has sent a frame from
+the guest's address. No frames are forwarded between the hosts, because both dom0s have the same address on `guests`.
 """
 
 from __future__ import annotations
@@ -41,19 +40,19 @@ LONGEST = 65536  # bytes; more than any frame
 CLONE_NEWNET = 0x40000000  # linux/sched.h
 TUNSETIFF = 0x400454CA  # linux/if_tun.h, as the next two
 IFF_TAP, IFF_NO_PI = 0x0002, 0x1000
-RARP = b"\x80\x35"  # the type of a frame that announces a hardware address
+RARP = b"\x80\x35"  # the EtherType of a MAC address announcement
 _BEACON = re.compile(rb"beacon(.{4})", re.DOTALL)  # tests/system/xen/guest/serve.c
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
     at: float  # s, time.monotonic()
-    host: str  # that it came from
+    host: str  # the sending host
     data: bytes
 
     @property
     def source(self) -> str:
-        """The sender's hardware address."""
+        """The sender's MAC address."""
         return self.data[6:12].hex(":")
 
     @property
@@ -62,25 +61,25 @@ class Frame:
 
     @property
     def number(self) -> int | None:
-        """The number that a guest with a service has put into this frame; None if this is another frame."""
+        """The sequence number of a beacon frame; None for other frames."""
         found = _BEACON.search(self.data)
         return int.from_bytes(found[1], "big") if found else None
 
 
 def port(run_dir: Path, host: str) -> tuple[Path, Path]:
-    """The sockets of a host's third card: the host's end, and the switch's."""
+    """Return the sockets of a host's third NIC: the host's end, and the switch's."""
     return run_dir / f"{host}.wire", run_dir / f"{host}.switch"
 
 
 class Wire:
-    """Needs root, for a network namespace of its own. Only one can be there at a time."""
+    """The switch and its client. Requires root for the client's network namespace. Only one can exist at a time."""
 
     def __init__(self, place: Place) -> None:
         self.frames: list[Frame] = []  # from the hosts, in the order of arrival
         self._changed = threading.Condition()
-        self._behind: dict[bytes, str] = {}  # hardware address: host
+        self._behind: dict[bytes, str] = {}  # MAC address: host
         self._open = ExitStack()
-        # The namespace is that of this thread. It goes with the thread and the sockets that were made there.
+        # This thread owns the namespace, which lasts as long as the thread or its sockets.
         self._inside = self._open.enter_context(ThreadPoolExecutor(1, "client"))
         self._client = self._inside.submit(_enter).result()
         self._open.callback(os.close, self._client)
@@ -122,15 +121,15 @@ class Wire:
                 self._ports[name].sendto(data, str(self._hosts[name]))
 
     def connect(self, address: str, port: int, limit: float) -> socket.socket:
-        """Open a TCP connection from the client. `limit`: s, also for each answer."""
+        """Open a TCP connection from the client. `limit`: the timeout in s, also for each read."""
         return self._inside.submit(socket.create_connection, (address, port), limit).result()
 
     def run(self, *command: str) -> str:
-        """Run a command where the client is; its output."""
+        """Run a command in the client's namespace, and return its output."""
         return self._inside.submit(run, *command).result()
 
     def start(self, *command: str) -> subprocess.Popen[str]:
-        """Start a program where the client is. Two pipes lead to it: for what it reads, and for all that it says."""
+        """Start a program in the client's namespace, with pipes for its input and its merged output."""
         pipe = subprocess.PIPE
         begin = partial(subprocess.Popen, command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
         return self._inside.submit(begin).result()
@@ -140,28 +139,28 @@ class Wire:
             return [frame for frame in self.frames if wanted(frame)]
 
     def forget(self) -> None:
-        """Forget all frames until now."""
+        """Discard the recorded frames."""
         with self._changed:
             self.frames.clear()
 
     def wait(self, wanted: Callable[[Frame], bool], limit: float, what: str) -> Frame:
-        """Wait for such a frame, and return the first; LabError after `limit` s. One that is there already counts."""
+        """Return the first matching frame, recorded or future. Raises LabError after `limit` s."""
         found: list[Frame] = []
         with self._changed:
             begin = 0
 
-            def come() -> bool:
+            def arrived() -> bool:
                 nonlocal begin
                 found.extend(frame for frame in self.frames[begin:] if wanted(frame))
                 begin = len(self.frames)
                 return bool(found)
 
-            if not self._changed.wait_for(come, limit):
+            if not self._changed.wait_for(arrived, limit):
                 raise LabError(f"{what}: not on the wire within {limit:.0f} s")
         return found[0]
 
     def last_frames(self) -> str:
-        """Describe the last frames for the report of a failure: the last beacon, and some of the others."""
+        """Describe the last beacon and the last other frames, for a failure report."""
         now, beacons = time.monotonic(), self.seen(lambda frame: frame.number is not None)
         last = [*beacons[-1:], *self.seen(lambda frame: frame.number is None)[-8:]]
         return "\n".join(f"{now - frame.at:.1f} s ago from {frame.host}: {frame.data[:54].hex()}" for frame in last)
@@ -177,10 +176,10 @@ class Wire:
 
 
 def _enter() -> int:
-    """Move this thread into a new network namespace, and give that a card. Return the card's other end."""
+    """Move this thread into a new network namespace with a tap device, and return the tap's descriptor."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNET):
-        raise LabError(f"a network namespace: {os.strerror(ctypes.get_errno())}; this needs root")
+        raise LabError(f"cannot create a network namespace: {os.strerror(ctypes.get_errno())}. Run as root.")
     tap = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", CARD.encode(), IFF_TAP | IFF_NO_PI))
     run("ip", "address", "add", f"{CLIENT}/24", "dev", CARD)

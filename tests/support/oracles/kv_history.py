@@ -1,4 +1,4 @@
-"""Clients of a kv guest that remember every answer, and the check that one history explains them all."""
+"""Clients of a kv guest that record every reply, and the check that one history explains all replies."""
 
 from __future__ import annotations
 
@@ -15,69 +15,70 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from pathlib import Path
 
-# s between an answer and the next request: some hundred requests a second, which dirty a few pages
-# an epoch and keep the input logs short enough to be replayed in a moment.
+# s between a reply and the next request. A few hundred requests per second dirty a few pages per epoch, and keep the
+# input logs short enough for a quick replay.
 PAUSE = 0.003
-KEYS = 4  # a client's keys are all read once more at its end, one request each
-# Stands in a history for the input by which a guest learns that something is on its disk. It answers an earlier `save`.
+KEYS = 4  # per client; each is read once more when the client stops
+# Placeholder in a history for a disk completion, which triggers the reply to an earlier `save`.
 ON_DISK = b"on disk"
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """One answer that left the guest: to which request, executed in which step."""
+    """A reply that left the guest: its request, and the step that executed it."""
 
     request: bytes  # "ID SEQ"
     step: int
 
 
 class RecordingTransport:
-    """A kv transport that notes each answer. Once hung up it is silent at once, without patience."""
+    """A kv transport that records each reply. After disconnect(), send() fails immediately."""
 
     def __init__(self, address: str) -> None:
         self._udp = UdpTransport(address)
-        self._news = threading.Condition()
-        self._hung_up = False
+        self._changed = threading.Condition()
+        self._disconnected = False
         self.seen: list[Reply] = []
 
     def send(self, data: bytes) -> None:
-        if self._hung_up:
-            raise SilenceError("hung up")
+        if self._disconnected:
+            raise SilenceError("disconnected")
         self._udp.send(data)
 
     def receive(self, timeout: float) -> bytes | None:
         data = self._udp.receive(timeout)
         if data is not None:
             client, sequence, step, *_ = data.split(b" ", 3)
-            with self._news:
+            with self._changed:
                 self.seen.append(Reply(client + b" " + sequence, int(step)))
-                self._news.notify_all()
+                self._changed.notify_all()
         return data
 
-    def hang_up(self) -> None:
-        self._hung_up = True
+    def disconnect(self) -> None:
+        self._disconnected = True
 
-    def dial(self) -> None:
-        """Speak to the guest again after hang_up()."""
-        self._hung_up = False
+    def reconnect(self) -> None:
+        """Undo disconnect()."""
+        self._disconnected = False
 
-    def answered_since(self, count: int, timeout: float) -> bool:
-        """Whether more than `count` answers have come, by the end of `timeout` seconds."""
-        with self._news:
-            return self._news.wait_for(lambda: len(self.seen) > count, timeout)
+    def wait_reply(self, count: int, timeout: float) -> bool:
+        """Return whether more than `count` replies arrive within `timeout` s."""
+        with self._changed:
+            return self._changed.wait_for(lambda: len(self.seen) > count, timeout)
 
     def close(self) -> None:
         self._udp.close()
 
 
 class Clients:
-    """Load from several clients at once, from start() until finish() or give_up()."""
+    """Concurrent clients that generate load from start() until finish() or abort()."""
 
     def __init__(self, address: str, number: int, seed: int, *, disk: bool = False) -> None:
-        """`disk`: they have the guest save keys on its disk, too."""
-        self._witnesses = [RecordingTransport(address) for _ in range(number)]
+        """`disk`: the clients also save keys to the guest's disk."""
+        self._transports = [RecordingTransport(address) for _ in range(number)]
         self._loads = [
-            Load(witness, seed=seed + n, pause=PAUSE, keys=KEYS, disk=disk) for n, witness in enumerate(self._witnesses)
+            Load(transport, seed=seed + n, pause=PAUSE, keys=KEYS, disk=disk)
+            for n, transport in enumerate(self._transports)
         ]
         self._running = False
 
@@ -88,65 +89,65 @@ class Clients:
 
     @property
     def seen(self) -> list[Reply]:
-        """Every answer that any of them got."""
-        return [seen for witness in self._witnesses for seen in list(witness.seen)]
+        """The replies to all clients."""
+        return [seen for transport in self._transports for seen in list(transport.seen)]
 
-    def all_answered(self, timeout: float) -> bool:
-        """Whether each of them gets a further answer within `timeout` seconds."""
-        counts = [len(witness.seen) for witness in self._witnesses]
+    def all_served(self, timeout: float) -> bool:
+        """Return whether every client receives another reply within `timeout` s."""
+        counts = [len(transport.seen) for transport in self._transports]
         deadline = time.monotonic() + timeout
         return all(
-            witness.answered_since(count, max(0.0, deadline - time.monotonic()))
-            for witness, count in zip(self._witnesses, counts, strict=True)
+            transport.wait_reply(count, max(0.0, deadline - time.monotonic()))
+            for transport, count in zip(self._transports, counts, strict=True)
         )
 
-    def silent(self, seconds: float) -> bool:
-        """Whether none of them gets any answer for so long, though all keep asking."""
+    def no_replies_for(self, seconds: float) -> bool:
+        """Return whether no client receives a reply for this long, although all keep sending requests."""
         until = time.monotonic() + seconds
         return not any(
-            witness.answered_since(count, max(0.0, until - time.monotonic()))
-            for witness, count in [(witness, len(witness.seen)) for witness in self._witnesses]
+            transport.wait_reply(count, max(0.0, until - time.monotonic()))
+            for transport, count in [(transport, len(transport.seen)) for transport in self._transports]
         )
 
     def finish(self) -> list[str]:
-        """End the load; each client reads all it has written once more. The violations seen."""
+        """Stop the load, after each client has read back its keys. Return the violations."""
         self._running = False
         return [text for load in self._loads for text in load.stop().violations]
 
-    def give_up(self) -> list[str]:
-        """End the load of a guest that answers no more. The violations seen."""
-        for witness in self._witnesses:
-            witness.hang_up()
+    def abort(self) -> list[str]:
+        """Stop the load on a guest that no longer replies. Return the violations."""
+        for transport in self._transports:
+            transport.disconnect()
         return self.finish()
 
     def booted(self) -> list[str]:
-        """After finish() or give_up() the guest was booted from its disk: each client reads all keys once more. The
-        violations seen since the load began.
+        """Read back all keys after the guest was booted from its disk. Call after finish() or abort(). Return the
+        violations since the start of the load.
         """
-        for witness in self._witnesses:
-            witness.dial()
+        for transport in self._transports:
+            transport.reconnect()
         return [text for load in self._loads for text in load.booted().violations]
 
     def close(self) -> None:
         if self._running:
-            self.give_up()
-        for witness in self._witnesses:
-            witness.close()
+            self.abort()
+        for transport in self._transports:
+            transport.close()
 
 
-def surviving_history(lives: Iterable[tuple[int, Mapping[int, bytes]]]) -> dict[int, bytes]:
-    """The input that each step of a guest consumed, in the history that survived all failovers. `lives`: for each host
-    that the guest lived on, the first one first, the step at which it was activated there and its inputs by step.
+def surviving_history(runs: Iterable[tuple[int, Mapping[int, bytes]]]) -> dict[int, bytes]:
+    """Return the input of each step in the history that survived all failovers. `runs` has an entry for each host that
+    ran the guest, oldest first: the step at which the guest started there, and its inputs by step.
     """
     history: dict[int, bytes] = {}
-    for base_step, given in lives:
+    for base_step, inputs in runs:
         history = {step: data for step, data in history.items() if step <= base_step}
-        history |= given
+        history |= inputs
     return history
 
 
 def read_input_logs(paths: Iterable[Path]) -> list[tuple[int, dict[int, bytes]]]:
-    """The input logs of a guest's hosts, as surviving_history() takes them."""
+    """Read the input logs of a guest's hosts in the format of surviving_history()."""
     logs = [inputlog.read(path) for path in paths]
     return [
         (log.base_step, {e.step: ON_DISK if e.kind == lib.STEP_DISK_DONE else e.data for e in log.entries()})
@@ -155,20 +156,20 @@ def read_input_logs(paths: Iterable[Path]) -> list[tuple[int, dict[int, bytes]]]
 
 
 def unexplained_replies(seen: Iterable[Reply], history: Mapping[int, bytes]) -> list[str]:
-    """The answers that this history does not contain.
+    """Return the replies that this history does not contain.
 
-    Output commit and "one runner" in one: an answer of an epoch that was lost, and an answer of a second guest, each
-    tell of a step that in the surviving history consumed something else.
+    This checks both output commit and the absence of a split brain. A reply from a lost epoch, or from a second running
+    copy, names a step that consumed a different input in the surviving history.
     """
-    saves: dict[bytes, int] = {}  # the step that has consumed a request to save, or its first try
+    saves: dict[bytes, int] = {}  # by save request: the step that first consumed it
     for step, data in sorted(history.items()):
         client, sequence, verb, *_ = [*data.split(b" "), b"", b"", b""]
         if verb == b"save":
             saves.setdefault(client + b" " + sequence, step)
     return [
-        f"step {answer.step} answered {answer.request.decode()}, but it consumed "
-        f"{history.get(answer.step, b'nothing').decode(errors='replace')[:40]!r}"
-        for answer in seen
-        if not history.get(answer.step, b"").startswith(answer.request + b" ")
-        and not (history.get(answer.step) == ON_DISK and saves.get(answer.request, answer.step) < answer.step)
+        f"step {reply.step} answered {reply.request.decode()}, but it consumed "
+        f"{history.get(reply.step, b'nothing').decode(errors='replace')[:40]!r}"
+        for reply in seen
+        if not history.get(reply.step, b"").startswith(reply.request + b" ")
+        and not (history.get(reply.step) == ON_DISK and saves.get(reply.request, reply.step) < reply.step)
     ]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import zmq
 
-# s; threads and sockets of libzmq end a moment after they are closed. Only a leak waits so long.
+# s; libzmq's threads and sockets exit shortly after they are closed. Only a leak waits this long.
 TIMEOUT = 10.0
 
 
@@ -26,7 +26,7 @@ class ResourceSnapshot:
     children: frozenset[str]
 
     def __sub__(self, before: ResourceSnapshot) -> str:
-        """Name all that was gained since `before`; "" if nothing was."""
+        """Describe what was added since `before`; "" if nothing was."""
         gained = {
             "threads": self.threads - before.threads,
             "descriptors": self.descriptors - before.descriptors,
@@ -49,7 +49,7 @@ def snapshot() -> ResourceSnapshot:
 
 def _children(parent: int) -> Iterator[str]:
     for path in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # it has exited meanwhile
             text = path.read_text(errors="replace")
             head, _, rest = text.rpartition(")")
             if int(rest.split()[1]) == parent:
@@ -58,7 +58,7 @@ def _children(parent: int) -> Iterator[str]:
 
 @cache
 def _send_once_without_copying() -> None:
-    """Let pyzmq start the thread, with its descriptors, that it keeps for all sends without copying."""
+    """Make pyzmq start its permanent thread and descriptors for zero-copy sends."""
     with zmq.Context() as context, context.socket(zmq.PAIR) as one, context.socket(zmq.PAIR) as other:
         one.bind("inproc://once")
         other.connect("inproc://once")
@@ -68,11 +68,11 @@ def _send_once_without_copying() -> None:
 
 @contextmanager
 def nothing_leaks() -> Iterator[None]:
-    """Fails with the names of what the block left behind."""
+    """Fail with the names of the resources that the block has leaked."""
     _send_once_without_copying()
     before = snapshot()
     yield
     deadline = time.monotonic() + TIMEOUT
     while gained := snapshot() - before:
         assert time.monotonic() < deadline, f"left behind: {gained}"
-        time.sleep(0.01)  # nothing tells when libzmq's threads have ended
+        time.sleep(0.01)  # the exit of libzmq's threads raises no event

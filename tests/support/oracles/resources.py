@@ -1,4 +1,4 @@
-"""A process's memory, descriptors and threads, seen from outside; and the status of a rig's daemon."""
+"""Reads a process's resource usage from /proc, and the status and metrics of a rig's daemon."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.demo.rig import Daemon, Rig
 
-HTTP_TIMEOUT = 10.0  # s; an answer takes a millisecond
+HTTP_TIMEOUT = 10.0  # s; a response takes a millisecond
 _KIB = re.compile(r"^(\w+):\s+(\d+) kB$", re.MULTILINE)
 _SAMPLE = re.compile(r"^(\w+)(?:\{([^}]*)\})? (\S+)$", re.MULTILINE)
 
@@ -24,8 +24,8 @@ _SAMPLE = re.compile(r"^(\w+)(?:\{([^}]*)\})? (\S+)$", re.MULTILINE)
 class ResourceUsage:
     """Memory, descriptors and threads of one process at one moment."""
 
-    rss_kib: int  # with what it has mapped of guests and replicas, as far as it was touched
-    anonymous_kib: int  # of it anonymous: what a leak of objects or buffers makes grow
+    rss_kib: int  # includes the touched pages of mapped guests and replicas
+    anonymous_kib: int  # the anonymous part, which grows if objects or buffers leak
     descriptors: int
     threads: int
 
@@ -42,17 +42,17 @@ def resource_usage(pid: int) -> ResourceUsage:
 
 
 def url_of(rig: Rig, daemon: Daemon) -> str:
-    """Where a daemon that is ready serves HTTP."""
+    """Return the HTTP base URL of a daemon that is ready."""
     for path in (rig.run_dir / "daemons").glob("*.json"):
         entry = json.loads(path.read_text())
         if entry["pid"] == daemon.pid:
             return str(entry["http"])
-    raise AssertionError(f"{daemon.name} is not on the list of daemons")
+    raise AssertionError(f"{daemon.name} is not in the daemon registry")
 
 
 def get(url: str) -> str:
-    with urllib.request.urlopen(url, timeout=HTTP_TIMEOUT) as answer:
-        return str(answer.read().decode())
+    with urllib.request.urlopen(url, timeout=HTTP_TIMEOUT) as response:
+        return str(response.read().decode())
 
 
 def status_of(rig: Rig, daemon: Daemon) -> dict[str, Any]:
@@ -62,17 +62,17 @@ def status_of(rig: Rig, daemon: Daemon) -> dict[str, Any]:
 
 
 def metrics_of(url: str) -> dict[str, float]:
-    """Every sample by its name; with labels that do not only say whose it is as NAME{LABELS}."""
+    """Return all samples by name, or by NAME{LABELS} if they have labels other than role, domain and uuid."""
     found: dict[str, float] = {}
     for name, labels, value in _SAMPLE.findall(get(f"{url}/metrics")):
-        whose = ("role=", "domain=", "uuid=")
-        rest = ",".join(part for part in labels.split(",") if part and not part.startswith(whose))
+        identity = ("role=", "domain=", "uuid=")
+        rest = ",".join(part for part in labels.split(",") if part and not part.startswith(identity))
         found[f"{name}{{{rest}}}" if rest else name] = float(value)
     return found
 
 
 def value_of(metrics: PrimaryMetrics | SecondaryMetrics, name: str, **labels: str) -> float:
-    """Read a series of a service in this process. A standby's series have the label `uuid`."""
+    """Read a series of a service in this process. The secondary's series have the label `uuid`."""
     value = metrics.registry.get_sample_value(f"checkpointd_{name}", metrics.labelled(labels))
     assert value is not None, f"no such series: {name} {labels}"
     return value

@@ -1,4 +1,4 @@
-"""A guest's disk made of its records alone, as a standby has it."""
+"""A copy of a guest's disk that is built from its write log alone, as on the secondary."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 
 class ShadowDisk:
-    """A file that gets all records of a guest's one disk."""
+    """A file to which all logged writes of a guest's single disk are applied."""
 
     def __init__(self, path: Path, size: int) -> None:
         self.path = path
-        path.write_bytes(b"\xee" * size)  # so that a block of zeros has to be recorded, too
+        path.write_bytes(b"\xee" * size)  # not zero, so that writes of zeros must be logged too
 
     def take(self, recorder: WriteLog, closed: int) -> int:
-        """Write what was recorded up to the epoch `closed`, and return how many bytes that were."""
+        """Apply the writes up to the epoch `closed`, and return their size in bytes."""
         pieces, mark = recorder.take(closed)
         written = 0
         with self.path.open("r+b") as file:

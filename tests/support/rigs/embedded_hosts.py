@@ -1,4 +1,4 @@
-"""Two hosts of one embedded guest. Each has its own state and run directories, and is operated by the command line."""
+"""Two hosts for one embedded guest. Each has separate state and run directories, and is operated through the CLI."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ _clients = itertools.count()  # the guest answers a repeated request of one clie
 
 
 class Host(Rig):
-    """One of the two hosts. Its guest and its secondary use the same namespace, as they share one hypervisor on Xen."""
+    """One of the two hosts. Its guest and its secondary share a namespace, as they share a hypervisor on Xen."""
 
     def __init__(self, directory: Path, namespace: str, keys: Path, address: str) -> None:
-        """`keys`: the key directory of both hosts. `address`: the guest's, wherever it runs."""
+        """`keys`: the key directory of both hosts. `address`: the guest's address on either host."""
         directory.mkdir()
         super().__init__(directory)
         self.namespace, self.address = namespace, address
@@ -48,7 +48,7 @@ class Host(Rig):
         self.environment["PYTHONPATH"] = str(folder)
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run a command to its end. Its standard error is merged into `stdout`."""
+        """Run a command to completion. Its standard error is merged into `stdout`."""
         return subprocess.run(
             module_command("checkpointd.cli.main", *arguments),
             env=self.environment,
@@ -76,19 +76,19 @@ class Host(Rig):
     def boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
         return self.guest_is_up(self.try_boot(*arguments, disk=disk))
 
-    def stand_by(self, silence: str = "1h") -> Daemon:
+    def start_secondary(self, timeout: str = "1h") -> Daemon:
         """Start the secondary. By default it never fails over because of a heartbeat timeout."""
-        timeouts = "--peer-timeout", silence, "--engine-restart-timeout", "0s"
+        timeouts = "--peer-timeout", timeout, "--engine-restart-timeout", "0s"
         return self.secondary("--namespace", self.namespace, *timeouts).ready()
 
-    def primary_arguments(self, standby: Host) -> tuple[str, ...]:
+    def primary_arguments(self, peer: Host) -> tuple[str, ...]:
         domid = self.hypervisor.find(uuid=UUID).domid
-        address = f"127.0.0.1:{standby.ports['control']}:{standby.ports['bulk']}"
+        address = f"127.0.0.1:{peer.ports['control']}:{peer.ports['bulk']}"
         return "--domid", str(domid), "--namespace", self.namespace, "--secondary", address
 
-    def try_protect(self, standby: Host) -> Daemon:
+    def try_protect(self, peer: Host) -> Daemon:
         """Start a primary, and return it once it protects the guest or has exited."""
-        primary = self.start("primary", "primary", *self.primary_arguments(standby), "--no-metrics", "--interval=20ms")
+        primary = self.start("primary", "primary", *self.primary_arguments(peer), "--no-metrics", "--interval=20ms")
 
         def decided() -> bool:
             primary.catch_up()
@@ -97,8 +97,8 @@ class Host(Rig):
         until(decided, "protection or its refusal", PATIENCE)
         return primary
 
-    def protect(self, standby: Host) -> Daemon:
-        primary = self.try_protect(standby)
+    def protect(self, peer: Host) -> Daemon:
+        primary = self.try_protect(peer)
         primary.state("protected")
         return primary
 
@@ -113,17 +113,17 @@ class Host(Rig):
         with closing(UdpTransport(self.address)) as transport:
             return KvClient(transport, f"client{next(_clients)}", patience=PATIENCE).get("key").value
 
-    def order(self, verb: str) -> None:
+    def send_command(self, verb: str) -> None:
         """Send the guest `poweroff` or `reboot`."""
         with closing(UdpTransport(self.address)) as transport:
             transport.send(f"client{next(_clients)} 1 {verb}".encode())
 
     def shut_down(self, *ending: Daemon) -> None:
         """Power the guest off, and wait until it and these processes have exited."""
-        self.order("poweroff")
+        self.send_command("poweroff")
         for daemon in ending:
             assert daemon.wait() == 0, daemon.tail()
-        until(lambda: not self.hypervisor.domains(), "the guest's end")
+        until(lambda: not self.hypervisor.domains(), "the guest's shutdown")
 
     def has(self, value: str) -> bool:
         """Return whether this host's volume contains a value."""
@@ -133,7 +133,7 @@ class Host(Rig):
         return shutil.copytree(self.state, self.directory / "backup")
 
     def lose_state(self, backup: Path | None = None) -> None:
-        """Remove the ownership records and journals, and put a backup in their place if there is one."""
+        """Remove the ownership records and journals, and restore `backup` if one is given."""
         shutil.rmtree(self.state)
         if backup:
             shutil.copytree(backup, self.state)

@@ -1,4 +1,4 @@
-"""One protected kv guest with clients, of which single processes can be stopped at a point and killed."""
+"""One protected kv guest with clients. Each process can be stopped at a failpoint and killed."""
 
 from __future__ import annotations
 
@@ -36,24 +36,24 @@ if TYPE_CHECKING:
 
 DOMID = 4
 GUEST = ("--memory", "4MiB", "--disk", "4MiB")
-INTERVAL = "20ms"  # many epochs a second, so that the n-th passage of a point comes soon
-PEER_TIMEOUT = 1.0  # s; twenty heartbeats are missed, on a machine that others use too, before a standby acts
-NEVER = "1h"  # an engine restart that is not to be given up within a test
+INTERVAL = "20ms"  # many epochs per second, so that the n-th hit of a failpoint comes soon
+PEER_TIMEOUT = 1.0  # s; twenty missed heartbeats, which is enough margin on a shared machine
+NEVER = "1h"  # an engine restart timeout that never expires within a test
 CLIENTS = 3
-GRACE = 10.0  # s; for processes that were killed, or whose creator was, to be gone
-FAILOVER_STATES = ("fencing", "promoting", "active")  # states of a secondary that takes over
+GRACE = 10.0  # s for killed or orphaned processes to exit
+FAILOVER_STATES = ("fencing", "promoting", "active")  # the secondary's states during and after a failover
 
 
 @dataclass(frozen=True, slots=True)
 class FailoverEpochs:
-    """An activation, as the secondary's status tells it."""
+    """The epochs in the secondary's status after a failover."""
 
-    epoch: int  # the committed one that it activated
-    acked: int | None  # the last that it had acknowledged in that session
+    epoch: int  # the committed epoch that was promoted
+    acked: int | None  # the last epoch acknowledged in that session
 
 
 class Installation:
-    """A guest and its clients; secondary and primary as they are started. close() ends all of it."""
+    """A guest, its clients, and the daemons that the test starts. close() stops them all."""
 
     def __init__(self, directory: Path, *, seed: int, engine_restart_timeout: str = NEVER) -> None:
         self.rig = Rig(directory)
@@ -76,21 +76,21 @@ class Installation:
         return self.guest
 
     def boot(self, namespace: str) -> None:
-        """Shut the guest down cleanly, if it runs, and have it boot on this side from the disk that is here. Where
-        the start gate refuses that, an operator forces it.
+        """Shut the guest down if it runs, and boot it from the disk in `namespace`. Override the start gate if it
+        refuses.
         """
         assert self.info is not None
         for _, info in self.hosts():
             toolstack.unpause(info)
             with closing(UdpTransport(self._address)) as transport:
                 transport.send(b"operator 1 poweroff")
-            until(lambda: not self.hosts(), "the guest's end")
-        words = *GUEST, "--listen", self._address, "--namespace", namespace, "--uuid", self.info.uuid
-        if not wait_booted(self.rig.guest(DOMID, *words)):
-            command_line = "failover" if self.records(namespace).load(self.info.uuid).replicas else "standalone"
-            forced = self.rig.start(command_line, command_line, self.info.uuid, "--force", "--namespace", namespace)
+            until(lambda: not self.hosts(), "the guest's shutdown")
+        argv = *GUEST, "--listen", self._address, "--namespace", namespace, "--uuid", self.info.uuid
+        if not wait_booted(self.rig.guest(DOMID, *argv)):
+            override = "failover" if self.records(namespace).load(self.info.uuid).replicas else "standalone"
+            forced = self.rig.start(override, override, self.info.uuid, "--force", "--namespace", namespace)
             assert forced.wait() == 0, forced.tail()
-            self.rig.guest_is_up(self.rig.guest(DOMID, *words))
+            self.rig.guest_is_up(self.rig.guest(DOMID, *argv))
 
     def start_secondary(self, *arguments: str, faults: str = "") -> Daemon:
         self.secondary = self.rig.secondary(
@@ -104,26 +104,26 @@ class Installation:
         self.primary = self.rig.primary(domid, "--interval", INTERVAL, *arguments, faults=faults)
         return self.primary
 
-    def named(self, name: str) -> Daemon:
-        """The process that plays this part now: host, primary or secondary."""
+    def process_of(self, name: str) -> Daemon:
+        """Return the current process with this role: host, primary or secondary."""
         daemon = {"host": self.guest, "primary": self.primary, "secondary": self.secondary}[name]
         assert daemon is not None, f"no {name} was started"
         return daemon
 
-    def waiting_host(self) -> int:
-        """The process that is to become, or became, the host of the activated guest; 0 if there is none."""
+    def new_host_pid(self) -> int:
+        """Return the PID of the process that hosts the promoted guest or is prepared to; 0 if there is none."""
         for pid in with_environment(f"CHECKPOINTD_RUN_DIR={self.rig.run_dir}"):
-            words = command_line(pid)
-            if "checkpointd.hypervisor.embedded.incoming" in words or "--namespace secondary" in words:
+            argv = command_line(pid)
+            if "checkpointd.hypervisor.embedded.incoming" in argv or "--namespace secondary" in argv:
                 return pid
         return 0
 
-    def waiting_host_stopped(self) -> int:
-        """Wait until that process has stopped itself; it is no child of ours, so only looking tells."""
-        until(lambda: state_of(self.waiting_host()) == "T", "a stop of the guest's new host")
-        return self.waiting_host()
+    def wait_new_host_stopped(self) -> int:
+        """Poll until that process has stopped itself. It is not a child process, so waitid() cannot be used."""
+        until(lambda: state_of(self.new_host_pid()) == "T", "a stop of the guest's new host")
+        return self.new_host_pid()
 
-    # ------------------------------------------------------------ what can be seen
+    # ------------------------------------------------------------ inspection
 
     def hypervisor(self, namespace: str) -> EmbeddedHypervisor:
         return EmbeddedHypervisor(namespace, self.rig.run_dir)
@@ -132,16 +132,16 @@ class Installation:
         return self.hypervisor(namespace).records(self.rig.directory / "state")
 
     def hosts(self) -> list[tuple[str, DomainInfo]]:
-        """All living hosts of both sides."""
+        """Return the running guests of both namespaces."""
         return [
             (namespace, info) for namespace in ("primary", "secondary") for info in self.hypervisor(namespace).domains()
         ]
 
-    def look(self, namespace: str = "primary") -> toolstack.GuestView:
+    def guest_view(self, namespace: str = "primary") -> toolstack.GuestView:
         return toolstack.look(self.hypervisor(namespace).domains()[0])
 
-    def standby(self) -> dict[str, Any]:
-        """The domain in the secondary's status; {} if it knows none."""
+    def secondary_status(self) -> dict[str, Any]:
+        """Return the domain's entry in the secondary's status, or {} if there is none."""
         domains = self.rig.status("secondary").get("domains", [])
         return dict(domains[0]) if domains else {}
 
@@ -150,27 +150,25 @@ class Installation:
         return self._keep / f"{self.info.uuid}.{epoch}.xen"
 
     def volume(self, namespace: str) -> Path:
-        """The file with the guest's disk on this side."""
+        """Return the guest's disk file in this namespace."""
         assert self.info is not None
         return self.hypervisor(namespace).namespace / f"{self.info.uuid}.disk"
 
     def logs(self) -> list[Path]:
-        """The input logs that the guest's history consists of, as far as they exist."""
+        """Return the existing input logs, which make up the guest's history."""
         return [path for path in input_logs(self.rig.run_dir, DOMID) if path.exists()]
 
-    # ------------------------------------------------------------ proofs, empty if all is well
+    # ------------------------------------------------------------ checks; each returns its violations
 
     def prove_replica(self, epoch: int, *, disk: bool = False) -> list[str]:
-        """The kept image of that epoch is the guest, bit for bit, as it stood when the epoch was taken. `disk`: so is
-        the standby's disk, because no guest has run from it since.
+        """Check that the kept image equals the guest's memory at that epoch, bit for bit. `disk`: also check the
+        secondary's disk, on which no guest may have run since.
         """
         volume = self.volume("secondary") if disk else None
-        return _wrong("replica", prove_image(self.image(epoch), self.logs()[:1], volume))
+        return _violations("replica", prove_image(self.image(epoch), self.logs()[:1], volume))
 
-    def prove_standbys_disk(self) -> list[str]:
-        """Check that the guest's disk on the standby's side is one whole epoch, unless its mark says that it is none.
-        The secondary was killed, or has lost power.
-        """
+    def prove_secondary_disk(self) -> list[str]:
+        """Check that, after a kill or power cut, the secondary's disk equals one epoch or is marked inconsistent."""
         assert self.info is not None
         journal, volume = journal_of(self.records("secondary").host_dir, self.info.uuid), self.volume("secondary")
         mark = read_superblock(journal)
@@ -181,28 +179,28 @@ class Installation:
             closing(DirectFile(volume)) as second,
             closing(UndoFile(journal, 0)) as undo_file,
         ):
-            store = DiskStore(first, {DISK: second}, undo_file, untouched=True)  # finishes what was under way
+            store = DiskStore(first, {DISK: second}, undo_file, untouched=True)  # replays the journal
             if store.state is DiskState.INCONSISTENT and not store.roll_back():
-                return [f"the standby's disk cannot be rolled back: {store.undo_lost}"]
+                return [f"the secondary's disk cannot be rolled back: {store.undo_lost}"]
         step = moment(self.logs()[:1], volume)
         with replay(self.logs()[:1], step) as memory:
-            wrong = memory.diff_disk(volume)
-        return [f"the standby's disk, of step {step}: blocks {wrong} are not of that step"] if wrong else []
+            violations = memory.diff_disk(volume)
+        return [f"the secondary's disk is at step {step}, but blocks {violations} differ"] if violations else []
 
     def prove_guest(self, namespace: str) -> list[str]:
-        """Check that the guest's memory and disk are what its inputs make them. Leaves the guest paused."""
-        return _wrong("guest", prove_guest(self.rig.run_dir, DOMID, namespace=namespace))
+        """Check that the guest's memory and disk equal a replay of its inputs. Leaves the guest paused."""
+        return _violations("guest", prove_guest(self.rig.run_dir, DOMID, namespace=namespace))
 
-    def prove_answers(self) -> list[str]:
+    def prove_replies(self) -> list[str]:
         return unexplained_replies(self.clients.seen, surviving_history(read_input_logs(self.logs())))
 
     def close(self) -> list[str]:
-        """End everything; the command lines of processes that had not gone by themselves after GRACE."""
+        """Stop everything. Return the command lines of the processes that were still running after GRACE."""
         self.clients.close()
         self.rig.close()
         mark = f"CHECKPOINTD_RUN_DIR={self.rig.run_dir}"
         with suppress(WaitTimeoutError):
-            until(lambda: not with_environment(mark), "the end of all", GRACE)
+            until(lambda: not with_environment(mark), "the exit of all processes", GRACE)
         strays = {pid: command_line(pid) for pid in with_environment(mark)}
         for pid in strays:
             send_signal(pid)
@@ -223,17 +221,17 @@ def wait_booted(guest: Daemon) -> bool:
 
 
 def reported(daemon: Daemon, *states: str, since: int = 0) -> bool:
-    """Whether the daemon has said, until now, that it was in one of these states."""
+    """Return whether the daemon has reported one of these states so far."""
     daemon.catch_up()
     return any(word.split()[-1].removeprefix("STATUS=") in states for word in daemon.notifications[since:])
 
 
 def wait_failover(installation: Installation) -> FailoverEpochs | None:
-    """Wait until the secondary has taken over, or has said that it has nothing to activate (None)."""
-    secondary = installation.named("secondary")
+    """Wait until the secondary has failed over. Return None if it reports that it has no replica to promote."""
+    secondary = installation.process_of("secondary")
 
     def settled() -> bool:
-        standby = installation.standby()
+        standby = installation.secondary_status()
         return standby.get("state") == "active" or (
             standby.get("state") == "syncing" and standby["reason"].startswith("the primary is silent")
         )
@@ -241,23 +239,23 @@ def wait_failover(installation: Installation) -> FailoverEpochs | None:
     try:
         until(settled, "the secondary's decision")
     except WaitTimeoutError as error:
-        raise WaitTimeoutError(f"{error}: {installation.standby()}\n{secondary.tail()}") from None
-    standby = installation.standby()
+        raise WaitTimeoutError(f"{error}: {installation.secondary_status()}\n{secondary.tail()}") from None
+    standby = installation.secondary_status()
     if standby["state"] != "active":
         return None
     return FailoverEpochs(int(standby["committed_epoch"]), standby["acked_epoch"])
 
 
-def _wrong(what: str, verdict: Verdict) -> list[str]:
+def _violations(what: str, verdict: Verdict) -> list[str]:
     return [] if verdict.equal else [f"{what} at step {verdict.step}: {verdict.difference}"]
 
 
 def check_exit(daemon: Daemon, code: int) -> list[str]:
-    """Wait until the daemon ends without being told to; a complaint if its exit code is another."""
+    """Wait until the daemon exits by itself. Return a violation if its exit code is not `code`."""
     found = daemon.wait(TIMEOUT)
-    return [] if found == code else [f"{daemon.name} ended with {found}, not {code}\n{daemon.tail()}"]
+    return [] if found == code else [f"{daemon.name} exited with {found}, not {code}\n{daemon.tail()}"]
 
 
 def resume(pid: int) -> None:
-    """Let a stopped process go on."""
+    """Continue a stopped process."""
     send_signal(pid, signal.SIGCONT)

@@ -1,4 +1,4 @@
-"""A real Prometheus for tests: Debian's, unpacked into this checkout, with the dashboard and the alerts of deploy/."""
+"""A real Prometheus server, unpacked from Debian's package, with the dashboard and alert rules of deploy/."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from tests.support import ROOT
 
 DEPLOY = ROOT / "deploy"
 UNPACKED = ROOT / ".state" / "prometheus"
-START = 60.0  # s that Prometheus may take to answer, on a machine that is busy
+START = 60.0  # s until Prometheus is ready, on a busy machine
 HTTP_TIMEOUT = 10.0  # s
 
 
 class MissingError(Exception):
-    """Prometheus is not here, and cannot be fetched."""
+    """Prometheus is not installed and cannot be downloaded."""
 
 
 def program(name: str) -> str:
-    """The path of `prometheus` or `promtool`: the machine's own, or those of Debian's package.
+    """Return the path of `prometheus` or `promtool`: from PATH, or else from Debian's package.
 
-    The package is only unpacked, since its installation would start a server on this machine.
+    The package is only unpacked, because installing it would start a server on this machine.
     """
     if found := shutil.which(name):
         return found
-    there = UNPACKED / "usr" / "bin" / name
+    unpacked = UNPACKED / "usr" / "bin" / name
     UNPACKED.parent.mkdir(exist_ok=True)
-    with (UNPACKED.parent / "prometheus.lock").open("w") as lock:  # several tests may want it at once
+    with (UNPACKED.parent / "prometheus.lock").open("w") as lock:  # several test processes may download it concurrently
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not there.exists():
+        if not unpacked.exists():
             _fetch()
-    return str(there)
+    return str(unpacked)
 
 
 def _fetch() -> None:
@@ -54,15 +54,17 @@ def _fetch() -> None:
     try:
         try:
             _run(fresh, "apt-get", "download", "prometheus")
-        except subprocess.CalledProcessError:  # a bare machine has no list of packages yet
+        except subprocess.CalledProcessError:  # a fresh machine has no package lists yet
             _run(fresh, *as_root, "apt-get", "update")
             _run(fresh, "apt-get", "download", "prometheus")
         (package,) = fresh.glob("prometheus_*.deb")
         _run(fresh, "dpkg-deb", "--extract", str(package), ".")
         package.unlink()
     except (OSError, subprocess.CalledProcessError) as error:
-        said = getattr(error, "output", None) or error
-        raise MissingError(f"put `prometheus` and `promtool` on the PATH; fetching Debian's failed: {said}") from error
+        output = getattr(error, "output", None) or error
+        raise MissingError(
+            f"put `prometheus` and `promtool` on the PATH; fetching Debian's failed: {output}"
+        ) from error
     shutil.rmtree(UNPACKED, ignore_errors=True)
     fresh.rename(UNPACKED)
 
@@ -72,14 +74,14 @@ def _run(where: Path, *command: str) -> None:
 
 
 class Prometheus(Closing):
-    """Scrapes `hosts`, addresses of exporters by the name of their host, until it is closed."""
+    """Scrapes `hosts` (exporter addresses by host name) until it is closed."""
 
     def __init__(self, directory: Path, hosts: Mapping[str, str], scrape: int) -> None:
         """`scrape`: s between two scrapes, and between two evaluations of the rules."""
         directory.mkdir()
         self.url = f"http://127.0.0.1:{free_port()}"
         consoles = directory / "consoles"
-        shutil.copytree(DEPLOY / "prometheus" / "consoles", consoles)  # follows the link, as an installation has it
+        shutil.copytree(DEPLOY / "prometheus" / "consoles", consoles)  # follows the symlink, as an installation does
         config = {
             "global": {"scrape_interval": f"{scrape}s", "evaluation_interval": f"{scrape}s"},
             "rule_files": [str(DEPLOY / "prometheus" / "alerts.yml")],
@@ -93,7 +95,7 @@ class Prometheus(Closing):
             ],
         }
         file = directory / "prometheus.yml"
-        file.write_text(json.dumps(config))  # which YAML is, too
+        file.write_text(json.dumps(config))  # JSON is valid YAML
         self._log = directory / "log"
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
@@ -125,15 +127,15 @@ class Prometheus(Closing):
 
     def get(self, path: str, **parameters: str | float) -> str:
         """Raises OSError."""
-        with urllib.request.urlopen(f"{self.url}/{path}?{urlencode(parameters)}", timeout=HTTP_TIMEOUT) as answer:
-            return str(answer.read().decode())
+        with urllib.request.urlopen(f"{self.url}/{path}?{urlencode(parameters)}", timeout=HTTP_TIMEOUT) as response:
+            return str(response.read().decode())
 
     def query(self, expression: str) -> list[dict[str, Any]]:
-        """The instant vector: `metric`, its labels, and `value`, time and number."""
+        """Return the instant vector. Each sample has `metric` (labels) and `value` (timestamp and number)."""
         found: list[dict[str, Any]] = json.loads(self.get("api/v1/query", query=expression))["data"]["result"]
         return found
 
     def firing(self) -> dict[str, dict[str, Any]]:
-        """The alerts that fire at this moment, by name."""
+        """Return the firing alerts by name."""
         alerts = json.loads(self.get("api/v1/alerts"))["data"]["alerts"]
         return {alert["labels"]["alertname"]: alert for alert in alerts if alert["state"] == "firing"}

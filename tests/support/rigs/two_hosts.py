@@ -1,4 +1,4 @@
-"""Two hosts on this machine, one of which stands by for the other's guests, and what Prometheus sees of both."""
+"""A primary host and a secondary host on this machine, both scraped by Prometheus."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FIRST = 4  # domid of the first guest
 
 
 class TwoHosts(Closing):
-    """Host a protects its guests with the help of host b. Prometheus knows their exporters, and no other address."""
+    """Host a replicates its guests to host b. Prometheus scrapes only their exporters."""
 
     def __init__(self, directory: Path, guests: tuple[str, ...], *, scrape: int) -> None:
         """`scrape`: see Prometheus."""
@@ -23,7 +23,7 @@ class TwoHosts(Closing):
                 (directory / name).mkdir()
             self._a = stack.enter_context(Rig(directory / "a"))
             self._b = stack.enter_context(Rig(directory / "b"))
-            # One machine, so one pair of keys.
+            # Both run on one machine, so they share a key pair.
             self._b.environment["CHECKPOINTD_STATE_DIR"] = self._a.environment["CHECKPOINTD_STATE_DIR"]
             self._a.ports = self._b.ports
             exporters = {"a": free_port(), "b": free_port()}
@@ -42,7 +42,7 @@ class TwoHosts(Closing):
             self._stack = stack.pop_all()
 
     def lose_a(self) -> None:
-        """Kill all that runs on host a."""
+        """Kill every process of host a."""
         self._a.close()
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
-"""The Debian package on bare Debian systems: it installs, works, and is exchanged under a standby that is then needed.
+"""The Debian package on minimal Debian systems: installation, basic function, and an upgrade under protection.
 
-`deploy/test --package` runs these tests, as root. They build the package, and install Debian into directories. For that
-they need Debian's mmdebstrap and lintian.
+`deploy/test --package` runs these tests as root. They build the package and bootstrap Debian into directories, which
+requires mmdebstrap and lintian.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from tests.support import ROOT
 pytestmark = pytest.mark.package
 
 UPGRADE = Path(__file__).with_name("upgrade.sh")
-LIMIT = 600  # s for one command; installing takes a minute where the network is slow
+LIMIT = 600  # s per command; installation takes a minute on a slow network
 SUITES = ("bookworm", "trixie")  # Debian 12 and 13
-LATER = "9.9"  # a version after any that is built
+LATER = "9.9"  # a version above any real one
 
-# At the end of each module of the later package. A process that was started before the upgrade has the earlier
-# `checkpointd` in its memory, so it fails as soon as it imports a module of the later package.
+# Appended to each module of the newer package. A process that was started before the upgrade has the old `checkpointd`
+# in memory, so it fails as soon as it imports a module of the newer package.
 MARK = "\n\nimport checkpointd as _package  # noqa\n\n_package.LATER  # noqa: B018\n"
 
-# Asks bash as the Tab key would.
+# Invokes bash completion as the Tab key would.
 COMPLETE = """
 . /usr/share/bash-completion/completions/checkpointd
 ask() { COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)); _shtab_checkpointd; echo "${COMPREPLY[@]}"; }
@@ -39,7 +39,7 @@ ask checkpointd keys tr
 
 
 def run(*command: object, **options: object) -> str:
-    """Run a command and return what it said. It must succeed."""
+    """Run a command that must succeed, and return its output."""
     done = subprocess.run(
         [str(word) for word in command],
         stdout=subprocess.PIPE,
@@ -56,13 +56,13 @@ def run(*command: object, **options: object) -> str:
 @pytest.fixture(scope="session")
 def package() -> Path:
     if os.geteuid():
-        pytest.skip("a Debian system is installed by root")
+        pytest.skip("bootstrapping Debian requires root")
     return ROOT / run(ROOT / "deploy/package").splitlines()[-1]
 
 
 @pytest.fixture(scope="session")
 def later(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Make a later version of the package, whose modules do not fit into a process of the earlier one."""
+    """Build a newer version of the package, whose modules cannot be imported by a process of the old one."""
     tree = tmp_path_factory.mktemp("later") / "tree"
     run("dpkg-deb", "--raw-extract", package, tree)
     control = tree / "DEBIAN/control"
@@ -78,7 +78,7 @@ def later(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(params=SUITES)
 def debian(request: pytest.FixtureRequest, package: Path, tmp_path: Path) -> Path:
-    """A bare Debian with the package."""
+    """A minimal Debian system with the package installed."""
     kept = ROOT / ".state" / "debian" / f"{request.param}.tar"
     if not kept.exists():
         kept.parent.mkdir(exist_ok=True)
@@ -94,44 +94,46 @@ def debian(request: pytest.FixtureRequest, package: Path, tmp_path: Path) -> Pat
     return root
 
 
-def inside(root: Path, script: str, *, alone: bool = False) -> str:
-    """Run a shell script in that system, as root, and end whatever it has started. `alone`: in a network of its own."""
+def inside(root: Path, script: str, *, isolated: bool = False) -> str:
+    """Run a shell script as root in that system, and kill whatever it starts. `isolated`: in a new network
+    namespace.
+    """
     enter = f"mount -t proc proc {root}/proc && mount --rbind /dev {root}/dev && exec chroot {root} /bin/sh -euc {{}}"
-    if alone:
+    if isolated:
         enter = f"ip link set lo up && {enter}"
-    command = ["unshare", "--mount", "--pid", "--fork", "--kill-child", *(["--net"] if alone else [])]
+    command = ["unshare", "--mount", "--pid", "--fork", "--kill-child", *(["--net"] if isolated else [])]
     environment = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root"}
     environment["DEBIAN_FRONTEND"] = "noninteractive"
     return run(*command, "sh", "-c", enter.format(shlex.quote(script)), env=environment)
 
 
-def test_lintian_is_content(package: Path) -> None:
+def test_package_passes_lintian(package: Path) -> None:
     run("lintian", "--fail-on=error,warning", package)
 
 
-def test_all_that_belongs_to_it_works(debian: Path) -> None:
-    inside(debian, "python3 -c 'from checkpointd import _embedded, _xen, native; native.self_test()'", alone=True)
-    assert "checkpointd" in inside(debian, "checkpointd --version && checkpointd status --help", alone=True)
+def test_installed_package_provides_extensions_cli_completion_and_needrestart_rules(debian: Path) -> None:
+    inside(debian, "python3 -c 'from checkpointd import _embedded, _xen, native; native.self_test()'", isolated=True)
+    assert "checkpointd" in inside(debian, "checkpointd --version && checkpointd status --help", isolated=True)
     assert inside(debian, f"bash -c {shlex.quote(COMPLETE)}").split() == [
         "--on-peer-loss",
         "standalone",
         "status",
         "trust",
     ]
-    # As needrestart reads its configuration, and then asks for each service whether it may be restarted.
+    # Load the configuration as needrestart does, and print whether each service may be restarted.
     ask = (
         'my %nrconf; eval do { local (@ARGV, $/) = "/etc/needrestart/conf.d/checkpointd.conf"; <> }; die $@ if $@;'
         "for my $unit (@ARGV) { for my $known (keys %{$nrconf{override_rc}}) {"
         ' print "$unit $nrconf{override_rc}{$known}\n" if $unit =~ /$known/ } }'
     )
     units = "checkpointd-secondary.service checkpointd-primary@2f1e8a34.service"
-    told = inside(debian, f"perl -e {shlex.quote(ask)} {units}")
-    assert told.splitlines() == [f"{unit} 0" for unit in units.split()]
+    rules = inside(debian, f"perl -e {shlex.quote(ask)} {units}")
+    assert rules.splitlines() == [f"{unit} 0" for unit in units.split()]
 
 
-def test_an_upgrade_leaves_daemons_alone_and_the_standby_takes_over(debian: Path, later: Path) -> None:
+def test_upgrade_keeps_daemons_running_and_failover_works(debian: Path, later: Path) -> None:
     shutil.copy(later, debian / "root/later.deb")
-    said = inside(debian, UPGRADE.read_text(), alone=True)
-    assert "me 2 2 ok 1 42" in said, said
+    output = inside(debian, UPGRADE.read_text(), isolated=True)
+    assert "me 2 2 ok 1 42" in output, output
     asked = (debian / "systemctl").read_text().splitlines()
-    assert asked == ["--system daemon-reload"], "the package must not have a daemon stopped, started or restarted"
+    assert asked == ["--system daemon-reload"], "the package must not stop, start or restart a daemon"

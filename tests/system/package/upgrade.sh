@@ -1,6 +1,6 @@
-# A guest is protected. The package is exchanged, and then the guest's host dies: the guest goes on with the old standby.
+# Protect a guest, upgrade the package, and kill the guest's host. The secondary of the old version must fail over.
 
-mkdir -p /run/systemd/system # the package's scripts believe that systemd runs, and call this:
+mkdir -p /run/systemd/system # makes the package's scripts call this fake systemctl:
 printf '#!/bin/sh\necho "$*" >>/systemctl\n' >/usr/local/bin/systemctl
 chmod +x /usr/local/bin/systemctl
 
@@ -17,9 +17,9 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.send(sys.argv[1].encode())
             print(client.recv(2048).decode())
             break
-        except OSError as error:  # nobody answers yet, or nobody is there
+        except OSError as error:  # timeout, or the port is closed
             if time.monotonic() > late:
-                sys.exit(f"no answer within a minute: {error}")
+                sys.exit(f"no reply within a minute: {error}")
             time.sleep(0.1)
 END
 }

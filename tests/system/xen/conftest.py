@@ -1,7 +1,7 @@
-"""Real Xen hosts for tests: they run on this machine, and what they judge runs in the lab's two hosts
+"""Fixtures and reporting for tests on real Xen. pytest runs on this machine, and drives the lab's hosts
 (docs/reports/lab.md).
 
-`deploy/test --xen` runs them. What lies in inside/ is run in dom0, by test_inside.py.
+`deploy/test --xen` runs these tests. test_inside.py runs those of inside/ in dom0.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from tests.support.lab.rig import Rig
 from tests.support.lab.switch import Wire
 
 if TYPE_CHECKING:
-    from pluggy import Result  # which that of Debian 12 does not export: this file is loaded in dom0, too
+    from pluggy import Result  # not exported by Debian 12's pluggy, and this file is also loaded in dom0
 
 collect_ignore = ["inside"]  # those run in dom0
-SEED = 20140619  # unless another is asked for
+SEED = 20140619  # default
 FAILURES = ROOT / ".state" / "xen-failures"
-# What helps at three in the morning, of each host that is on.
+# Diagnostics that are collected from each running host after a failure.
 EVIDENCE = {
     "checkpointd.log": f"tail -n 400 {daemons.LOGS}/*.log; tail -n 50 {daemons.LOGS}/*.code",
     "consoles.log": "cd /var/log/xen/console && head -n 300 *.log && tail -n 300 *.log",
     "xl.log": "xl list -v; xl dmesg | tail -n 200; tail -n 60 /var/log/xen/xl-*.log",
     "system.log": "dmesg | tail -n 100; journalctl -n 200 --no-pager; ps axf; free -m",
 }
-LAST_WORDS = {"serial.log": 4, "consoles.log": 6, "checkpointd.log": 16}  # lines of each that a failure's report shows
-LINE = 240  # characters of such a line
+LOG_TAILS = {"serial.log": 4, "consoles.log": 6, "checkpointd.log": 16}  # lines per file in the failure report
+LINE = 240  # characters per line
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -47,24 +47,22 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--xen-suites",
         default="a:bookworm,b:bookworm",
-        help="Debian's release of each host; what runs inside dom0 (test_inside.py) needs host a only",
+        help="Debian release of each host; test_inside.py needs only host a",
     )
-    group.addoption("--xen-cpus", type=int, help=f"processors of each host (default: what it has, or {machine.CPUS})")
+    group.addoption("--xen-cpus", type=int, help=f"processors per host (default: unchanged, or {machine.CPUS})")
     group.addoption("--keep-lab", action="store_true", help="leave the hosts on at the end")
     group.addoption(
-        "--rounds",
-        type=int,
-        help="how often a test does what it repeats (default: once; with --record as often as is judged)",
+        "--rounds", type=int, help="repetitions within a test (default: 1; with --record, the test's full count)"
     )
-    group.addoption("--seed", type=int, default=SEED, help="seed of a test's random choices")
+    group.addoption("--seed", type=int, default=SEED, help="random seed")
     group.addoption(
         "--within",
         type=float,
         metavar="MINUTES",
-        help="begin no test after this time, and name those that were not run; the most telling ones go first",
+        help="start no test after this time, and list the skipped ones; failover tests run first",
     )
     group.addoption(
-        "--record", action="store_true", help="replace the report of all tests in docs/reports/lab.md by this run"
+        "--record", action="store_true", help="write this run's results to the report in docs/reports/lab.md"
     )
 
 
@@ -77,7 +75,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if Path(__file__).parent in item.path.parents:
             item.add_marker(pytest.mark.xen)
             there.setdefault(item.path.name, set()).add(row_name(item.nodeid))
-    # Those that lose a host last, because booting it again is what takes longest; but first if time may run out.
+    # Tests that lose a host run last, because rebooting it is slow. With a time limit they run first.
     hurried = config.getoption("--within") is not None
     items.sort(key=lambda item: (item.get_closest_marker("loses_host") is not None) is not hurried)
 
@@ -95,22 +93,22 @@ _began = time.monotonic()
 def pytest_runtest_setup(item: pytest.Item) -> None:
     minutes = item.config.getoption("--within")
     if minutes is not None and time.monotonic() - _began > minutes * 60:
-        pytest.skip(f"{item.name} was not run: {minutes:g} minutes are over")
+        pytest.skip(f"{item.name} was not run: {minutes:g} minutes have passed")
 
 
 def row_name(nodeid: str) -> str:
-    """The name of a test's row in the report of all tests."""
+    """Return the name of a test's row in the report."""
     return nodeid.removeprefix("tests/system/xen/")
 
 
 @pytest.fixture
 def rounds(pytestconfig: pytest.Config) -> Callable[[int], int]:
-    """How often to do what is judged by so many times."""
+    """A function from a test's full number of repetitions to the number for this run."""
     asked, record = pytestconfig.getoption("--rounds"), pytestconfig.getoption("--record")
     return lambda judged: asked or (judged if record else 1)
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     sys.stderr.write(f"[lab] {text}\n")
 
 
@@ -120,8 +118,8 @@ def suites(config: pytest.Config) -> dict[str, str]:
 
 @pytest.fixture(scope="session")
 def lab(pytestconfig: pytest.Config) -> Iterator[Place]:
-    """The lab's directory; hosts that were off before are switched off at the end."""
-    if reason := requirements.impossible():
+    """The lab's directory. Hosts that were off before the session are powered off at its end."""
+    if reason := requirements.unsupported_reason():
         pytest.skip(reason)
     place = Place.open()
     were_on = any(machine.Machine(place, name).record for name in HOSTS)
@@ -131,21 +129,21 @@ def lab(pytestconfig: pytest.Config) -> Iterator[Place]:
 
 
 def ready(lab: Place, config: pytest.Config, *, keep: bool) -> dict[str, Machine]:
-    """Switch on both hosts with this checkout's checkpointd, no guest and no daemon. A host that was lost is as it was
-    when it was kept last, or has a new disk. `keep`: if one is lost now, let it be as it is in the end here.
+    """Boot both hosts with this checkout installed, and without guests or daemons. A lost host is restored from its
+    snapshot, or gets a new disk. `keep`: take a snapshot of host a for the next restore.
     """
     chosen = {name: SUITES[suite] for name, suite in suites(config).items()}
     for name in chosen:
-        if not (host := machine.Machine(lab, name)).record and not host.kept:
-            host.forget_disk()
-    booted = machine.boot(lab, chosen, say, cpus=config.getoption("--xen-cpus"), kept=True)
-    for host in booted:  # first: a guest that is left would take the processor from the installation
+        if not (host := machine.Machine(lab, name)).record and not host.has_snapshot:
+            host.delete_disk()
+    booted = machine.boot(lab, chosen, log, cpus=config.getoption("--xen-cpus"), from_snapshot=True)
+    for host in booted:  # first, because a leftover guest would slow the installation down
         daemons.clear(host)
-    provision.provision(booted, say)
+    provision.provision(booted, log)
     if len(booted) == 2:
         daemons.exchange_keys(booted[0], booted[1])
     if keep:
-        booted[0].keep()  # host b is lost only where nothing comes after it
+        booted[0].take_snapshot()  # host b is lost only by tests after which a full boot is acceptable
     return {host.name: host for host in booted}
 
 
@@ -162,7 +160,7 @@ def hosts(lab: Place, pytestconfig: pytest.Config, request: pytest.FixtureReques
 
 @pytest.fixture
 def power_again(lab: Place, pytestconfig: pytest.Config) -> Callable[[], dict[str, Machine]]:
-    """Makes both hosts ready once more, within a test that loses them."""
+    """A function that prepares both hosts again, for a test that loses them repeatedly."""
     return lambda: ready(lab, pytestconfig, keep=True)
 
 
@@ -181,37 +179,38 @@ def wire(lab: Place) -> Iterator[Wire]:
 
 
 class EmulatorFaultError(Exception):
-    """QEMU broke the guest, so that the test says nothing; it is run again, and counted as such."""
+    """QEMU has crashed the guest, so the result is meaningless. The test is rerun, and the rerun is counted."""
 
 
-# QEMU's software emulation of AMD-V now and then breaks a guest, which dies of a triple fault: some with the
-# hypervisor's own instruction pointer and segments in their state, some in the midst of their own kernel, under
-# `xl remus` and `xl migrate` as well. Linux causes none. An engine reads a guest's memory, and after each epoch gives
-# it the registers back that it had, with another rax (resume.c): a mistake there would not wait for one epoch in
-# thousands. What could be wrong once is the state of a guest that was restored, so that its fault is ours.
+# QEMU's emulation of AMD-V occasionally kills a guest with a triple fault, also under `xl remus` and `xl migrate`.
+# Some of these guests have the hypervisor's instruction pointer and segments in their state; others are in their own
+# kernel. Linux itself causes no triple faults. The engine only reads guest memory, and restores the same registers
+# after each epoch except for rax (resume.c), so a bug there would not hit just one epoch in thousands. The state of a
+# restored guest could be wrong just once, so its triple fault counts as a failure unless it shows the hypervisor's
+# state.
 TRIPLE_FAULT = re.compile(r"d(\d+)v\d+ Triple fault.*(?:\n.*){0,8}")
 HYPERVISORS_STATE = re.compile(r"RIP:\s+e008:.*\n.*CONTEXT: hvm guest")
-_said_before = pytest.StashKey[dict[Path, int]]()
+_log_offsets = pytest.StashKey[dict[Path, int]]()
 
 
 def emulator_fault(item: pytest.Item) -> str:
-    """Xen's message about such a fault since the test began; "" if there is none."""
-    for serial, before in item.stash.get(_said_before, {}).items():
+    """Return Xen's log of such a fault since the start of the test, or "" if there is none."""
+    for serial, before in item.stash.get(_log_offsets, {}).items():
         if serial.exists():
-            said = serial.read_bytes()
-            # A host that was booted again has begun anew.
-            text = said[before if before <= len(said) else 0 :].decode(errors="replace")
+            output = serial.read_bytes()
+            # A reboot of the host truncates the log.
+            text = output[before if before <= len(output) else 0 :].decode(errors="replace")
             text = text.replace("\r", "")
             for found in TRIPLE_FAULT.finditer(text):
-                restored = f"HVM{found[1]} restore: LAPIC" in text  # the others are of its creation
+                restored = f"HVM{found[1]} restore: LAPIC" in text  # other "restore" lines come from its creation
                 if not restored or HYPERVISORS_STATE.search(found[0]):
                     return found[0]
     return ""
 
 
-def forget_faults(item: pytest.Item) -> None:
-    """Ignore all messages until now."""
-    item.stash[_said_before] = {
+def skip_past_faults(item: pytest.Item) -> None:
+    """Ignore the hosts' serial logs up to their current end."""
+    item.stash[_log_offsets] = {
         host.serial: host.serial.stat().st_size
         for host in getattr(item, "funcargs", {}).get("hosts", {}).values()
         if host.serial.exists()
@@ -219,14 +218,14 @@ def forget_faults(item: pytest.Item) -> None:
 
 
 @pytest.fixture
-def guest_was_broken(request: pytest.FixtureRequest) -> Callable[[], bool]:
-    """Has QEMU broken a guest since the test began, or since this was asked last? For a test that goes on with another
-    guest then.
+def qemu_crashed_guest(request: pytest.FixtureRequest) -> Callable[[], bool]:
+    """A function that returns whether QEMU has crashed a guest since its last call or the start of the test. For tests
+    that then continue with a new guest.
     """
 
     def asked() -> bool:
         fault = emulator_fault(request.node)
-        forget_faults(request.node)
+        skip_past_faults(request.node)
         return bool(fault)
 
     return asked
@@ -234,10 +233,10 @@ def guest_was_broken(request: pytest.FixtureRequest) -> Callable[[], bool]:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Result[None], None]:
-    forget_faults(item)
+    skip_past_faults(item)
     outcome = yield
     if outcome.excinfo and (fault := emulator_fault(item)):
-        outcome.force_exception(EmulatorFaultError(f"QEMU broke a guest:\n{fault}"))
+        outcome.force_exception(EmulatorFaultError(f"QEMU has crashed a guest:\n{fault}"))
 
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
@@ -248,7 +247,7 @@ def pytest_runtest_makereport(
     report, fixtures = outcome.get_result(), getattr(item, "funcargs", {})
     if call.when == "call" and report.failed and "hosts" in fixtures:
         into = collect(item, fixtures["hosts"])
-        report.sections.append((f"the hosts' last words; more is in {os.path.relpath(into, ROOT)}/", last_words(into)))
+        report.sections.append((f"end of the hosts' logs; more in {os.path.relpath(into, ROOT)}/", log_tails(into)))
         if "wire" in fixtures:
             report.sections.append(("the last frames on the wire", fixtures["wire"].last_frames()))
 
@@ -261,17 +260,17 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 
 def _name_the_unfinished(terminalreporter: pytest.TerminalReporter, chosen: list[str]) -> None:
-    """Name the tests that a signal has broken off or kept from running."""
+    """List the tests that a signal has interrupted or prevented."""
     reports = [one for some in terminalreporter.stats.values() for one in some if isinstance(one, pytest.TestReport)]
     finished = {report.nodeid for report in reports if report.when == "call" or report.outcome != "passed"}
     for name in chosen:
         if name not in finished:
-            terminalreporter.write_line(f"{name} was not run to its end")
+            terminalreporter.write_line(f"{name} did not finish")
 
 
 def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """Write the report of a campaign: each test with its result. Results of another part of the campaign stay, under
-    the commit that they were made at.
+    """Write each test's result to the campaign report. Rows from other parts of the campaign are kept, with their
+    commit.
     """
     hosts = " to ".join(SUITES[suite].xen for suite in suites(config).values())
     again = Counter(report.nodeid for report in terminalreporter.stats.get("rerun", []))
@@ -283,12 +282,12 @@ def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Conf
                 if (seed := config.getoption("--seed")) != SEED:
                     notes.append(f"seed {seed}")
                 if report.nodeid in again:
-                    notes.append(f"run again for a fault of QEMU's: {again[report.nodeid]}")
+                    notes.append(f"reruns after QEMU faults: {again[report.nodeid]}")
                 rows[f"| `{row_name(report.nodeid)}` | {hosts} |"] = (
                     f" {outcome} | {report.duration:.0f} | {commit()} | {processor()} | {', '.join(notes)} |"
                 )
     head = [
-        f"Seed {SEED}, where no other is said.",
+        f"Seed {SEED} unless stated otherwise.",
         "",
         *("| test | Xen | result | s | commit | machine | |", "|---|---|---|---:|---|---|---|"),
     ]
@@ -297,7 +296,7 @@ def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Conf
     kept = []
     for line in merge_rows(read_section("runs"), rows):
         name = line.split("`")[1]
-        # Else it is of a test that is no more; but of a file that was named with a test in it, others are not known.
+        # Drop the rows of deleted tests. With explicit node IDs, the other tests of a file are unknown, so keep all.
         if named or name in there.get(name.partition("::")[0], {name}):
             kept.append(line)
     write_section("runs", "\n".join([*head, *kept, ""]))
@@ -317,15 +316,15 @@ def collect(item: pytest.Item, hosts: dict[str, Machine]) -> Path:
             try:
                 (into / f"{name}-{file}").write_text(host.ssh(command, check=False, timeout=120).out)
             except (LabError, OSError) as error:
-                (into / f"{name}-{file}").write_text(f"not to be had: {error}\n")
+                (into / f"{name}-{file}").write_text(f"not available: {error}\n")
     return into
 
 
-def last_words(directory: Path) -> str:
-    """Return the ends of the most telling files that collect() has left. Of a run in CI only the report is kept."""
-    said = []
-    for kind, count in LAST_WORDS.items():
+def log_tails(directory: Path) -> str:
+    """Return the last lines of the most useful files of collect(). CI keeps only this report, not the files."""
+    output = []
+    for kind, count in LOG_TAILS.items():
         for file in sorted(directory.glob(f"*-{kind}")):
             lines = [line for line in file.read_text(errors="replace").splitlines() if line and " xc: info" not in line]
-            said += [f"{file.name}: {line[:LINE]}" for line in lines[-count:]]
-    return "\n".join(said)
+            output += [f"{file.name}: {line[:LINE]}" for line in lines[-count:]]
+    return "\n".join(output)

@@ -1,4 +1,4 @@
-"""The audit finds missed dirt, and nothing else: all of a guest is audited while a backend in dom0 writes to it."""
+"""The audit raises no false alarm while a backend in dom0 writes to the guest's memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.lab.guests import ADDRESS, ECHO_PORT, Guest
 from tests.support.lab.rig import Rig
 
 BUSY = Guest("busy", pages=64, rate=0, network=True)
-AUDITED = 1024  # pages an epoch
+AUDITED = 1024  # pages per epoch
 ALL = 2 * (BUSY.memory << 20) // 4096 // AUDITED  # epochs in which each page is audited twice
 SECONDS = 120  # epochs take a second each in software emulation
 FLOOD = f"""
@@ -25,15 +25,15 @@ while time.monotonic() < end:
 """
 
 
-def test_packets_that_come_while_the_guest_stands_still_are_no_missed_dirt(rig: Rig) -> None:
-    """dom0 puts packets into pages that the epoch lacks, after its log was read and before digests are taken. Before
-    the digests waited for the next log, protection began anew within a quarter of a minute.
+def test_audit_with_packets_arriving_during_the_pause_finds_no_mismatch(rig: Rig) -> None:
+    """dom0 delivers packets into guest pages between the harvest and the audit's digests. Regression test: before the
+    digests were deferred to the next harvest, this caused a full resync within 15 s.
     """
-    living = rig.create(BUSY)
+    running = rig.create(BUSY)
     secondary = rig.secondary()
-    primary = rig.primary(living, environment={"CHECKPOINTD_AUDIT_PAGES": str(AUDITED)})
-    first = rig.protected(living, primary)["acked_epoch"]
+    primary = rig.primary(running, environment={"CHECKPOINTD_AUDIT_PAGES": str(AUDITED)})
+    first = rig.protected(running, primary)["acked_epoch"]
     rig.a.ssh(f"python3 -c {shlex.quote(FLOOD)}", timeout=SECONDS + 120)
-    rig.protected(living, primary, epochs=first + ALL)
-    assert "differ" not in secondary.said()
+    rig.protected(running, primary, epochs=first + ALL)
+    assert "differ" not in secondary.read_log()
     assert rig.domain(rig.b, "secondary")["state"] == "standby"

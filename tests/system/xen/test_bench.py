@@ -1,4 +1,4 @@
-"""`checkpointd bench` on a real domain, as whoever has a Xen host would run it in its dom0."""
+"""`checkpointd bench` on a real domain, as an operator would run it in dom0."""
 
 from __future__ import annotations
 
@@ -18,20 +18,21 @@ LIMIT = 3600  # s
 @pytest.mark.slow
 @pytest.mark.campaign
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_a_domain_is_measured_and_runs_on(rig: Rig, scenario: str, pytestconfig: pytest.Config) -> None:
-    """The bench prints figures, and leaves the guest as it was. A campaign keeps the figures in
-    docs/reports/performance.md. Host b stands still meanwhile, because it would take processor time from host a.
+def test_bench_measures_a_domain_and_leaves_it_running(rig: Rig, scenario: str, pytestconfig: pytest.Config) -> None:
+    """A campaign writes the results to
+    docs/reports/performance.md. Host b is paused meanwhile, because it would take processor
+    time from host a.
     """
-    living = rig.create(Guest("bench", pages=2048, rate=1000))
+    running = rig.create(Guest("bench", pages=2048, rate=1000))
     place = f"<!-- {scenario}: begin -->\n<!-- {scenario}: end -->\n"
     size = [] if pytestconfig.getoption("--record") else ["--smallest"]
-    command = shlex.join(["checkpointd", "bench", scenario, "--domid", str(living.domid), "--report", REPORT, *size])
+    command = shlex.join(["checkpointd", "bench", scenario, "--domid", str(running.domid), "--report", REPORT, *size])
     rig.b.monitor("stop")
     try:
         rig.a.ssh(f"printf %s {shlex.quote(place)} >{REPORT} && {command}", timeout=LIMIT)
     finally:
         rig.b.monitor("cont")
-    rig.runs_on_a(living)
+    rig.runs_on_a(running)
     section = "\n".join(rig.a.ssh(f"cat {REPORT}").out.splitlines()[1:-1])
     assert section.count("\n|") > 2, section
     if not size:

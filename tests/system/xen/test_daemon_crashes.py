@@ -1,4 +1,4 @@
-"""SIGKILL of either daemon: the guest runs on on host a, and host b does not start it."""
+"""After SIGKILL of either daemon, the guest keeps running on host a, and host b does not start it."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import pytest
 
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import Guest
-from tests.support.lab.rig import Living, Rig
+from tests.support.lab.rig import Rig, RunningGuest
 
 KEPT = Guest("kept", pages=512, rate=100)
-# Steps of an epoch on either side (checkpointd/util/failpoints.py, docs/design/overview.md). No output of a Xen guest
-# is held, so that none is released.
+# Failpoints of an epoch on each host (checkpointd/util/failpoints.py). This guest has no network, so the failpoints
+# of output release are omitted.
 PRIMARY_STEPS = ["primary.before-pause", "primary.after-pause", "ship.frame", "ship.end", "ship.shipped"]
 SECONDARY_STEPS = [
     "secondary.frame",
@@ -24,85 +24,81 @@ SECONDARY_STEPS = [
     "secondary.mid-commit",
     "secondary.after-commit",
 ]
-DEAD = 900  # s from the start of both daemons to the death of one; a minute on two idle cores
-# What comes before the step that is meant: the first copy is over then, and the step is one of an epoch. On host b xl
-# has applied an epoch, too, once a second one is sealed: from then on there is a domain whatever happens.
+DEAD = 900  # s from the start of both daemons to the kill; a minute on two idle cores
+# Failpoints that must be passed first, so that the kill hits a regular epoch and not the initial sync. Once a second
+# epoch is sealed, xl on host b has applied one, so the paused domain exists.
 PAUSED, APPLIED = "primary.after-pause@4", "xl.after-seal@2"
-LET_GO = re.compile("withdrew the request to suspend|resumed the guest")  # as the watcher says it
-ATTEMPTS = 3  # a busy host may need longer for the kill than for a pause
+RESUMED = re.compile("withdrew the request to suspend|resumed the guest")  # as the watcher says it
+ATTEMPTS = 3  # on a busy host the kill may miss the pause
 
 
 @pytest.mark.short
-def test_one_daemon_dies_and_then_the_other(rig: Rig, record_property: Callable[[str, object], None]) -> None:
-    """kill -9 of the primary while the guest is suspended for it, or about to be: the watcher lets it run again (within
-    a second, at every step of a pause: tests/system/xen/inside/test_engine_crashes.py). And, with another one, of the
-    secondary.
+def test_killing_primary_then_secondary_leaves_the_guest_running(
+    rig: Rig, record_property: Callable[[str, object], None]
+) -> None:
+    """The primary is killed during or just before a suspend, and the supervisor resumes the guest. Its time limit is
+    tested in inside/test_engine_crashes.py. The secondary is killed after a new primary has protected the guest.
     """
-    living = rig.create(KEPT)
+    running = rig.create(KEPT)
     secondary = rig.secondary()
-    primary = rig.primary(living)
-    rig.protected(living, primary)
+    primary = rig.primary(running)
+    rig.protected(running, primary)
     for attempt in range(ATTEMPTS):
-        stood_still = rig.kill_in_a_pause(living, primary)
+        suspended_for = rig.kill_during_pause(running, primary)
         assert primary.wait(DEAD) == 137, "killed"
-        killed, primary = primary, goes_on(rig, living, secondary, name=f"again-{attempt}")
-        if LET_GO.search(killed.said()):
+        killed, primary = primary, restart_engine(rig, running, secondary, name=f"again-{attempt}")
+        if RESUMED.search(killed.read_log()):
             break
     else:
         raise AssertionError(f"killed {ATTEMPTS} times, and never in a pause")
-    record_property("stranded_s", round(stood_still, 2))
+    record_property("stranded_s", round(suspended_for, 2))
     rig.warm()
     secondary.kill()
-    stays(rig, living, primary)
+    check_secondary_lost(rig, running, primary)
 
 
 @pytest.mark.campaign
-def test_secondary_dies_at_every_step(rig: Rig) -> None:
-    """A secondary is killed at each step in turn."""
-    living = rig.create(KEPT)
+def test_secondary_killed_at_each_step_leaves_the_guest_running(rig: Rig) -> None:
+    running = rig.create(KEPT)
     primary = None
     for step in SECONDARY_STEPS:
-        primary = secondary_dies(rig, living, step, primary)
+        primary = kill_secondary_at(rig, running, step, primary)
 
 
-def secondary_dies(rig: Rig, living: Living, step: str, primary: Daemon | None) -> Daemon:
-    """Kill the secondary at this step. The guest stays paused on host b and runs on host a; its engine, which is
-    returned, says that the secondary is lost.
-    """
+def kill_secondary_at(rig: Rig, running: RunningGuest, step: str, primary: Daemon | None) -> Daemon:
+    """Kill the secondary at this step, check the result, and return the primary."""
     secondary = rig.secondary(environment={"CHECKPOINTD_FAULTS": f"{APPLIED}>{step}=kill"})
-    primary = primary or rig.primary(living)
+    primary = primary or rig.primary(running)
     assert secondary.wait(DEAD) == 137, "killed"
-    stays(rig, living, primary)
+    check_secondary_lost(rig, running, primary)
     return primary
 
 
-def stays(rig: Rig, living: Living, primary: Daemon) -> None:
-    """The secondary was killed."""
-    assert rig.not_started_on_b(living) == "paused"
-    rig.runs_on_a(living)
-    assert primary.alive(), primary.said()
+def check_secondary_lost(rig: Rig, running: RunningGuest, primary: Daemon) -> None:
+    """Check that, without the secondary, the guest runs on host a, stays paused on host b, and the loss is reported."""
+    assert rig.not_started_on_b(running) == "paused"
+    rig.runs_on_a(running)
+    assert primary.alive(), primary.read_log()
     assert rig.domain(rig.a, "primary")["state"] == "holding"
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("step", PRIMARY_STEPS)
-def test_primary_dies(rig: Rig, step: str) -> None:
-    """The primary gets SIGKILL at a step of an epoch. The guest goes on running on host a. Host b hears that host a
-    lives, waits for a new engine, and does not start the guest.
-    """
-    living = rig.create(KEPT)
+def test_primary_killed_at_each_step_causes_no_failover(rig: Rig, step: str) -> None:
+    """The guest keeps running on host a. Host b is notified that host a is alive, and waits for a new engine."""
+    running = rig.create(KEPT)
     secondary = rig.secondary()
-    primary = rig.primary(living, environment={"CHECKPOINTD_FAULTS": f"{PAUSED}>{step}=kill"})
+    primary = rig.primary(running, environment={"CHECKPOINTD_FAULTS": f"{PAUSED}>{step}=kill"})
     assert primary.wait(DEAD) == 137, "killed"
-    goes_on(rig, living, secondary)
+    restart_engine(rig, running, secondary)
 
 
-def goes_on(rig: Rig, living: Living, secondary: Daemon, *, name: str = "again") -> Daemon:
-    """Check that the guest goes on after its engine was killed. Start the next engine, of this name, and return it."""
-    rig.runs_on_a(living)
-    rig.not_started_on_b(living)
+def restart_engine(rig: Rig, running: RunningGuest, secondary: Daemon, *, name: str = "again") -> Daemon:
+    """Check that the guest survives the kill of its engine. Start a new engine with this name, and return it."""
+    rig.runs_on_a(running)
+    rig.not_started_on_b(running)
     assert secondary.alive()
     assert rig.domain(rig.b, "secondary")["state"] == "engine-lost"
-    again = rig.primary(living, name=name)
-    rig.protected(living, again)
+    again = rig.primary(running, name=name)
+    rig.protected(running, again)
     return again

@@ -1,7 +1,7 @@
-"""A database on a protected disk: Debian with PostgreSQL loses its host, and nothing of what it has confirmed.
+"""PostgreSQL on a replicated disk loses its host, but no committed transaction.
 
-Its users are outside both hosts. After the failover they go on over the connections that they have. Then the guest is
-shut down in order and boots again: a disk that did not fit the guest's memory would be broken by then.
+The clients are outside both hosts, and keep their connections through the failover. The guest is then shut down cleanly
+and booted again, which would expose a disk that does not match the guest's memory.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from tests.support.lab.database import DATABASE, DRIVE, SIZE, UUID, plugged_in
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import LabError, Place
-from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Living, Rig
+from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import Wire
 from tests.support.processes import TIMEOUT, until
 
-JUDGED = 3  # power failures in a campaign
+FULL_ROUNDS = 3  # power failures in a campaign
 TELLERS = 3
-BOOKINGS = 5  # by each teller, before and after the power failure; one takes seconds in software emulation
-BOOTED = 600.0  # s from `xl create` to a database that answers
+BOOKINGS = 5  # per teller, before and after the power failure; each takes seconds under emulation
+BOOTED = 600.0  # s from `xl create` until the database accepts connections
 PSQL = ("psql", f"--host={ADDRESS}", "--username=postgres", "--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=1")
 TABLES = f"""
 CREATE EXTENSION amcheck;
@@ -49,17 +49,17 @@ SELECT teller, count(*), max(booking.number), least, most
 FROM booking JOIN (SELECT teller, min(balance) least, max(balance) most FROM account GROUP BY teller) a USING (teller)
 GROUP BY teller, least, most ORDER BY teller
 """
-# What it finds is on the guest's console.
+# Its findings appear on the guest's console.
 CHECK = "COPY (SELECT) TO PROGRAM '/usr/lib/postgresql/15/bin/pg_amcheck --heapallindexed --database=postgres >&2'"
 
 
 class Teller(Closing):
-    """Makes booking after booking over one connection, which has to last, and counts those that are confirmed."""
+    """Commits bookings in a loop over one persistent connection, and counts the confirmed ones."""
 
     def __init__(self, wire: Wire, teller: int) -> None:
         self.teller = teller
         self.confirmed = 0
-        self._ended = ""  # what psql said last, if not that a booking was made
+        self._ended = ""  # psql's last output, if it was not a confirmation
         self._changed = threading.Condition()
         self._psql = wire.start(*PSQL)
         self._thread = threading.Thread(target=self._book, name=f"teller-{teller}", daemon=True)
@@ -68,16 +68,16 @@ class Teller(Closing):
     def _book(self) -> None:
         while not self._ended:
             number = self.confirmed + 1
-            said = self._ask(BOOK.format(teller=self.teller, number=number))
+            output = self._ask(BOOK.format(teller=self.teller, number=number))
             with self._changed:
-                if said == f"{number}\n":
+                if output == f"{number}\n":
                     self.confirmed = number
                 else:
-                    self._ended = said or "psql has ended"
+                    self._ended = output or "psql has exited"
                 self._changed.notify_all()
 
     def _ask(self, sql: str) -> str:
-        """Return the line that psql says to this; "" if it has ended."""
+        """Send SQL to psql, and return one line of output; "" if it has exited."""
         assert self._psql.stdin
         assert self._psql.stdout
         with suppress(BrokenPipeError):
@@ -86,7 +86,7 @@ class Teller(Closing):
         return self._psql.stdout.readline()
 
     def wait(self, count: int, limit: float) -> None:
-        """Wait until so many bookings are confirmed."""
+        """Wait until `count` bookings are confirmed."""
         with self._changed:
             self._changed.wait_for(lambda: self._ended or self.confirmed >= count, limit)
             if self.confirmed < count:
@@ -98,16 +98,16 @@ class Teller(Closing):
         self._psql.communicate()
 
 
-def books_are_right(wire: Wire, confirmed: Sequence[int]) -> None:
-    """Check that each teller's bookings are all there, up to the last confirmed one or the one that was under way, and
-    that each changed all accounts.
+def check_books(wire: Wire, confirmed: Sequence[int]) -> None:
+    """Check that each teller's bookings exist up to the last confirmed one or the one in flight, and that each has
+    updated all accounts.
     """
     rows = wire.run(*PSQL, "--tuples-only", "--no-align", f"--command={BOOKS}").split()
     assert len(rows) == TELLERS, rows
     for row, least in zip(rows, confirmed, strict=True):
-        _teller, *figures = map(int, row.split("|"))
-        assert figures[0] in (least, least + 1), f"{least} were confirmed, and the database has {row}"
-        assert len(set(figures)) == 1, f"no whole transactions: {row}"
+        _teller, *counts = map(int, row.split("|"))
+        assert counts[0] in (least, least + 1), f"{least} were confirmed, and the database has {row}"
+        assert len(set(counts)) == 1, f"partial transaction: {row}"
 
 
 @pytest.fixture(scope="session")
@@ -116,7 +116,7 @@ def file_system(lab: Place) -> Path:
 
 
 @pytest.mark.loses_host
-def test_a_database_loses_its_host_and_nothing_that_it_has_confirmed(
+def test_database_failover_loses_no_committed_transaction(
     file_system: Path,
     hosts: Mapping[str, Machine],
     wire: Wire,
@@ -130,13 +130,13 @@ def test_a_database_loses_its_host_and_nothing_that_it_has_confirmed(
     drives = [tmp_path / "a", tmp_path / "b"]
     longest, confirmed = 0.0, 0
     drives[1].touch()
-    os.truncate(drives[1], SIZE)  # empty at first; each further turn finds the outdated disk of the one before
-    for turn in range(rounds(JUDGED)):
-        if turn:
+    os.truncate(drives[1], SIZE)  # empty at first; later iterations find the previous one's outdated disk
+    for iteration in range(rounds(FULL_ROUNDS)):
+        if iteration:
             hosts = power_again()
         shutil.copyfile(file_system, drives[0])
         with Rig(hosts["a"], hosts["b"]) as rig, plugged_in(rig.a, drives[0]), plugged_in(rig.b, drives[1]):
-            rig.assign(UUID, DRIVE, discard=turn > 0)
+            rig.assign(UUID, DRIVE, discard=iteration > 0)
             kill_to_commit, tellers = lose_host_a(rig, wire, choose.uniform(0, 2))
             shut_down(rig)
             assert "recover" not in requirements.run("e2fsck", "-f", "-n", drives[1]), (
@@ -144,30 +144,30 @@ def test_a_database_loses_its_host_and_nothing_that_it_has_confirmed(
             )
             boot(rig, rig.b)
             wire.run(*PSQL, f"--command={CHECK}")
-            books_are_right(wire, tellers)
-            shut_down(rig)  # for nobody may use a drive that is unplugged
+            check_books(wire, tellers)
+            shut_down(rig)  # the drive must be unused when it is detached
         longest, confirmed = max(longest, kill_to_commit), confirmed + sum(tellers)
-    record_property("failovers", turn + 1)
+    record_property("failovers", iteration + 1)
     record_property("confirmed_commits", confirmed)
     record_property("kill_to_commit_s_at_most", round(longest, 1))
 
 
-def boot(rig: Rig, host: Machine) -> Living:
-    """Start the guest from its disk on this host. Its database has to find that it was shut down in order."""
-    living = rig.create(DATABASE, ticks=0, host=host)
-    living.console.wait_for("database system is ready to accept connections", BOOTED)
-    assert "database system was shut down at" in living.console.text, living.console.text
-    return living
+def boot(rig: Rig, host: Machine) -> RunningGuest:
+    """Boot the guest from its disk on this host. The database must find a clean shutdown."""
+    running = rig.create(DATABASE, ticks=0, host=host)
+    running.console.wait_for("database system is ready to accept connections", BOOTED)
+    assert "database system was shut down at" in running.console.text, running.console.text
+    return running
 
 
 def lose_host_a(rig: Rig, wire: Wire, delay: float) -> tuple[float, list[int]]:
-    """Pull host a's plug while tellers work; `delay` chooses the moment. Return the seconds until each of them had a
-    booking confirmed again, and how many each has.
+    """Cut host a's power after `delay`, while the tellers work. Return the seconds until all had a new commit, and the
+    number of bookings of each.
     """
     rig.secondary()
-    living = boot(rig, rig.a)
+    running = boot(rig, rig.a)
     wire.run(*PSQL, f"--command={TABLES}")
-    rig.protected(living, rig.primary(living))
+    rig.protected(running, rig.primary(running))
     with ExitStack() as working:
         tellers = [working.enter_context(Teller(wire, number + 1)) for number in range(TELLERS)]
         for teller in tellers:
@@ -177,12 +177,12 @@ def lose_host_a(rig: Rig, wire: Wire, delay: float) -> tuple[float, list[int]]:
         rig.a.pull_plug()
         before = [teller.confirmed for teller in tellers]
         for teller, count in zip(tellers, before, strict=True):
-            teller.wait(count + 2, FAILOVER_LIMIT)  # one may have been on its way
+            teller.wait(count + 2, FAILOVER_LIMIT)  # one confirmation may have been in transit
         kill_to_commit = time.monotonic() - pulled
         for teller, count in zip(tellers, before, strict=True):
             teller.wait(count + BOOKINGS, FAILOVER_LIMIT)
     confirmed = [teller.confirmed for teller in tellers]
-    books_are_right(wire, confirmed)
+    check_books(wire, confirmed)
     return kill_to_commit, confirmed
 
 

@@ -1,6 +1,6 @@
-"""A guest with a disk that is part of its epochs (docs/guide/disks.md), on real Xen hosts.
+"""A guest with a replicated disk (docs/guide/disks.md) on real Xen hosts.
 
-The guest compares its disk with its memory all the time, and has writes under way whenever it is suspended
+The guest continuously checks its disk against its memory, and has writes in flight at every suspend
 (tests/system/xen/guest/store.c).
 """
 
@@ -14,10 +14,10 @@ import pytest
 
 from tests.support.lab import daemons, machine
 from tests.support.lab.console import CONSOLES
-from tests.support.lab.disks import STORED, Recorders, found, goes_on
+from tests.support.lab.disks import STORED, Recorders, found, wait_disk_io
 from tests.support.lab.guests import STORE, STORE_UUID, STORED_TO, Guest
 from tests.support.lab.paths import SUITES
-from tests.support.lab.rig import FAILOVER_LIMIT, FOLLOWED, PROTECT_LIMIT, Living, Rig
+from tests.support.lab.rig import FAILOVER_LIMIT, FOLLOWED, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.processes import TIMEOUT, until
 
 if TYPE_CHECKING:
@@ -27,40 +27,40 @@ if TYPE_CHECKING:
     from tests.support.lab.daemons import Daemon
     from tests.support.lab.machine import Machine
 
-JUDGED = 5  # power failures in a campaign
-ENDED = 600  # s from what ends protection to the end of its daemon
+FULL_ROUNDS = 5  # power failures in a campaign
+ENDED = 600  # s from the operation until the daemon exits
 SECOND_DISK = "/root/second.img"
 
 
-def protect(rig: Rig) -> tuple[Living, Daemon]:
-    """The guest, protected from host a to host b while it writes to its disk, and its primary."""
+def protect(rig: Rig) -> tuple[RunningGuest, Daemon]:
+    """Protect a guest that writes to its disk, and return it with its primary."""
     rig.make_volumes()
     rig.secondary()
-    living = rig.create(STORED)
-    primary = rig.primary(living)
-    rig.protected(living, primary)
-    goes_on(living.console, time.monotonic(), PROTECT_LIMIT)
-    return living, primary
+    running = rig.create(STORED)
+    primary = rig.primary(running)
+    rig.protected(running, primary)
+    wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
+    return running, primary
 
 
-def fails_over(rig: Rig, living: Living) -> Console:
-    """Pull the plug of host a. The guest goes on on host b, whose console is returned."""
-    there = rig.console(rig.b, living.guest.name)
+def fails_over(rig: Rig, running: RunningGuest) -> Console:
+    """Cut the power of host a, check that the guest continues on host b, and return its console there."""
+    there = rig.console(rig.b, running.guest.name)
     pulled = time.monotonic()
     rig.a.pull_plug()
-    goes_on(there, pulled, FAILOVER_LIMIT)
+    wait_disk_io(there, pulled, FAILOVER_LIMIT)
     return there
 
 
-def starts_from_disk(rig: Rig, host: Machine, *, whole: bool = True) -> None:
-    """Start the guest anew from the disk that a host has. `whole`: that has to be the disk of one moment."""
-    host.ssh(f"rm -f {CONSOLES}/guest-{STORED.name}*.log")  # else what it said before counts, too
+def starts_from_disk(rig: Rig, host: Machine, *, point_in_time: bool = True) -> None:
+    """Boot the guest from this host's disk. `point_in_time`: the disk must be a point-in-time image."""
+    host.ssh(f"rm -f {CONSOLES}/guest-{STORED.name}*.log")  # or its earlier output would count too
     begun = time.monotonic()
     console = rig.create(STORED, host=host).console
-    goes_on(console, begun, FAILOVER_LIMIT)
+    wait_disk_io(console, begun, FAILOVER_LIMIT)
     was = found(console, begun)
     assert was.blocks > 0, "the disk is empty"
-    assert was.old == 0 or not whole, f"{was.old} blocks are older than others know"
+    assert was.old == 0 or not point_in_time, f"{was.old} blocks are older than other blocks imply"
 
 
 def start_is_refused(rig: Rig, host: Machine, hint: str) -> None:
@@ -77,7 +77,7 @@ def shut_down(rig: Rig, host: Machine) -> None:
 
 
 def sum_of_the_rest(host: Machine) -> str:
-    """A sum of what is on the guest's volume beyond what the guest writes to."""
+    """Return a checksum of the volume beyond the area that the guest writes to."""
     return host.ssh(f"tail -c +{(STORED_TO << 20) + 1} {STORE} | sha256sum").out
 
 
@@ -93,35 +93,35 @@ def test_vif_hook_refuses_a_guest_that_another_host_owns(rig: Rig, script: str) 
     assert not rig.state(rig.b, guest.name)
 
 
-def test_what_a_toolstack_does_to_a_protected_guest(rig: Rig) -> None:
-    """A reboot is followed. A disk that is attached or detached ends protection, and so does a save. Each time the
-    primary can be started again: it protects the guest with the disks that it has by then.
+def test_reboot_disk_hotplug_and_save_allow_protection_to_restart(rig: Rig) -> None:
+    """Protection follows a reboot. Attaching or detaching a disk stops it, and so does a save. A restarted primary
+    protects the guest with its current disks.
     """
-    living, primary = protect(rig)
+    running, primary = protect(rig)
 
-    living = rig.reboot(living)
-    rig.protected(living, primary, limit=FOLLOWED)
-    goes_on(living.console, time.monotonic(), PROTECT_LIMIT)
+    running = rig.reboot(running)
+    rig.protected(running, primary, limit=FOLLOWED)
+    wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
 
     for host in (rig.a, rig.b):
         host.ssh(f"rm -f {SECOND_DISK} && truncate -s 2M {SECOND_DISK}")
     rig.assign(STORE_UUID, SECOND_DISK)
     second = f"format=raw,vdev=xvdb,access=rw,script=block-checkpointd,target={SECOND_DISK}"
-    for order in (f"block-attach {living.domid} {second}", f"block-detach {living.domid} xvdb"):
-        rig.a.ssh(f"xl {order}")
-        assert primary.wait(ENDED) == 14, primary.said()
-        assert "device" in primary.said()
-        primary = rig.primary(living, name=order.split()[0])
-        rig.protected(living, primary)
-        goes_on(living.console, time.monotonic(), PROTECT_LIMIT)
+    for command in (f"block-attach {running.domid} {second}", f"block-detach {running.domid} xvdb"):
+        rig.a.ssh(f"xl {command}")
+        assert primary.wait(ENDED) == 14, primary.read_log()
+        assert "device" in primary.read_log()
+        primary = rig.primary(running, name=command.split()[0])
+        rig.protected(running, primary)
+        wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
 
-    rig.a.ssh(f"xl save {living.domid} /root/saved", timeout=ENDED)
-    code, said = primary.wait(ENDED), primary.said()
-    assert "the guest has ended: moved" in said, said
-    assert code == (1 if "did not confirm" in said else 0), said
+    rig.a.ssh(f"xl save {running.domid} /root/saved", timeout=ENDED)
+    code, log = primary.wait(ENDED), primary.read_log()
+    assert "the guest has ended: moved" in log, log
+    assert code == (1 if "did not confirm" in log else 0), log
     restored = time.monotonic()
     rig.a.ssh("xl restore /root/saved && rm /root/saved", timeout=ENDED)
-    goes_on(living.console, restored, PROTECT_LIMIT)
+    wait_disk_io(running.console, restored, PROTECT_LIMIT)
 
 
 @pytest.mark.loses_host
@@ -130,57 +130,55 @@ def test_a_guest_never_feels_who_records_its_writes(rig: Rig) -> None:
     nobody has to help. If they die together with engine and watcher, nobody is left to speak for the guest: the standby
     has the host switched off, and goes on.
     """
-    living, primary = protect(rig)
+    running, primary = protect(rig)
 
     def protected_again() -> None:
         """Protected by epochs that began after now."""
-        acked = rig.protected(living, primary)["acked_epoch"]
-        rig.protected(living, primary, epochs=acked + 3)
+        acked = rig.protected(running, primary)["acked_epoch"]
+        rig.protected(running, primary, epochs=acked + 3)
 
     for who, signal in (("leg", "KILL"), ("leg", "STOP"), ("keeper", "KILL"), ("keeper", "STOP")):
         there = Recorders.on(rig.a)
         rig.a.ssh(f"kill -{signal} {getattr(there, who)}")
-        goes_on(living.console, time.monotonic(), FAILOVER_LIMIT)
+        wait_disk_io(running.console, time.monotonic(), FAILOVER_LIMIT)
         protected_again()
     rig.a.ssh(f"kill -KILL {there.leg}")  # the keeper stands still, and replaces nobody
-    goes_on(living.console, time.monotonic(), FAILOVER_LIMIT)
+    wait_disk_io(running.console, time.monotonic(), FAILOVER_LIMIT)
     protected_again()
 
-    everybody = (primary.pid, rig.watcher(living), *Recorders.on(rig.a))
-    on_b, killed = rig.console(rig.b, living.guest.name), time.monotonic()
+    everybody = (primary.pid, rig.watcher(running), *Recorders.on(rig.a))
+    on_b, killed = rig.console(rig.b, running.guest.name), time.monotonic()
     rig.a.ssh(f"kill -KILL {' '.join(map(str, everybody))}")
-    goes_on(on_b, killed, FAILOVER_LIMIT)
+    wait_disk_io(on_b, killed, FAILOVER_LIMIT)
 
 
 @pytest.mark.loses_host
-def test_a_power_failure_leaves_memory_and_disk_of_one_moment(
+def test_power_failure_leaves_memory_and_disk_consistent(
     hosts: Mapping[str, Machine],
     power_again: Callable[[], Mapping[str, Machine]],
     rounds: Callable[[int], int],
     record_property: Callable[[str, object], None],
 ) -> None:
-    """After that the guest is shut down in order, and started anew from the disk that it has now."""
-    for turn in range(rounds(JUDGED)):
-        if turn:
+    """Afterwards the guest is shut down cleanly, and booted from its disk on host b."""
+    for iteration in range(rounds(FULL_ROUNDS)):
+        if iteration:
             hosts = power_again()
         with Rig(hosts["a"], hosts["b"]) as rig:
-            living, _ = protect(rig)
+            running, _ = protect(rig)
             rest = sum_of_the_rest(rig.a)
-            fails_over(rig, living)
+            fails_over(rig, running)
             assert sum_of_the_rest(rig.b) == rest
             shut_down(rig, rig.b)
             starts_from_disk(rig, rig.b)
-        record_property("failovers", turn + 1)
+        record_property("failovers", iteration + 1)
 
 
 @pytest.mark.loses_host
-def test_both_hosts_lose_power(rig: Rig) -> None:
-    """Neither host starts the guest from its disk without an operator. On its own host it then starts from a disk as it
-    would be without checkpointd; on the other one, from a whole epoch.
-    """
-    living, _ = protect(rig)
+def test_power_failure_of_both_hosts_needs_an_override_to_boot(rig: Rig) -> None:
+    """Host a then boots a crash-consistent disk, as without checkpointd. Host b boots the disk of a complete epoch."""
+    running, _ = protect(rig)
     acked = rig.domain(rig.a, "primary")["acked_epoch"]
-    goes_on(living.console, time.monotonic(), PROTECT_LIMIT)
+    wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
     suites = {host.name: SUITES[machine.suite_of(host)] for host in (rig.a, rig.b)}
     for host in (rig.a, rig.b):
         host.pull_plug()
@@ -193,35 +191,35 @@ def test_both_hosts_lose_power(rig: Rig) -> None:
 
     report = rig.a.ssh(standalone).out
     assert "NOT verified: whether the standby has failed over" in report, report
-    starts_from_disk(rig, rig.a, whole=False)
+    starts_from_disk(rig, rig.a, point_in_time=False)
     rig.a.ssh(f"xl destroy {STORED.name}")
 
-    # As if host a had never come back.
+    # As if host a had never returned.
     report = rig.b.ssh(failover).out
     epoch = re.search(r"the disks of epoch (\d+)", report)
     assert epoch, report
-    assert int(epoch[1]) >= acked, "an epoch that had long been acked is not on the disk"
+    assert int(epoch[1]) >= acked, "an acknowledged epoch is missing from the disk"
     starts_from_disk(rig, rig.b)
 
 
 @pytest.mark.loses_host
-def test_a_guest_with_a_disk_goes_home(rig: Rig) -> None:
-    """After a failover the mended host gets what has changed since. The guest goes back to it as docs/guide/disks.md
-    says: shut down on host b, taken over and started on host a.
+def test_failback_of_a_guest_with_a_disk_keeps_all_writes(rig: Rig) -> None:
+    """After a failover the repaired host is resynced. The guest then returns as documented in docs/guide/disks.md: shut
+    it down on host b, force a failover, and boot it on host a.
     """
-    living, _ = protect(rig)
+    running, _ = protect(rig)
     rest = sum_of_the_rest(rig.a)
-    there = fails_over(rig, living)
+    there = fails_over(rig, running)
     machine.boot(rig.a.place, {"a": SUITES[machine.suite_of(rig.a)]}, print)
     start_is_refused(rig, rig.a, "The guest runs there")
     daemons.exchange_keys(rig.b, rig.a)
     with Rig(rig.b, rig.a) as reverse:
         reverse.secondary(name="reverse")
-        moved = reverse.living(rig.b, STORED, there)
+        moved = reverse.running(rig.b, STORED, there)
         primary = reverse.primary(moved, name="reverse")
         reverse.protected(moved, primary)
         shut_down(rig, rig.b)
-        assert primary.wait(ENDED) == 0, primary.said()
+        assert primary.wait(ENDED) == 0, primary.read_log()
         assert sum_of_the_rest(rig.a) == rest
         report = rig.a.ssh(f"checkpointd failover {STORED.name} --force").out
         assert "every write up to that shutdown" in report, report

@@ -1,7 +1,7 @@
-"""HVM guests: one with PV drivers, and one without any, which lives by what its device model emulates.
+"""HVM guests: one with PV drivers, and one that uses only emulated devices.
 
-Both write to a disk of their own, and compare it with their memory (tests/system/xen/guest/store.c). The second one
-does so by DMA of an emulated disk, answers its users by an emulated card, and speaks by an emulated serial port.
+Both write to a replicated disk, and check it against their memory (tests/system/xen/guest/store.c). The second uses DMA
+of an emulated disk, an emulated NIC, and an emulated serial port.
 """
 
 from __future__ import annotations
@@ -13,61 +13,63 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.lab.clients import User, held_without_acks, nothing_taken_back
+from tests.support.lab.clients import Client, check_blocked_without_acks, check_no_rollback
 from tests.support.lab.console import CONSOLES
 from tests.support.lab.daemons import Daemon
-from tests.support.lab.disks import goes_on
+from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.failover import Failover, lose_host
 from tests.support.lab.guests import Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT
-from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Living, Rig
+from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import Wire
 
 DRIVERS = Guest("drivers", pages=256, rate=50, hvm=True, store=True, requests=8)
 EMULATED = replace(DRIVERS, name="emulated", pv_drivers=False)
 BOTH = pytest.mark.parametrize("guest", [pytest.param(DRIVERS, id="pv-drivers"), pytest.param(EMULATED, id="emulated")])
-JUDGED = 3  # power failures of each guest in a campaign
-# The interval. On a slow machine a pause takes half a second, and each access to an emulated device 10 ms or more: with
-# less time between two pauses a guest's drivers time out.
+FULL_ROUNDS = 3  # power failures of each guest in a campaign
+# On a slow machine a pause takes half a second, and each access to an emulated device 10 ms or more. With a shorter
+# interval the guest's drivers time out.
 INTERVAL = "3s"
 FILE = "/root/guest.file"
-THERE = "/root/checkout"
+CHECKOUT = "/root/checkout"
 COMPARE_LIMIT = 1200.0  # s; a dozen epochs, and 160 MiB compared page by page
 
 
-def create(rig: Rig, guest: Guest) -> Living:
-    """The guest runs on host a, and uses its disk."""
+def create(rig: Rig, guest: Guest) -> RunningGuest:
+    """Create the guest on host a, and wait until it uses its disk."""
     rig.make_volumes(guest)
-    living = rig.create(guest)
-    goes_on(living.console, 0.0, PROTECT_LIMIT)
-    return living
+    running = rig.create(guest)
+    wait_disk_io(running.console, 0.0, PROTECT_LIMIT)
+    return running
 
 
 def served(guest: Guest) -> Guest:
     return replace(guest, network=True, service=True)
 
 
-def lose_its_host(rig: Rig, wire: Wire, living: Living, primary: Daemon, secondary: Daemon, delay: float) -> Failover:
-    """Check that the guest's output is held, and pull the plug of its host; `delay` chooses the moment. On the other
-    host the guest goes on with its memory, its disk and its user's connection.
+def lose_its_host(
+    rig: Rig, wire: Wire, running: RunningGuest, primary: Daemon, secondary: Daemon, delay: float
+) -> Failover:
+    """Check that the guest's output is buffered, and cut its host's power after `delay`. The guest must continue on the
+    other host with its memory, its disk and its client's connection.
     """
-    acked = rig.protected(living, primary, epochs=5)["acked_epoch"]
+    acked = rig.protected(running, primary, epochs=5)["acked_epoch"]
     wire.forget()
-    with User(wire) as user:
-        held_without_acks(wire, user, secondary, rig.a.name)
-        done = lose_host(rig, living, secondary, acked, delay)
+    with Client(wire) as client:
+        check_blocked_without_acks(wire, client, secondary, rig.a.name)
+        done = lose_host(rig, running, secondary, acked, delay)
         lost = time.monotonic()
-        user.wait(3, after=lost)
-    goes_on(rig.console(rig.b, living.guest.name), lost, FAILOVER_LIMIT)
-    nothing_taken_back(wire, rig.a.name, rig.b.name)
+        client.wait(3, after=lost)
+    wait_disk_io(rig.console(rig.b, running.guest.name), lost, FAILOVER_LIMIT)
+    check_no_rollback(wire, rig.a.name, rig.b.name)
     return done
 
 
 @pytest.mark.loses_host
 @BOTH
-def test_power_failure(
+def test_hvm_guest_survives_repeated_failovers(
     hosts: Mapping[str, Machine],
     wire: Wire,
     rounds: Callable[[int], int],
@@ -75,69 +77,69 @@ def test_power_failure(
     record_property: Callable[[str, object], None],
     guest: Guest,
 ) -> None:
-    """One guest loses its host again and again, and goes on each time with memory, disk and device model of one moment.
-    So from the second time on, a device model is protected that was itself started from an epoch.
+    """Memory, disk and device model must be consistent each time. From the second failover on, the protected device
+    model was itself restored from an epoch.
     """
     choose = random.Random(pytestconfig.getoption("--seed"))
     guest, here, there = served(guest), hosts["a"], hosts["b"]
-    here.keep()
-    there.keep()
+    here.take_snapshot()
+    there.take_snapshot()
     done = []
-    for turn in range(rounds(JUDGED)):
+    for iteration in range(rounds(FULL_ROUNDS)):
         with Rig(here, there) as rig:
-            if turn:
-                rig.mend_b()
+            if iteration:
+                rig.restore_b()
                 rig.make_replica_volumes(guest)
             secondary = rig.secondary()
-            if turn:
-                living = rig.living(here, guest, rig.console(here, guest.name))
+            if iteration:
+                running = rig.running(here, guest, rig.console(here, guest.name))
             else:
-                living = create(rig, guest)
-                rig.check(living)
-            primary = rig.primary(living, interval=INTERVAL)
-            done.append(lose_its_host(rig, wire, living, primary, secondary, choose.uniform(0, 2)))
+                running = create(rig, guest)
+                rig.check(running)
+            primary = rig.primary(running, interval=INTERVAL)
+            done.append(lose_its_host(rig, wire, running, primary, secondary, choose.uniform(0, 2)))
         here, there = there, here
     record_property("failovers", len(done))
     record_property("kill_to_tick_s_at_most", round(max(one.kill_to_tick for one in done), 1))
 
 
 @BOTH
-def test_xl_restores_what_save_wrote(rig: Rig, guest: Guest) -> None:
-    """The file has the device model's state. The disks stay where they are, and nobody writes to them meanwhile."""
-    living = create(rig, guest)
-    rig.a.ssh(f"checkpointd save --domid {living.domid} --unsafe-disk --destroy --force {FILE}")
+def test_saved_hvm_guest_is_restored_by_xl(rig: Rig, guest: Guest) -> None:
+    """The file includes the device model's state. The disks stay in place, and are not written meanwhile."""
+    running = create(rig, guest)
+    rig.a.ssh(f"checkpointd save --domid {running.domid} --unsafe-disk --destroy --force {FILE}")
     rig.a.ssh(f"checkpointd stream verify {FILE}")
     restored = time.monotonic()
     rig.a.ssh(f"xl restore {FILE}")
-    assert living.console.wait_ticks(3, FAILOVER_LIMIT, after=restored)[0][1].number > 1, "it has been started anew"
-    goes_on(living.console, restored, FAILOVER_LIMIT)
+    assert running.console.wait_ticks(3, FAILOVER_LIMIT, after=restored)[0][1].number > 1, "the guest has rebooted"
+    wait_disk_io(running.console, restored, FAILOVER_LIMIT)
 
 
-def differing_pages(rig: Rig, living: Living, *words: str) -> int:
-    """Replicate the guest for some epochs, and count the pages of the replica that are not what the guest has."""
-    rig.a.put(THERE, ROOT / "tests")
-    console = f"{CONSOLES}/guest-{living.guest.name}.log"
-    script = f"{THERE}/tests/system/xen/inside/replica_at.py {living.domid} {console} {' '.join(words)}"
-    said = rig.a.ssh(f"PYTHONPATH={THERE} {VENV}/bin/python {script}", timeout=COMPARE_LIMIT)
-    return int(said.out)
+def differing_pages(rig: Rig, running: RunningGuest, *argv: str) -> int:
+    """Replicate the guest for some epochs, and return the number of replica pages that differ from its memory."""
+    rig.a.put(CHECKOUT, ROOT / "tests")
+    console = f"{CONSOLES}/guest-{running.guest.name}.log"
+    script = f"{CHECKOUT}/tests/system/xen/inside/replica_at.py {running.domid} {console} {' '.join(argv)}"
+    result = rig.a.ssh(f"PYTHONPATH={CHECKOUT} {VENV}/bin/python {script}", timeout=COMPARE_LIMIT)
+    return int(result.out)
 
 
-def test_what_an_emulated_disk_writes_to_memory_is_replicated(rig: Rig) -> None:
-    """A device model writes past the guest's page tables, so that only its own log tells of it. Without that log the
-    comparison has to find pages that differ.
+def test_dma_of_an_emulated_disk_is_replicated(rig: Rig) -> None:
+    """A device model's writes bypass the guest's page tables, and appear only in its own dirty log. Without that log
+    the comparison must find differences.
     """
-    living = create(rig, EMULATED)
-    assert differing_pages(rig, living) == 0
-    assert differing_pages(rig, living, "unlogged") > 0
-    rig.runs_on_a(living)
+    running = create(rig, EMULATED)
+    assert differing_pages(rig, running) == 0
+    assert differing_pages(rig, running, "unlogged") > 0
+    rig.runs_on_a(running)
 
 
-def test_the_replica_follows_a_guest_that_loads_its_drivers(rig: Rig) -> None:
-    """Xen stops the guest for its first epochs, and the guest itself for its last ones. In between it unplugs its
-    emulated devices, and maps Xen's own pages into its memory.
+def test_replica_of_a_booting_guest_stays_exact(rig: Rig) -> None:
+    """Xen suspends the guest for the first epochs, and the guest suspends itself for the last ones. In between it
+    unplugs its emulated devices, and maps Xen's shared pages.
     """
     guest = Guest("late", pages=256, rate=50, hvm=True, ide=True)
     rig.make_volumes(guest)
-    living = rig.create(guest, ticks=0)
-    assert differing_pages(rig, living, "booting") == 0
-    rig.runs_on_a(living)
+    running = rig.create(guest, ticks=0)
+    assert differing_pages(rig, running, "booting") == 0
+    rig.runs_on_a(running)

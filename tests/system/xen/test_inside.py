@@ -1,4 +1,4 @@
-"""Runs tests in dom0 itself: the port's conformance tests on the Xen adapter, and all in inside/."""
+"""Runs tests in dom0: the hypervisor conformance tests on the Xen backend, and those in inside/."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from tests.support.lab.paths import ROOT
 from tests.support.lab.provision import put_boot_disk
 
 INSIDE = Path(__file__).parent / "inside"
-# All but the output's, which Xen guests do not have held yet; what else they cannot be asked is marked there, with why.
+# The conformance tests, except those of output buffering. Cases that do not apply to Xen are marked there.
 PORT = [ROOT / f"tests/integration/hypervisor/test_{name}.py" for name in ("lifecycle", "memory")]
-THERE = "/root/checkout"  # without the package: what is tested is what pip installed
+CHECKOUT = "/root/checkout"  # without the product's sources, so that the tests use what pip has installed
 LIMIT = 5400  # s for one file; the slowest, test_xl_restorer, takes 35 minutes on two idle cores
 SHORT = {"test_memory"}  # for CI
 
@@ -31,16 +31,16 @@ def marked(path: Path) -> ParameterSet:
 RESULT = "/root/result.xml"
 
 
-def run_inside(host: Machine, record: Callable[[str, object], None], *words: str, setting: str = "") -> None:
-    """Run pytest in dom0 with these words, and with `setting` in its environment. Properties that its tests record are
-    recorded here, too: the largest value of each.
+def run_inside(host: Machine, record: Callable[[str, object], None], *argv: str, setting: str = "") -> None:
+    """Run pytest in dom0 with these arguments, and with `setting` in its environment. Record the largest value of each
+    property that its tests record.
     """
-    host.put(THERE, ROOT / "pyproject.toml", ROOT / "tests")
-    command = shlex.join(["timeout", str(LIMIT), f"{VENV}/bin/python", "-m", "pytest", *words])
-    # Debian's pytest is the older one; a warning of its own is not ours to mend. Its dump of a test that takes long can
-    # crash the interpreter, whose frames it reads while they run.
+    host.put(CHECKOUT, ROOT / "pyproject.toml", ROOT / "tests")
+    command = shlex.join(["timeout", str(LIMIT), f"{VENV}/bin/python", "-m", "pytest", *argv])
+    # Debian's older pytest raises warnings itself, so they are not errors. Its stack dump of a slow test can crash the
+    # interpreter, because it reads running frames.
     result = host.ssh(
-        f"cd {THERE} && {setting} {command} -q -p no:cacheprovider -W default"
+        f"cd {CHECKOUT} && {setting} {command} -q -p no:cacheprovider -W default"
         f" -o faulthandler_timeout={LIMIT} --junit-xml={RESULT}",
         timeout=LIMIT + 60,
         check=False,
@@ -48,22 +48,22 @@ def run_inside(host: Machine, record: Callable[[str, object], None], *words: str
     if result.code:
         pytest.fail(f"in dom0: {command}: exit code {result.code}\n{result.out}{result.err}", pytrace=False)
     most: dict[str, float] = {}
-    for said in ET.fromstring(host.ssh(f"cat {RESULT}").out).iter("property"):
-        name, value = said.attrib["name"], float(said.attrib["value"])
+    for element in ET.fromstring(host.ssh(f"cat {RESULT}").out).iter("property"):
+        name, value = element.attrib["name"], float(element.attrib["value"])
         most[name] = max(value, most.get(name, value))
     for name, value in most.items():
         record(name, round(value, 2))
 
 
 @pytest.mark.parametrize("path", sorted(INSIDE.glob("test_*.py")), ids=lambda path: path.stem)
-def test_inside(hosts: dict[str, Machine], path: Path, record_property: Callable[[str, object], None]) -> None:
+def test_inside_dom0(hosts: dict[str, Machine], path: Path, record_property: Callable[[str, object], None]) -> None:
     run_inside(hosts["a"], record_property, str(path.relative_to(ROOT)))
 
 
-def test_an_hvm_guest_is_not_stranded_either(
+def test_hvm_guest_resumes_after_its_engine_is_killed(
     hosts: dict[str, Machine], record_property: Callable[[str, object], None]
 ) -> None:
-    """Its device model stands still, too, when an engine dies in a pause."""
+    """The device model must be resumed too if the engine dies during a pause."""
     guest, config = Guest("stranded", pages=64, rate=1, hvm=True), "/root/hvm-stranded.cfg"
     put_boot_disk(hosts["a"], guest)
     hosts["a"].ssh(f"printf %s {shlex.quote(guest.config())} > {config}")
@@ -72,8 +72,8 @@ def test_an_hvm_guest_is_not_stranded_either(
 
 
 @pytest.mark.parametrize("path", [marked(path) for path in PORT])
-def test_port_conformance(
+def test_xen_backend_conformance(
     hosts: dict[str, Machine], path: Path, record_property: Callable[[str, object], None]
 ) -> None:
-    """The Xen adapter keeps the port's promises on real guests, as far as Xen's toolstack can do what a test wants."""
+    """The Xen backend implements the hypervisor interface on real guests, as far as the toolstack can test it."""
     run_inside(hosts["a"], record_property, str(path.relative_to(ROOT)), "--adapter", "xen")

@@ -1,4 +1,4 @@
-"""The lab itself: what the other tests lean on."""
+"""The lab itself, on which the other tests rely."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tests.support.lab.clients import User, numbers
+from tests.support.lab.clients import Client, numbers
 from tests.support.lab.guests import MAC, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import LabError
@@ -14,27 +14,27 @@ from tests.support.lab.rig import Rig
 from tests.support.lab.switch import Wire
 
 
-def test_the_hosts_reach_each_other_and_have_checkpointd(hosts: dict[str, Machine]) -> None:
+def test_hosts_reach_each_other_and_have_checkpointd(hosts: dict[str, Machine]) -> None:
     for name, other in (("a", "b"), ("b", "a")):
         hosts[name].ssh(f"ping -c 1 -W 30 {hosts[other].address}")
         assert "checkpointd" in hosts[name].ssh("checkpointd --version").out
         assert hosts[name].ssh("hostname").out.strip() == name
 
 
-def test_a_guest_checks_its_memory_its_disk_and_answers(rig: Rig) -> None:
-    living = rig.create(Guest("whole", vcpus=2, network=True, disk=True, pressure=8))
-    assert rig.answers(rig.a)
-    _, last = living.console.wait_ticks(4)[-1]
+def test_guest_workload_exercises_memory_disk_and_network(rig: Rig) -> None:
+    running = rig.create(Guest("whole", vcpus=2, network=True, disk=True, pressure=8))
+    assert rig.echoes(rig.a)
+    _, last = running.console.wait_ticks(4)[-1]
     assert last.ops > 0
     assert last.disk > 0
     assert last.churn > 0
-    living.console.wait(lambda _lines: any(tick.echo for _, tick in living.console.ticks), 60, "the echo in a tick")
+    running.console.wait(lambda _lines: any(tick.echo for _, tick in running.console.ticks), 60, "the echo in a tick")
 
 
-def test_users_outside_reach_a_guest_and_see_all_that_it_sends(rig: Rig, wire: Wire) -> None:
+def test_outside_client_reaches_the_guest_and_receives_all_frames(rig: Rig, wire: Wire) -> None:
     rig.create(Guest("served", network=True, service=True))
-    with User(wire) as user:
-        assert [answer.number for answer in user.wait(5)] == [1, 2, 3, 4, 5]
+    with Client(wire) as client:
+        assert [answer.number for answer in client.wait(5)] == [1, 2, 3, 4, 5]
     kinds = {frame.type.hex() for frame in wire.seen(lambda f: f.source == MAC and f.number is not None)}
     assert kinds == {"88b5", "8100", "0806", "0800", "86dd"}, "the protocols of serve.c"
     seen = numbers(wire, "a")
@@ -42,8 +42,8 @@ def test_users_outside_reach_a_guest_and_see_all_that_it_sends(rig: Rig, wire: W
 
 
 @pytest.mark.loses_host
-def test_the_fence_answers_only_when_the_host_is_off(hosts: dict[str, Machine]) -> None:
-    """Host b pulls host a's plug, as its secondary will."""
+def test_fence_responds_only_after_the_host_is_off(hosts: dict[str, Machine]) -> None:
+    """Host b fences host a, as its secondary would."""
     a, b = hosts["a"], hosts["b"]
     record = a.record
     assert record
@@ -54,5 +54,5 @@ def test_the_fence_answers_only_when_the_host_is_off(hosts: dict[str, Machine]) 
     assert not record.process.alive()
     with pytest.raises(LabError, match="host a is off"):
         a.ssh("true")
-    assert "off" in b.ssh("lab-fence a").out, "what is off already is fenced, too"
-    assert b.ssh("lab-fence nobody", check=False).code != 0
+    assert "off" in b.ssh("lab-fence a").out, "a host that is already off counts as fenced"
+    assert b.ssh("lab-fence unknown", check=False).code != 0

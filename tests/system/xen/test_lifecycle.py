@@ -1,4 +1,4 @@
-"""A toolstack acts on a guest that is protected. Protection ends and tells why, or follows."""
+"""Toolstack operations on a protected guest. Protection either follows the guest, or stops and reports why."""
 
 from __future__ import annotations
 
@@ -8,87 +8,87 @@ import pytest
 
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import Guest
-from tests.support.lab.rig import FAILOVER_LIMIT, FOLLOWED, Living, Rig
+from tests.support.lab.rig import FAILOVER_LIMIT, FOLLOWED, Rig, RunningGuest
 
 IDLE = Guest("lived", pages=256, rate=50)
-ENDED = 600  # s from what ends protection to the end of its daemon; a guest takes 20 s to power off, alone
+ENDED = 600  # s from the operation until the daemon exits; a guest alone takes 20 s to power off
 
 
-def protect(rig: Rig, guest: Guest) -> tuple[Living, Daemon, Daemon]:
-    """The guest, its primary, its secondary."""
-    living = rig.create(guest)
+def protect(rig: Rig, guest: Guest) -> tuple[RunningGuest, Daemon, Daemon]:
+    """Protect a new guest, and return it with its primary and its secondary."""
+    running = rig.create(guest)
     secondary = rig.secondary()
-    primary = rig.primary(living)
-    rig.protected(living, primary)
-    return living, primary, secondary
+    primary = rig.primary(running)
+    rig.protected(running, primary)
+    return running, primary, secondary
 
 
-def forgotten_by_b(rig: Rig, living: Living, secondary: Daemon) -> None:
-    """Host b has not started it, and keeps nothing of it."""
-    rig.not_started_on_b(living)
-    assert secondary.alive(), secondary.said()
-    for name in (living.guest.name, f"{living.guest.name}--incoming"):
+def check_dropped_on_b(rig: Rig, running: RunningGuest, secondary: Daemon) -> None:
+    """Check that host b has not started the guest, and has no domain for it."""
+    rig.not_started_on_b(running)
+    assert secondary.alive(), secondary.read_log()
+    for name in (running.guest.name, f"{running.guest.name}--incoming"):
         assert not rig.state(rig.b, name), f"{name} is still there"
 
 
-@pytest.mark.parametrize("order", ["shutdown", "destroy"])
-def test_a_guest_that_ends_is_not_started_elsewhere(rig: Rig, order: str) -> None:
-    """`xl shutdown` and `xl destroy`: the primary ends in order, and the secondary drops its replica."""
-    living, primary, secondary = protect(rig, IDLE)
-    rig.a.ssh(f"xl {order} {living.domid}")
-    assert primary.wait(ENDED) == 0, primary.said()
-    assert not rig.state(rig.a, living.guest.name), "it is still there, shut down: nobody destroyed it"
-    forgotten_by_b(rig, living, secondary)
+@pytest.mark.parametrize("command", ["shutdown", "destroy"])
+def test_guest_shutdown_or_destroy_causes_no_failover(rig: Rig, command: str) -> None:
+    """The primary exits cleanly, and the secondary drops its replica."""
+    running, primary, secondary = protect(rig, IDLE)
+    rig.a.ssh(f"xl {command} {running.domid}")
+    assert primary.wait(ENDED) == 0, primary.read_log()
+    assert not rig.state(rig.a, running.guest.name), "the shut-down domain was not destroyed"
+    check_dropped_on_b(rig, running, secondary)
 
 
-def test_a_reboot_is_followed_to_the_new_domid(rig: Rig) -> None:
-    """`xl reboot`: protection begins anew, with a full copy, on the domain that has the same UUID."""
-    living, primary, _secondary = protect(rig, IDLE)
-    again = rig.reboot(living)
-    assert primary.alive(), primary.said()
-    assert again.uuid == living.uuid
+def test_guest_reboot_is_protected_under_the_new_domid(rig: Rig) -> None:
+    """Protection restarts with a full sync of the new domain, which has the same UUID."""
+    running, primary, _secondary = protect(rig, IDLE)
+    again = rig.reboot(running)
+    assert primary.alive(), primary.read_log()
+    assert again.uuid == running.uuid
     document = rig.protected(again, primary, limit=FOLLOWED)
     assert document["domid"] == again.domid
     rig.runs_on_a(again)
 
 
-def test_a_crash_is_reported_and_not_activated(rig: Rig) -> None:
-    living, primary, secondary = protect(rig, IDLE)
-    rig.a.ssh(f"xl sysrq {living.domid} c")
-    assert primary.wait(ENDED) == 1, primary.said()
-    assert "crash" in primary.said()
-    rig.not_started_on_b(living)
+def test_guest_crash_is_reported_without_failover(rig: Rig) -> None:
+    running, primary, secondary = protect(rig, IDLE)
+    rig.a.ssh(f"xl sysrq {running.domid} c")
+    assert primary.wait(ENDED) == 1, primary.read_log()
+    assert "crash" in primary.read_log()
+    rig.not_started_on_b(running)
     assert secondary.alive()
 
 
-def test_a_save_ends_protection(rig: Rig) -> None:
-    """`xl save` of a protected guest is somebody else's will: the save is whole, and nothing runs on host b."""
-    living, primary, secondary = protect(rig, IDLE)
-    rig.a.ssh(f"xl save {living.domid} /root/saved")
-    is_somebody_elses(primary)
-    rig.not_started_on_b(living)
+def test_xl_save_stops_protection(rig: Rig) -> None:
+    """The save takes precedence: the saved image is usable, and nothing runs on host b."""
+    running, primary, secondary = protect(rig, IDLE)
+    rig.a.ssh(f"xl save {running.domid} /root/saved")
+    check_exited_for_migration(primary)
+    rig.not_started_on_b(running)
     assert secondary.alive()
     rig.a.ssh("xl restore /root/saved && rm /root/saved")
-    rig.runs_on_a(living)
+    rig.runs_on_a(running)
 
 
-def is_somebody_elses(primary: Daemon) -> None:
-    """Check that the primary has ended because somebody moves the guest: in order, unless host b was too slow to answer
-    the last word.
+def check_exited_for_migration(primary: Daemon) -> None:
+    """Check that the primary has exited because another tool migrates the guest. The exit is clean unless host b was
+    too slow to confirm the invalidation.
     """
-    code, said = primary.wait(ENDED), primary.said()
-    assert "the guest has ended: moved" in said, said
-    assert code == (1 if "did not confirm" in said else 0), said
+    code, log = primary.wait(ENDED), primary.read_log()
+    assert "the guest has ended: moved" in log, log
+    assert code == (1 if "did not confirm" in log else 0), log
 
 
 MIGRATION = "printf 'xl migration receiver ready, send binary domain data.\\n'; exec cat"
 
 
-def begin_migration(rig: Rig, living: Living, way: str = "migrate") -> None:
-    """`xl migrate` or `xl save` into a pipe that nobody reads: it stands still in its first copy. The guest runs."""
+def begin_migration(rig: Rig, running: RunningGuest, way: str = "migrate") -> None:
+    """Start `xl migrate` or `xl save` into an unread pipe, so that it stalls in pre-copy while the guest runs."""
     xl = {
-        "migrate": f"xl migrate -s '' {living.guest.name} \"{MIGRATION} >/root/sink\"",
-        "save": f"xl save {living.guest.name} /root/sink",
+        "migrate": f"xl migrate -s '' {running.guest.name} \"{MIGRATION} >/root/sink\"",
+        "save": f"xl save {running.guest.name} /root/sink",
     }[way]
     rig.a.ssh(
         "mkfifo /root/sink; exec </dev/null >/root/migrate.log 2>&1;"
@@ -98,57 +98,57 @@ def begin_migration(rig: Rig, living: Living, way: str = "migrate") -> None:
     rig.a.ssh("timeout 120 sh -c 'until grep -q Saving /root/migrate.log; do sleep 2; done'")
 
 
-def break_migration_off(rig: Rig) -> None:
-    """Kill the migration's receiver. xl lets the guest run on here."""
+def abort_migration(rig: Rig) -> None:
+    """Kill the migration's receiver. xl leaves the guest running on this host."""
     rig.a.ssh("kill $(cat /root/holder.pid); pkill -f 'exec cat'; rm -f /root/sink", check=False)
-    # Not the xl that created the guest, which waits for its end.
+    # Exclude the xl process that created the guest and monitors it.
     gone = "while pgrep -f '[x]l (migrate|save) ' >/dev/null; do sleep 2; done"
     rig.a.ssh(f"timeout 300 sh -c {shlex.quote(gone)}")
 
 
 @pytest.mark.parametrize("way", ["migrate", "save"])
-def test_a_guest_that_is_being_migrated_is_refused(rig: Rig, way: str) -> None:
-    """Protection that begins while `xl migrate` or `xl save` copies the guest is refused, and harms it in nothing."""
-    living = rig.create(Guest("lived", pages=4096, rate=200))
+def test_guest_in_migration_is_refused(rig: Rig, way: str) -> None:
+    """The refusal must not disturb the guest."""
+    running = rig.create(Guest("lived", pages=4096, rate=200))
     rig.secondary()
-    begin_migration(rig, living, way)
-    primary = rig.primary(living)
+    begin_migration(rig, running, way)
+    primary = rig.primary(running)
     code = primary.wait(ENDED)
-    said = primary.said()
-    break_migration_off(rig)
-    assert code not in (0, 137), said
-    assert "it is being saved or migrated" in said, said
-    rig.runs_on_a(living)
+    log = primary.read_log()
+    abort_migration(rig)
+    assert code not in (0, 137), log
+    assert "it is being saved or migrated" in log, log
+    rig.runs_on_a(running)
 
 
-def test_a_migration_ends_protection(rig: Rig) -> None:
-    """`xl migrate` of a protected guest takes its dirty log: protection ends, and nothing runs on host b."""
-    living, primary, secondary = protect(rig, Guest("lived", pages=4096, rate=200))
-    begin_migration(rig, living)
-    is_somebody_elses(primary)
-    break_migration_off(rig)
-    rig.not_started_on_b(living)
+def test_xl_migrate_stops_protection(rig: Rig) -> None:
+    """`xl migrate` takes over the dirty log. Nothing may run on host b."""
+    running, primary, secondary = protect(rig, Guest("lived", pages=4096, rate=200))
+    begin_migration(rig, running)
+    check_exited_for_migration(primary)
+    abort_migration(rig)
+    rig.not_started_on_b(running)
     assert secondary.alive()
-    rig.runs_on_a(living)
+    rig.runs_on_a(running)
 
 
-def test_a_migration_takes_the_guest_away(rig: Rig) -> None:
-    """A migration comes to its end, here onto the same host. The guest lives there under another domid, protected by
-    nobody, and not on host b. Its memory is whole: pages that it wrote while both of us read the dirty log came along.
+def test_completed_migration_leaves_the_guest_intact_and_unprotected(rig: Rig) -> None:
+    """The guest migrates to the same host, and gets a new domid. Its memory must be intact, including the pages that it
+    wrote while both xl and the engine read the dirty log.
     """
     loaded = Guest("lived", pages=4096, rate=1000)
-    living, primary, secondary = protect(rig, loaded)
-    rig.a.ssh(f"xl migrate -s '' {living.guest.name} 'xl migrate-receive'", timeout=ENDED)
-    is_somebody_elses(primary)
-    moved = rig.living(rig.a, loaded, living.console)
-    assert moved.uuid == living.uuid
-    assert moved.domid != living.domid
+    running, primary, secondary = protect(rig, loaded)
+    rig.a.ssh(f"xl migrate -s '' {running.guest.name} 'xl migrate-receive'", timeout=ENDED)
+    check_exited_for_migration(primary)
+    moved = rig.running(rig.a, loaded, running.console)
+    assert moved.uuid == running.uuid
+    assert moved.domid != running.domid
     rig.runs_on_a(moved)
-    rig.not_started_on_b(living)
+    rig.not_started_on_b(running)
     assert secondary.alive()
 
 
-# What is done to a protected guest's devices, in dom0.
+# Device changes of a protected guest, as commands for dom0.
 DEVICES = {
     "network-detach": "xl network-detach {domid} 0",
     "block-attach": "truncate -s 1M /root/late.img;"
@@ -157,74 +157,74 @@ DEVICES = {
 
 
 @pytest.mark.parametrize("change", DEVICES)
-def test_devices_come_and_go_under_protection(rig: Rig, change: str) -> None:
-    """Host b would build a domain with the devices of the start, so a change ends protection, loudly."""
-    living = rig.create(Guest("lived", pages=256, rate=50, network=True))
+def test_device_change_stops_protection(rig: Rig, change: str) -> None:
+    """Host b would build the domain with the original devices, so protection stops with an error."""
+    running = rig.create(Guest("lived", pages=256, rate=50, network=True))
     rig.secondary()
-    primary = rig.primary(living)
-    rig.protected(living, primary)
-    rig.a.ssh(DEVICES[change].format(domid=living.domid))
-    assert primary.wait(ENDED) == 14, primary.said()
-    assert "device" in primary.said()
-    rig.runs_on_a(living)
+    primary = rig.primary(running)
+    rig.protected(running, primary)
+    rig.a.ssh(DEVICES[change].format(domid=running.domid))
+    assert primary.wait(ENDED) == 14, primary.read_log()
+    assert "device" in primary.read_log()
+    rig.runs_on_a(running)
 
 
 @pytest.mark.loses_host
-def test_vcpus_come_and_go_under_protection(rig: Rig) -> None:
-    """`xl vcpu-set`: epochs go on, and the guest that host b starts has its memory whole."""
-    living, primary, _secondary = protect(rig, Guest("lived", vcpus=2, pages=512, rate=100))
+def test_vcpu_hotplug_keeps_protection(rig: Rig) -> None:
+    """Epochs continue through `xl vcpu-set`, and the guest's memory is intact after a failover."""
+    running, primary, _secondary = protect(rig, Guest("lived", vcpus=2, pages=512, rate=100))
     for count in (1, 2, 1):
         # --ignore-host: the lab's hosts have one processor.
-        rig.a.ssh(f"xl vcpu-set --ignore-host {living.domid} {count}")
-        rig.runs_on_a(living)
-    document = rig.protected(living, primary)
-    there = rig.console(rig.b, living.guest.name)
-    rig.protected(living, primary, epochs=document["acked_epoch"] + 3)
+        rig.a.ssh(f"xl vcpu-set --ignore-host {running.domid} {count}")
+        rig.runs_on_a(running)
+    document = rig.protected(running, primary)
+    there = rig.console(rig.b, running.guest.name)
+    rig.protected(running, primary, epochs=document["acked_epoch"] + 3)
     rig.a.pull_plug()
     there.wait_ticks(3)
 
 
-def test_a_paused_guest_is_given_up_and_stays_paused(rig: Rig) -> None:
-    """`xl pause`: nobody's pause but its operator's is undone; protection ends loudly."""
-    living = rig.create(IDLE)
+def test_xl_pause_aborts_protection_and_the_guest_stays_paused(rig: Rig) -> None:
+    """The engine must not undo the operator's pause. Protection stops with an error."""
+    running = rig.create(IDLE)
     rig.secondary()
     primary = rig.primary(
-        living, "--stall-timeout", "20s", environment={"CHECKPOINTD_SUSPEND_TIMEOUT": "5s"}, name="patient"
+        running, "--stall-timeout", "20s", environment={"CHECKPOINTD_SUSPEND_TIMEOUT": "5s"}, name="patient"
     )
-    rig.protected(living, primary)
-    rig.a.ssh(f"xl pause {living.domid}")
-    assert primary.wait(ENDED) == 14, primary.said()
-    assert "p" in rig.state(rig.a, living.guest.name)
-    rig.a.ssh(f"xl unpause {living.domid}")
-    rig.runs_on_a(living)
+    rig.protected(running, primary)
+    rig.a.ssh(f"xl pause {running.domid}")
+    assert primary.wait(ENDED) == 14, primary.read_log()
+    assert "p" in rig.state(rig.a, running.guest.name)
+    rig.a.ssh(f"xl unpause {running.domid}")
+    rig.runs_on_a(running)
 
 
-def test_what_is_not_protected_is_refused_or_said(rig: Rig) -> None:
-    """A writable disk: refused; with --unsafe-disk protected, and status names it for as long as that is so."""
-    living = rig.create(Guest("lived", pages=256, rate=50, disk=True, writable=True))
+def test_unreplicated_writable_disk_needs_the_unsafe_option(rig: Rig) -> None:
+    """With --unsafe-disk the guest is protected, and the status shows the option."""
+    running = rig.create(Guest("lived", pages=256, rate=50, disk=True, writable=True))
     rig.secondary()
-    refused = rig.primary(living, name="refused")
-    assert refused.wait(ENDED) not in (0, 137), refused.said()
-    assert "--unsafe-disk" in refused.said()
-    allowed = rig.primary(living, "--unsafe-disk", name="allowed")
-    document = rig.protected(living, allowed)
+    refused = rig.primary(running, name="refused")
+    assert refused.wait(ENDED) not in (0, 137), refused.read_log()
+    assert "--unsafe-disk" in refused.read_log()
+    allowed = rig.primary(running, "--unsafe-disk", name="allowed")
+    document = rig.protected(running, allowed)
     assert any("disk" in text for text in document["unsafe"]), document
-    rig.runs_on_a(living)
+    rig.runs_on_a(running)
 
 
 @pytest.mark.loses_host
-def test_without_a_fence_nobody_is_started_until_an_operator_forces_it(rig: Rig) -> None:
-    """Host b has neither a fence command nor --unsafe-no-fencing, and says so while the guest lives. Once the guest's
-    host is lost, host b starts the guest only after an operator has confirmed that the host is off.
+def test_secondary_without_fencing_fails_over_only_after_an_override(rig: Rig) -> None:
+    """Host b has neither a fence command nor --unsafe-no-fencing, and reports that in advance. After the loss of host
+    a, it starts the guest only once an operator has confirmed that host a is off.
     """
-    living = rig.create(IDLE)
+    running = rig.create(IDLE)
     secondary = rig.secondary(fence=False)
-    rig.protected(living, rig.primary(living))
+    rig.protected(running, rig.primary(running))
     assert rig.domain(rig.b, "secondary")["no_fence"]
     rig.a.pull_plug()
-    rig.not_started_on_b(living)
+    rig.not_started_on_b(running)
     assert secondary.alive()
-    assert rig.domain(rig.b, "secondary")["state"] in ("failed", "fencing"), "it tries again and again"
+    assert rig.domain(rig.b, "secondary")["state"] in ("failed", "fencing"), "fencing must be retried"
     there = rig.console(rig.b, IDLE.name)
     rig.b.ssh(f"checkpointd failover {IDLE.name} --force")
     ticks = there.wait_ticks(3, FAILOVER_LIMIT)

@@ -1,7 +1,7 @@
-"""A guest that has users: what it sends leaves its host only once host b has the epoch that sent it.
+"""Output commit on real Xen: a packet leaves the primary only after host b has the epoch that sent it.
 
-The users and a record of every frame are outside both hosts (lab/switch.py). The guest numbers its answers and its
-beacon frames, so that a failover that takes back anything they have seen is found out by a number (clients.py).
+The clients and the frame recorder are outside both hosts (lab/switch.py). The guest numbers its replies and its beacon
+frames, so that any rollback of visible state is detected (lab/clients.py).
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.support.lab.clients import User, held_without_acks, nothing_leaves, nothing_taken_back, numbers
+from tests.support.lab.clients import Client, check_blocked_without_acks, check_no_output, check_no_rollback, numbers
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import ADDRESS, MAC, Guest
 from tests.support.lab.machine import Machine
-from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Living, Rig
+from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import RARP, Wire
 
 SERVED = Guest("served", pages=256, rate=50, network=True, service=True)
-JUDGED = 10  # power failures in a campaign
-ANNOUNCED = 10.0  # s; under emulation on a busy machine. The test records the time: on an idle one it is below a second
+FULL_ROUNDS = 10  # power failures in a campaign
+ANNOUNCED = 10.0  # s under emulation on a busy machine; below 1 s on an idle one. The test records the time
 LATE_MAC = "00:16:3e:00:00:05"
-CUT = 90.0  # s; after this time either host would have had the other one switched off
-DEAD = 60  # s from SIGKILL to the end of a daemon
-LEASED = f"lease of {ADDRESS} obtained"  # as the guest's DHCP client has it
+CUT = 90.0  # s; by then either host would have fenced the other
+DEAD = 60  # s from SIGKILL to the daemon's exit
+LEASED = f"lease of {ADDRESS} obtained"  # printed by the guest's DHCP client
 DHCP_SERVER = f"""
 start {ADDRESS}
 end {ADDRESS}
@@ -37,19 +37,23 @@ pidfile /run/udhcpd.pid
 """
 
 
-def protect(rig: Rig, *words: str, guest: Guest = SERVED, standby: Sequence[str] = ()) -> tuple[Living, Daemon, Daemon]:
-    """The guest, its primary, its secondary. `words`, `standby`: further ones for the primary and for the secondary."""
+def protect(
+    rig: Rig, *argv: str, guest: Guest = SERVED, standby: Sequence[str] = ()
+) -> tuple[RunningGuest, Daemon, Daemon]:
+    """Protect a new guest, and return it with its primary and its secondary. `argv` and `standby` are additional
+    arguments for them.
+    """
     secondary = rig.secondary(*standby)
-    living = rig.create(guest)
-    primary = rig.primary(living, *words)
-    document = rig.protected(living, primary)
+    running = rig.create(guest)
+    primary = rig.primary(running, *argv)
+    document = rig.protected(running, primary)
     assert not document["unsafe"], document
-    return living, primary, secondary
+    return running, primary, secondary
 
 
 @pytest.mark.short
 @pytest.mark.loses_host
-def test_a_power_failure_takes_back_nothing_that_users_have_seen(
+def test_power_failure_rolls_back_no_visible_output(
     hosts: Mapping[str, Machine],
     wire: Wire,
     power_again: Callable[[], Mapping[str, Machine]],
@@ -57,13 +61,13 @@ def test_a_power_failure_takes_back_nothing_that_users_have_seen(
     pytestconfig: pytest.Config,
     record_property: Callable[[str, object], None],
 ) -> None:
-    """While host b acknowledges nothing, nothing leaves host a. Then host a's plug is pulled: a user's open connection
-    goes on with host b, and so do the numbers.
+    """No output leaves host a without acks. After host a loses power, the client's connection and the numbers continue
+    on host b.
     """
     choose = random.Random(pytestconfig.getoption("--seed"))
     done = []
-    for turn in range(rounds(JUDGED)):
-        if turn:
+    for iteration in range(rounds(FULL_ROUNDS)):
+        if iteration:
             hosts = power_again()
             wire.forget()
         with Rig(hosts["a"], hosts["b"]) as rig:
@@ -75,126 +79,124 @@ def test_a_power_failure_takes_back_nothing_that_users_have_seen(
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """What users felt of a failover."""
+    """The timing of a failover, as clients see it."""
 
     kill_to_answer: float  # s
-    run_to_announcement: float  # s from the moment that the guest runs on host b; less than 0: it was announced before
+    run_to_announcement: float  # s after the guest runs on host b; negative: it was announced earlier
 
 
 def lose_host_a(rig: Rig, wire: Wire, delay: float) -> Moved:
-    """Freeze host b's secondary for a while, and then pull host a's plug; `delay` chooses the moment."""
-    living, primary, secondary = protect(rig)
-    with User(wire) as user:
-        held_without_acks(wire, user, secondary)
-        there = rig.console(rig.b, living.guest.name)
-        runs = rig.tell_when_it_runs(rig.b)
-        # Answers do not prove protection: if an emulated host stands still, output opens at --max-output-delay.
-        rig.protected(living, primary)
-        assert "beginning again" not in primary.said(), "an audit has failed, or the engine has found itself wrong"
+    """Freeze host b's secondary for a while, then cut host a's power after `delay`."""
+    running, primary, secondary = protect(rig)
+    with Client(wire) as client:
+        check_blocked_without_acks(wire, client, secondary)
+        there = rig.console(rig.b, running.guest.name)
+        runs = rig.announce_guest_start(rig.b)
+        # Replies do not prove protection: if an emulated host stalls, output is released after the maximum delay.
+        rig.protected(running, primary)
+        assert "beginning again" not in primary.read_log(), "an audit or an invariant has failed"
         time.sleep(delay)
         pulled = time.monotonic()
         rig.a.pull_plug()
         assert all(tick.ok for _, tick in there.wait_ticks(3, FAILOVER_LIMIT)), there.text
-        # The user's wait begins only now. Its TCP has backed off meanwhile, and may not try again for 120 s.
-        answered = user.wait(3, after=pulled)[0].at
-    nothing_taken_back(wire)
+        # Start waiting only now. The client's TCP has backed off meanwhile, and may not retransmit for 120 s.
+        answered = client.wait(3, after=pulled)[0].at
+    check_no_rollback(wire)
     announced = wire.wait(lambda f: f.host == "b" and f.source == MAC and f.type == RARP, 1, "an announcement")
-    began = wire.wait(lambda f: runs in f.data, 1, "the word that the guest runs")
+    began = wire.wait(lambda f: runs in f.data, 1, "the frame that marks the guest's start")
     assert announced.at - began.at < ANNOUNCED
     return Moved(answered - pulled, announced.at - began.at)
 
 
 @pytest.mark.loses_host
-def test_output_stays_shut_when_a_daemon_dies_and_opens_with_the_next(rig: Rig, wire: Wire) -> None:
-    """SIGKILL to the engine, the next one's watcher, and the secondary, while a user asks. Then the host dies, too."""
-    living, primary, secondary = protect(rig)
-    with User(wire) as user:
-        user.wait(3)
+def test_output_stays_blocked_after_a_daemon_dies_until_its_restart(rig: Rig, wire: Wire) -> None:
+    """Kills the engine, the next engine's supervisor, and the secondary under client load. Then cuts the power."""
+    running, primary, secondary = protect(rig)
+    with Client(wire) as client:
+        client.wait(3)
         primary.kill()
         assert primary.wait(DEAD) == 137
-        nothing_leaves(wire)
-        primary = rig.primary(living, name="next-primary")
-        rig.protected(living, primary)
-        user.wait(3, after=time.monotonic())
+        check_no_output(wire)
+        primary = rig.primary(running, name="next-primary")
+        rig.protected(running, primary)
+        client.wait(3, after=time.monotonic())
 
-        rig.a.ssh(f"kill -KILL {rig.watcher(living)}")
-        user.wait(3, after=time.monotonic())
+        rig.a.ssh(f"kill -KILL {rig.watcher(running)}")
+        client.wait(3, after=time.monotonic())
 
         secondary.kill()
         assert secondary.wait(DEAD) == 137
-        nothing_leaves(wire)
+        check_no_output(wire)
         rig.secondary(name="next-secondary")
-        user.wait(3, PROTECT_LIMIT, after=time.monotonic())
-        rig.protected(living, primary)
+        client.wait(3, PROTECT_LIMIT, after=time.monotonic())
+        rig.protected(running, primary)
 
         pulled = time.monotonic()
         rig.a.pull_plug()
-        user.wait(3, after=pulled)
-    nothing_taken_back(wire)
+        client.wait(3, after=pulled)
+    check_no_rollback(wire)
 
 
-def test_a_guest_that_reboots_gets_its_address_by_dhcp(rig: Rig, wire: Wire) -> None:
-    """The vif of the guest that comes up is a new one. What it asks for as it boots is answered, and it is protected
-    again.
-    """
+def test_rebooted_guest_gets_its_address_by_dhcp(rig: Rig, wire: Wire) -> None:
+    """The rebooted guest has a new vif. Its DHCP requests must get through, and it must be protected again."""
     rig.a.ssh(f"echo '{DHCP_SERVER}' >/run/udhcpd.conf && touch /run/udhcpd.leases && busybox udhcpd /run/udhcpd.conf")
     try:
         guest = Guest("leased", pages=256, rate=50, network=True, service=True, dhcp=True)
-        living, primary, _secondary = protect(rig, guest=guest)
+        running, primary, _secondary = protect(rig, guest=guest)
         rebooted = time.monotonic()
-        rig.a.ssh(f"xl reboot {living.domid}")
-        living.console.wait(
+        rig.a.ssh(f"xl reboot {running.domid}")
+        running.console.wait(
             lambda lines: any(line.at > rebooted and LEASED in line.text for line in lines),
             PROTECT_LIMIT,
             "the guest's address",
         )
-        living.console.wait_ticks(1, PROTECT_LIMIT, after=time.monotonic())  # it serves by then
-        with User(wire) as user:
-            assert user.wait(1)[0].number == 1, "this is another guest's service"
-            again = rig.living(rig.a, guest, living.console)
+        running.console.wait_ticks(1, PROTECT_LIMIT, after=time.monotonic())  # its service is up by then
+        with Client(wire) as client:
+            assert client.wait(1)[0].number == 1, "the service must have restarted"
+            again = rig.running(rig.a, guest, running.console)
             rig.protected(again, primary)
-            user.wait(3, after=time.monotonic())
+            client.wait(3, after=time.monotonic())
     finally:
         rig.a.ssh("kill $(cat /run/udhcpd.pid)", check=False)
 
 
-def test_a_card_that_is_attached_under_protection_is_held_from_the_start(rig: Rig, wire: Wire) -> None:
-    """Host b would build the guest without this card, so that a new copy begins. Until host b has answered, no frame of
-    the card leaves.
+def test_hotplugged_nic_is_blocked_from_the_start(rig: Rig, wire: Wire) -> None:
+    """Host b would build the guest without this NIC, so a full sync starts. No frame of the NIC may leave until host b
+    has responded.
     """
-    living, _primary, secondary = protect(rig)
+    running, _primary, secondary = protect(rig)
     secondary.kill("STOP")
-    rig.a.ssh(f"xl network-attach {living.domid} bridge=guests mac={LATE_MAC}")
-    nothing_leaves(wire, LATE_MAC)
+    rig.a.ssh(f"xl network-attach {running.domid} bridge=guests mac={LATE_MAC}")
+    check_no_output(wire, LATE_MAC)
     secondary.kill("CONT")
-    wire.wait(lambda f: f.source == LATE_MAC, PROTECT_LIMIT, "a frame of the new card")
+    wire.wait(lambda f: f.source == LATE_MAC, PROTECT_LIMIT, "a frame of the new NIC")
     assert numbers(wire, "a", LATE_MAC)
 
 
 @pytest.mark.loses_host
-def test_users_have_answers_again_after_host_b_is_lost(rig: Rig, wire: Wire) -> None:
-    """Nobody acknowledges anything any more. Host a makes sure that host b is off, and lets its guest speak."""
+def test_secondary_host_loss_with_fencing_releases_output(rig: Rig, wire: Wire) -> None:
+    """Host a receives no more acks, fences host b, and releases the guest's output."""
     protect(rig, "--on-peer-loss", "continue", "--peer-fence-command", "lab-fence")
-    with User(wire) as user:
-        user.wait(3)
+    with Client(wire) as client:
+        client.wait(3)
         pulled = time.monotonic()
         rig.b.pull_plug()
-        user.wait(3, after=pulled)
+        client.wait(3, after=pulled)
 
 
 @pytest.mark.loses_host
-def test_one_host_is_left_after_the_link_between_them_was_cut(rig: Rig, wire: Wire) -> None:
-    """Either host may have the other one switched off. Exactly one does, and its guest answers. An emulated host
-    may be too late for its first turn, so turns are short enough for several.
+def test_replication_link_cut_leaves_exactly_one_host(rig: Rig, wire: Wire) -> None:
+    """Either host can fence the other. Exactly one does, and its guest replies. An emulated host may miss its first
+    fencing window, so the windows are short enough to allow several.
     """
-    words = ("--on-peer-loss", "continue", "--peer-fence-command", "lab-fence")
-    protect(rig, *words, standby=("--fence-timeout", "20s"))
-    with User(wire) as user:
-        user.wait(3)
+    argv = ("--on-peer-loss", "continue", "--peer-fence-command", "lab-fence")
+    protect(rig, *argv, standby=("--fence-timeout", "20s"))
+    with Client(wire) as client:
+        client.wait(3)
         rig.a.monitor("set_link link off")
         time.sleep(CUT)
         left = [host.name for host in (rig.a, rig.b) if host.record]
         if rig.a.record:
             rig.a.monitor("set_link link on")  # for the tests that follow
-        assert len(left) == 1, f"on are {left}"
-        user.wait(3, after=time.monotonic())
+        assert len(left) == 1, f"hosts still on: {left}"
+        client.wait(3, after=time.monotonic())

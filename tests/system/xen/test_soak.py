@@ -1,7 +1,7 @@
 """Half an hour of protection at 100 ms: memory, mappings, descriptors and threads stay flat on both hosts.
 
-The test watches the daemons, what they keep beside them (the watcher, and xl with its helper), and what serves them:
-xenstored, an HVM guest's device model, dom0's kernel, and Xen itself.
+The test samples the daemons, their helpers (the supervisor, and xl with its helper), and the services that they use:
+xenstored, an HVM guest's device model, dom0's kernel, and Xen.
 """
 
 from __future__ import annotations
@@ -19,58 +19,58 @@ from tests.support.docs.report import commit, machine, write_section
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import Guest
 from tests.support.lab.machine import Machine
-from tests.support.lab.rig import Living, Rig
+from tests.support.lab.rig import Rig, RunningGuest
 
 pytestmark = pytest.mark.campaign
 
 STEADY = Guest("steady", pages=1024, rate=200)
-# The HVM guest has PV drivers, because a guest without them gets too little of an emulated host to tick at this
-# interval. The engine still stops and saves its device model in each epoch.
+# The HVM guest has PV drivers, because without them it gets too little CPU to tick at this interval. The engine still
+# stops and saves its device model in each epoch.
 GUESTS = {"pvh": STEADY, "hvm": replace(STEADY, pages=256, rate=50, hvm=True, store=True, requests=4)}
 INTERVAL = "100ms"
 SECONDS = 1800.0
-SAMPLE_EVERY = 30.0  # s; each look costs a dom0 processes, which are slow in software emulation
-WARM_UP = 0.3  # share of the run before which arenas, allocators and xl have not reached their size
-# From the middle to the end. What an epoch leaves behind shows in the 10,000 of tests/campaign/test_soak.py: here, in
-# software emulation, there are some hundreds. What shows here is what only Xen's libraries, xl and the kernel keep.
+SAMPLE_EVERY = 30.0  # s; each sample starts processes in dom0, which is slow under emulation
+WARM_UP = 0.3  # share of the run in which arenas, allocators and xl are still growing
+# From the middle to the end. This run has only some hundred epochs, so per-epoch leaks are left to the 10,000 of
+# tests/campaign/test_soak.py. It targets memory that Xen's libraries, xl and the kernel retain.
 GROWTH_MAX_KIB = 1024
-# The same of a whole host, whose kernel also serves the test's own looks.
+# The same for a host, whose kernel also serves the test's sampling.
 HOST_GROWTH_MAX_KIB = 4096
 TENTHS = 10
 
 
 @dataclass(frozen=True, slots=True)
-class Vitals:
+class ProcessUsage:
     rss_kib: int
-    anonymous_kib: int  # of it anonymous
+    anonymous_kib: int  # the anonymous part
     descriptors: int
     threads: int
     mappings: int
 
 
-# One line: the fields of Vitals, as /proc tells them.
-_LOOK = (
+# Prints the fields of ProcessUsage on one line.
+_PROCESS_COMMAND = (
     "cd /proc/{pid} && awk '/^VmRSS|^RssAnon/ {{print $2}}' status | tr '\\n' ' '"
     " && echo $(ls fd | wc -l) $(ls task | wc -l) $(wc -l < maps)"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class HostUsage:
     """The memory of a host."""
 
-    kernel_kib: int  # that dom0's kernel has for itself and cannot give back
-    xen_taken_kib: int  # that Xen has given to somebody, or keeps
+    kernel_kib: int  # unreclaimable memory of dom0's kernel
+    xen_taken_kib: int  # allocated by Xen to domains or to itself
 
 
-_LOOK_AT_HOST = (
+_HOST_COMMAND = (
     "awk '/^(SUnreclaim|PageTables|KernelStack|Percpu):/ {sum += $2} END {print sum}' /proc/meminfo"
     " && xl info | awk '/^total_memory/ {total = $3} /^free_memory/ {free = $3} END {print (total - free) * 1024}'"
 )
 
 
-def look_at_host(host: Machine) -> Room:
-    return Room(*map(int, host.ssh(_LOOK_AT_HOST).out.split()))
+def sample_host(host: Machine) -> HostUsage:
+    return HostUsage(*map(int, host.ssh(_HOST_COMMAND).out.split()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,34 +78,34 @@ class Process:
     host: Machine
     pid: int
 
-    def look(self) -> Vitals:
-        return Vitals(*map(int, self.host.ssh(_LOOK.format(pid=self.pid)).out.split()))
+    def sample(self) -> ProcessUsage:
+        return ProcessUsage(*map(int, self.host.ssh(_PROCESS_COMMAND.format(pid=self.pid)).out.split()))
 
 
-def processes(rig: Rig, living: Living, primary: Daemon, secondary: Daemon) -> dict[str, Process]:
-    """All processes by their names in the report, once xl has taken in an epoch."""
+def processes(rig: Rig, running: RunningGuest, primary: Daemon, secondary: Daemon) -> dict[str, Process]:
+    """Return the sampled processes by their names in the report, once xl has applied an epoch."""
     rig.warm()
-    note = json.loads(rig.a.ssh(f"cat /run/checkpointd/xen/{living.domid}.json").out)
-    xl = int(rig.b.ssh("pgrep -o -f '[x]l migrate-receive'").out)  # Debian's runs by its path
+    state = json.loads(rig.a.ssh(f"cat /run/checkpointd/xen/{running.domid}.json").out)
+    xl = int(rig.b.ssh("pgrep -o -f '[x]l migrate-receive'").out)  # Debian's xl runs under its full path
     helper = int(rig.b.ssh("pgrep -f '[l]ibxl-save-helper'").out)
     stores = {
         f"xenstored on {host.name}": Process(host, int(host.ssh("pgrep -o xenstored").out)) for host in (rig.a, rig.b)
     }
     found = {
         "primary": Process(rig.a, primary.pid),
-        "its watcher": Process(rig.a, note["supervisor_pid"]),
+        "its watcher": Process(rig.a, state["supervisor_pid"]),
         "secondary": Process(rig.b, secondary.pid),
         "its xl": Process(rig.b, xl),
         "xl's helper": Process(rig.b, helper),
         **stores,
     }
-    if living.guest.hvm:
-        pid = rig.a.ssh(f"xenstore-read /local/domain/{living.domid}/image/device-model-pid").out
+    if running.guest.hvm:
+        pid = rig.a.ssh(f"xenstore-read /local/domain/{running.domid}/image/device-model-pid").out
         found["device model"] = Process(rig.a, int(pid))
     return found
 
 
-Sample = TypeVar("Sample", Vitals, Room)
+Sample = TypeVar("Sample", ProcessUsage, HostUsage)
 
 
 def warm(samples: Sequence[Sample]) -> Sequence[Sample]:
@@ -113,7 +113,7 @@ def warm(samples: Sequence[Sample]) -> Sequence[Sample]:
 
 
 def growth(samples: Sequence[Sample]) -> Sample:
-    """The growth after the warm-up: the median of the second half less that of the first."""
+    """Return the growth after the warm-up: the median of the second half minus that of the first."""
     half = len(warm(samples)) // 2
     first, second = warm(samples)[:half], warm(samples)[half:]
     return type(samples[0])(
@@ -127,27 +127,27 @@ def growth(samples: Sequence[Sample]) -> Sample:
 
 
 @pytest.mark.parametrize("kind", GUESTS)
-def test_half_an_hour(rig: Rig, kind: str) -> None:
+def test_soak_resource_usage_stays_flat(rig: Rig, kind: str) -> None:
     if GUESTS[kind].store:
         rig.make_volumes(GUESTS[kind])
-    living = rig.create(GUESTS[kind])
+    running = rig.create(GUESTS[kind])
     secondary = rig.secondary()
-    primary = rig.primary(living, interval=INTERVAL)
-    first = rig.protected(living, primary)["acked_epoch"]
-    watched = processes(rig, living, primary, secondary)
-    samples: dict[str, list[Vitals]] = {name: [] for name in watched}
-    rooms: dict[str, list[Room]] = {"a": [], "b": []}
-    ticks = len(living.console.ticks)
+    primary = rig.primary(running, interval=INTERVAL)
+    first = rig.protected(running, primary)["acked_epoch"]
+    watched = processes(rig, running, primary, secondary)
+    samples: dict[str, list[ProcessUsage]] = {name: [] for name in watched}
+    host_samples: dict[str, list[HostUsage]] = {"a": [], "b": []}
+    ticks = len(running.console.ticks)
     end = time.monotonic() + SECONDS
     while time.monotonic() < end:
-        time.sleep(SAMPLE_EVERY)  # seen from outside, so nothing tells when to look
+        time.sleep(SAMPLE_EVERY)
         for name, process in watched.items():
-            samples[name].append(process.look())
+            samples[name].append(process.sample())
         for host in (rig.a, rig.b):
-            rooms[host.name].append(look_at_host(host))
-    last = rig.protected(living, primary)["acked_epoch"]
-    seen = [tick for _, tick in living.console.ticks[ticks:]]
-    write_section(f"xen soak: {kind}", report(samples, rooms, last - first, len(seen)))  # also if the test fails
+            host_samples[host.name].append(sample_host(host))
+    last = rig.protected(running, primary)["acked_epoch"]
+    seen = [tick for _, tick in running.console.ticks[ticks:]]
+    write_section(f"xen soak: {kind}", report(samples, host_samples, last - first, len(seen)))  # also if the test fails
     assert seen
     assert all(tick.ok for tick in seen)
     for name, taken in samples.items():
@@ -157,24 +157,26 @@ def test_half_an_hour(rig: Rig, kind: str) -> None:
         assert grown.descriptors <= 0, f"{name}: {grown}"
         assert grown.threads <= 0, f"{name}: {grown}"
         assert grown.mappings <= 0, f"{name}: {grown}"
-    for name, had in rooms.items():
+    for name, had in host_samples.items():
         taken_more = growth(had)
         assert taken_more.kernel_kib <= HOST_GROWTH_MAX_KIB, f"host {name}: {taken_more}"
         assert taken_more.xen_taken_kib <= HOST_GROWTH_MAX_KIB, f"host {name}: {taken_more}"
 
 
-def report(samples: dict[str, list[Vitals]], rooms: dict[str, list[Room]], epochs: int, ticks: int) -> str:
+def report(
+    samples: dict[str, list[ProcessUsage]], host_samples: dict[str, list[HostUsage]], epochs: int, ticks: int
+) -> str:
     lines = [
         f"Commit {commit()}; {machine()}, in software emulation. {SECONDS / 60:.0f} minutes at {INTERVAL}: "
-        f"{epochs} epochs, one in {SECONDS / epochs:.1f} s, which is what one takes here; {ticks} ticks of the guest, "
+        f"{epochs} epochs, one every {SECONDS / epochs:.1f} s (the fastest possible here); {ticks} ticks of the guest, "
         "each with all of its memory checked.",
         f"Medians after a warm-up of {WARM_UP:.0%}, and their growth from the first half of the rest to the second.",
         "",
-        *table("process", Vitals, samples),
+        *table("process", ProcessUsage, samples),
         "",
-        *table("host", Room, rooms),
+        *table("host", HostUsage, host_samples),
         "",
-        "Own memory by tenths of that time, from the first on, KiB:",
+        "Anonymous memory in each tenth of the run, KiB:",
         "",
     ]
     for name, taken in samples.items():

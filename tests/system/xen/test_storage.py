@@ -7,7 +7,7 @@ from __future__ import annotations
 import shlex
 import time
 
-from tests.support.lab.disks import STORED, goes_on
+from tests.support.lab.disks import STORED, wait_disk_io
 from tests.support.lab.guests import DISK, STORE, STORE_UUID, TSC, Guest
 from tests.support.lab.rig import CHECK_LIMIT, FOLLOWED, PROTECT_LIMIT, STORE_SIZE, Rig
 
@@ -44,21 +44,21 @@ def test_pygrub_guest_reboots_under_protection(rig: Rig) -> None:
     rig.make_volumes()
     rig.a.ssh(f"modprobe xen-blkfront && {guest.make_disk()}")  # libxl attaches the disk to dom0 for pygrub
     rig.secondary()
-    living = rig.create(guest)
-    primary = rig.primary(living)
-    rig.protected(living, primary)
+    running = rig.create(guest)
+    primary = rig.primary(running)
+    rig.protected(running, primary)
 
-    living = rig.reboot(living)
-    living.console.wait_ticks(2, FOLLOWED, after=time.monotonic())
-    assert rig.protected(living, primary, limit=FOLLOWED)["domid"] == living.domid
+    running = rig.reboot(running)
+    running.console.wait_ticks(2, FOLLOWED, after=time.monotonic())
+    assert rig.protected(running, primary, limit=FOLLOWED)["domid"] == running.domid
 
 
 def test_disk_grown_online_is_protected_again(rig: Rig) -> None:
     rig.make_volumes()
     rig.secondary()
-    living = rig.create(STORED)
-    primary = rig.primary(living)
-    rig.protected(living, primary)
+    running = rig.create(STORED)
+    primary = rig.primary(running)
+    rig.protected(running, primary)
     resize = f"checkpointd disk resize {STORED.name}"
 
     rig.a.ssh(f"truncate -s {GROWN} {STORE}")
@@ -69,6 +69,6 @@ def test_disk_grown_online_is_protected_again(rig: Rig) -> None:
     rig.b.ssh(f"truncate -s {GROWN} {STORE}")
     rig.a.ssh(resize, timeout=FOLLOWED)
     seen = f"store resized to {GROWN}"
-    living.console.wait(lambda lines: any(seen in line.text for line in lines), PROTECT_LIMIT, seen)
-    assert rig.protected(living, primary)["disks"]["bytes"] == GROWN
-    goes_on(living.console, time.monotonic(), PROTECT_LIMIT)
+    running.console.wait(lambda lines: any(seen in line.text for line in lines), PROTECT_LIMIT, seen)
+    assert rig.protected(running, primary)["disks"]["bytes"] == GROWN
+    wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)

@@ -1,4 +1,4 @@
-"""The systemd units as they are shipped, with the sandbox that they ask for."""
+"""The systemd units as shipped, including their sandboxing."""
 
 from __future__ import annotations
 
@@ -10,29 +10,34 @@ import pytest
 
 from tests.support.lab import daemons
 from tests.support.lab.daemons import Daemon
-from tests.support.lab.disks import goes_on
+from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.guests import Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import MANUAL, ROOT
-from tests.support.lab.rig import FAILOVER_LIMIT, PATIENT, SILENCE, Rig
+from tests.support.lab.rig import FAILOVER_LIMIT, PEER_TIMEOUT, RELAXED_TIMEOUTS, Rig
 
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
 KEPT = Guest("kept", pages=256, rate=50)
 WHOLE = Guest("whole", pages=256, rate=50, network=True, store=True)
-START_LIMIT = "600"  # s; systemd's own 90 are for machines that are not emulated
+START_LIMIT = "600"  # s; systemd's default of 90 is too short under emulation
 PRIMARY, SECONDARY = "checkpointd-primary@{uuid}", "checkpointd-secondary"
-# Of the secondary: nobody tells it of an engine that was killed with its watcher, and it would fence host a.
-NEVER_SILENT = "10m"
-STANDBY = {"peer-timeout": SILENCE, "fence-command": "lab-fence", "fence-timeout": "60s", "receive-buffer": "256MiB"}
+# The secondary's timeout. It is not notified if an engine is killed with its supervisor, and would fence host a.
+LONG_TIMEOUT = "10m"
+STANDBY = {
+    "peer-timeout": PEER_TIMEOUT,
+    "fence-command": "lab-fence",
+    "fence-timeout": "60s",
+    "receive-buffer": "256MiB",
+}
 TICKS_AFTER = 3
-# Replaces systemd's limit, and nothing else of a unit.
+# A drop-in that changes only the start timeout.
 SLOW = f"[Service]\\nTimeoutStartSec={START_LIMIT}\\n"
 
 
 @pytest.fixture
 def install(hosts: dict[str, Machine]) -> Iterator[Callable[[Machine, str, dict[str, str]], None]]:
-    """Units and configuration as docs/guide/operations.md says; gone at the end."""
+    """A function that installs the units and a configuration as documented. Both are removed afterwards."""
 
     def install(host: Machine, role: str, options: dict[str, str]) -> None:
         host.put("/etc/systemd/system", *UNITS)
@@ -60,7 +65,7 @@ def install(hosts: dict[str, Machine]) -> Iterator[Callable[[Machine, str, dict[
 
 
 def started(host: Machine, unit: str) -> Daemon:
-    """Start a unit; its daemon, once systemd calls the unit active."""
+    """Start a unit, and return its daemon once the unit is active."""
     host.ssh(f"systemctl start {unit}", timeout=float(START_LIMIT) + 60)
     return current(host, unit)
 
@@ -74,47 +79,46 @@ def current(host: Machine, unit: str) -> Daemon:
     return Daemon(host, unit, int(host.ssh(f"systemctl show -P MainPID {unit}").out))
 
 
-def test_units_protect_a_guest_and_let_it_run_on(
+def test_primary_unit_recovers_from_a_kill_and_follows_a_reboot(
     rig: Rig, install: Callable[[Machine, str, dict[str, str]], None]
 ) -> None:
-    """Units protect a guest with a network and a disk. SIGKILL of the primary's whole unit, with the watcher and all
-    that record the guest's writes: its ExecStopPost lets the guest run on, and systemd starts an engine that protects
-    it again. That one has xl create the guest anew when it reboots. Stopped in order, the secondary has nothing left of
-    it.
+    """The guest has a network and a disk. After SIGKILL of all processes of the primary's unit, ExecStopPost resumes
+    the guest, and systemd starts a new engine. That engine recreates the guest with xl when it reboots. After a clean
+    stop, the secondary has dropped its replica.
     """
     rig.make_volumes()
-    living = rig.create(WHOLE)
+    running = rig.create(WHOLE)
     install(
         rig.b,
         "secondary",
         {
             "listen": rig.b.address,
-            "peer-timeout": NEVER_SILENT,
-            # on a busy machine systemd may take longer than a real host would be given
-            "engine-restart-timeout": NEVER_SILENT,
+            "peer-timeout": LONG_TIMEOUT,
+            # on a busy machine systemd may exceed the timeout of a real host
+            "engine-restart-timeout": LONG_TIMEOUT,
             "fence-command": "lab-fence",
         },
     )
-    install(rig.a, "primary", {"secondary": rig.b.address, "interval": "500ms", **PATIENT})
-    unit = PRIMARY.format(uuid=living.uuid)
+    install(rig.a, "primary", {"secondary": rig.b.address, "interval": "500ms", **RELAXED_TIMEOUTS})
+    unit = PRIMARY.format(uuid=running.uuid)
     started(rig.b, SECONDARY)
     first = started(rig.a, unit)
-    rig.protected(living, first)
+    rig.protected(running, first)
 
     rig.a.ssh(f"systemctl kill -s KILL --kill-whom=all {unit}")
-    rig.runs_on_a(living)
-    goes_on(living.console, time.monotonic(), FAILOVER_LIMIT)  # its disk, too
+    rig.runs_on_a(running)
+    wait_disk_io(running.console, time.monotonic(), FAILOVER_LIMIT)  # its disk, too
     deadline = time.monotonic() + float(START_LIMIT)
     while (second := current(rig.a, unit)).pid in (0, first.pid):
         assert time.monotonic() < deadline, "systemd starts no engine"
         time.sleep(1)
     journal = rig.a.ssh(f"journalctl -u {unit} --no-pager").out
     assert "code=killed, status=9/KILL" in journal
-    rig.protected(living, second)
+    rig.protected(running, second)
 
-    rig.a.ssh(f"xl reboot {living.domid}")
-    wait_on(rig.a, f"id=$(xl domid {WHOLE.name} 2>/dev/null) && [ $id != {living.domid} ]")
-    again = rig.living(rig.a, WHOLE, living.console)
+    rig.a.ssh(f"xl reboot {running.domid}")
+    wait_on(rig.a, f"id=$(xl domid {WHOLE.name} 2>/dev/null) && [ $id != {running.domid} ]")
+    again = rig.running(rig.a, WHOLE, running.console)
     rig.protected(again, second)
 
     rig.a.ssh(f"systemctl stop {unit}", timeout=300)
@@ -123,16 +127,14 @@ def test_units_protect_a_guest_and_let_it_run_on(
     assert rig.domain(rig.b, "secondary")["state"] == "invalidated"
 
 
-def test_a_guest_is_given_up_as_the_document_says(
+def test_documented_discard_lets_a_secondary_with_the_only_copy_restart(
     rig: Rig, install: Callable[[Machine, str, dict[str, str]], None]
 ) -> None:
-    """The primary's host has fallen silent and could not be fenced: for all that the secondary knows it has the only
-    copy, and does not end.
-    """
-    living = rig.create(KEPT)
+    """The primary is unresponsive and cannot be fenced. The secondary may hold the only copy, so it refuses to exit."""
+    running = rig.create(KEPT)
     install(rig.b, "secondary", {"listen": rig.b.address, **STANDBY, "fence-command": "false"})
     started(rig.b, SECONDARY)
-    rig.protected(living, rig.primary(living))
+    rig.protected(running, rig.primary(running))
     rig.a.ssh("pkill -KILL -f checkpointd")  # the watcher, too
     wait_on(rig.b, f"journalctl -u {SECONDARY} --no-pager | grep -q 'not fenced'")
 
@@ -142,24 +144,22 @@ def test_a_guest_is_given_up_as_the_document_says(
     rig.b.ssh(f"systemctl restart {SECONDARY}", timeout=float(START_LIMIT) + 60)  # it no longer refuses to exit
     (daemon,) = daemons.status(rig.b)["daemons"]
     assert daemon["domains"] == []
-    rig.a.ssh(f"checkpointd recover --domid {living.domid}")
-    rig.runs_on_a(living)
+    rig.a.ssh(f"checkpointd recover --domid {running.domid}")
+    rig.runs_on_a(running)
 
 
 @pytest.mark.loses_host
-def test_a_guest_with_devices_goes_on_under_the_unit(
+def test_failover_under_the_secondary_unit_attaches_disk_and_network(
     rig: Rig, install: Callable[[Machine, str, dict[str, str]], None]
 ) -> None:
-    """xl attaches disk and network, by scripts that write where they like, only once host a is off: what keeps them
-    from it shows then. Both work on host b.
-    """
-    living = rig.create(Guest("devices", pages=256, rate=50, network=True, disk=True))
+    """xl runs the hotplug scripts only during the failover, so a sandbox that blocks their writes shows only then."""
+    running = rig.create(Guest("devices", pages=256, rate=50, network=True, disk=True))
     install(rig.b, "secondary", {"listen": rig.b.address, **STANDBY})
     started(rig.b, SECONDARY)
-    rig.protected(living, rig.primary(living))
-    there = rig.console(rig.b, living.guest.name)
+    rig.protected(running, rig.primary(running))
+    there = rig.console(rig.b, running.guest.name)
     rig.a.pull_plug()
     ticks = [tick for _, tick in there.wait_ticks(TICKS_AFTER, FAILOVER_LIMIT)]
     assert all(tick.ok for tick in ticks), there.text
     assert ticks[-1].disk > ticks[0].disk
-    assert rig.answers(rig.b)
+    assert rig.echoes(rig.b)

@@ -1,4 +1,4 @@
-"""The parts of the lab that need no Xen host: its guest's program, its fence, and who is who."""
+"""The parts of the lab that need no Xen host: the guest's workload, the fence server, and process records."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import pytest
 from tests.support.lab import fence, guests
 from tests.support.lab.__main__ import parse
 from tests.support.lab.detached import Process, Record
-from tests.support.lab.guests import Felt, Guest, felt, ticks
+from tests.support.lab.guests import Guest, StallReport, stall_reports, ticks
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import GUEST_FILES, HOSTS, LabError, Place, digest
 
@@ -55,18 +55,18 @@ def ask(port: int, request: bytes) -> bytes:
             return answer.read()
 
 
-def test_a_process_is_known_by_more_than_its_number(victim: subprocess.Popen[bytes]) -> None:
+def test_process_with_reused_pid_is_not_killed(victim: subprocess.Popen[bytes]) -> None:
     process = Process.of(victim.pid)
     other = Process(victim.pid, process.start_time + 1)
     assert not other.alive()
     other.kill()
-    assert process.alive(), "another process of that number is not ours to kill"
+    assert process.alive(), "a process with a reused PID must survive"
     process.kill()
     assert not process.alive()
-    process.kill()  # twice is no error
+    process.kill()  # idempotent
 
 
-def test_records_of_the_dead_are_none(place: Place, victim: subprocess.Popen[bytes]) -> None:
+def test_record_of_a_dead_process_reads_as_none(place: Place, victim: subprocess.Popen[bytes]) -> None:
     Record("a", Process.of(victim.pid), {"suite": "bookworm"}).write(place.run)
     record = Record.read(place.run, "a")
     assert record is not None
@@ -79,18 +79,18 @@ def test_records_of_the_dead_are_none(place: Place, victim: subprocess.Popen[byt
 
 
 @pytest.mark.parametrize("name", [b"a", b"198.18.0.1"])
-def test_the_fence_answers_when_the_host_is_gone(
+def test_fence_responds_after_the_host_is_off(
     place: Place, victim: subprocess.Popen[bytes], fence_port: int, name: bytes
 ) -> None:
     process = Process.of(victim.pid)
     Record("a", process, {}).write(place.run)
     assert ask(fence_port, b"pull-plug " + name + b"\n") == b"off " + name + b"\n"
     assert not process.alive()
-    assert ask(fence_port, b"pull-plug b\n") == b"off b\n", "a host that is off is fenced"
+    assert ask(fence_port, b"pull-plug b\n") == b"off b\n", "a host that is already off counts as fenced"
 
 
 @pytest.mark.parametrize("request_", [b"\n", b"pull-plug c\n", b"pull-plug\n", b"x" * 100, b"push a\n"])
-def test_the_fence_takes_no_other_word(
+def test_fence_rejects_malformed_requests(
     place: Place, victim: subprocess.Popen[bytes], fence_port: int, request_: bytes
 ) -> None:
     Record("a", Process.of(victim.pid), {}).write(place.run)
@@ -98,18 +98,18 @@ def test_the_fence_takes_no_other_word(
     assert victim.poll() is None
 
 
-def test_hosts_have_addresses_and_no_others_are_known(place: Place) -> None:
+def test_machine_with_unknown_name_is_rejected(place: Place) -> None:
     assert {Machine(place, name).address for name in HOSTS} == {"198.18.0.1", "198.18.0.2"}
     with pytest.raises(LabError, match="a and b"):
         Machine(place, "c")
 
 
-def test_a_path_too_long_for_sockets_is_refused(tmp_path: Path) -> None:
+def test_lab_directory_too_long_for_sockets_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(LabError, match="--dir"):
         Place.open(tmp_path / ("x" * 100))
 
 
-def test_a_digest_is_of_names_contents_and_words(tmp_path: Path) -> None:
+def test_digest_depends_on_names_contents_and_extra_strings(tmp_path: Path) -> None:
     (tmp_path / "one").write_text("1")
     first = digest([tmp_path], "word")
     assert digest([tmp_path], "word") == first
@@ -122,7 +122,7 @@ def test_a_digest_is_of_names_contents_and_words(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module")
 def work(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The guest's program, which runs on any Linux. Without -static: not every machine has a static libc."""
+    """The guest's workload, which runs on any Linux. Linked dynamically, because a static libc may be missing."""
     path = tmp_path_factory.mktemp("work") / "work"
     warnings = ["-Wall", "-Wextra", "-Werror"]
     source = str(GUEST_FILES / "work.c")
@@ -130,7 +130,7 @@ def work(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def test_the_guests_program_says_what_the_tests_read(work: Path) -> None:
+def test_workload_prints_parsable_ticks(work: Path) -> None:
     with subprocess.Popen([work], stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True) as process:
         assert process.stdout is not None
         try:
@@ -147,40 +147,40 @@ def test_the_guests_program_says_what_the_tests_read(work: Path) -> None:
     assert second.mem_kb > 0
 
 
-def test_a_guest_that_spins_says_what_it_felt(work: Path) -> None:
-    """The guest feels a stop, here one by a signal."""
+def test_spinning_workload_reports_a_stall(work: Path) -> None:
+    """SIGSTOP simulates a suspend."""
     with subprocess.Popen(
         [work, "spin=1 pages=64 rate=1000"], stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True
     ) as process:
         assert process.stdout is not None
         try:
-            words: list[Felt] = []
-            while not words:
-                words += felt(process.stdout.readline())
+            reports: list[StallReport] = []
+            while not reports:
+                reports += stall_reports(process.stdout.readline())
             process.send_signal(signal.SIGSTOP)
             os.waitpid(process.pid, os.WUNTRACED)  # until it has stopped
             time.sleep(STOPPED)
             process.send_signal(signal.SIGCONT)
-            before = len(words)
-            while len(words) < before + 2:
-                words += felt(process.stdout.readline())
+            before = len(reports)
+            while len(reports) < before + 2:
+                reports += stall_reports(process.stdout.readline())
         finally:
             process.kill()
-    assert max(word.longest_ms for word in words) >= 1000 * STOPPED
-    # Of all seconds: on a busy machine a stall may have begun in the one before that in which it is told.
-    assert sum(word.stall_ms for word in words) < 1000 * sum(word.seconds for word in words)
-    assert sum(word.ops for word in words)
+    assert max(report.longest_ms for report in reports) >= 1000 * STOPPED
+    # Summed over all reports, because a stall may start in one period and be reported in the next.
+    assert sum(report.stall_ms for report in reports) < 1000 * sum(report.seconds for report in reports)
+    assert sum(report.ops for report in reports)
 
 
-def test_the_guests_program_finds_a_page_that_was_changed(work: Path) -> None:
-    """The test writes into a page of the working set from outside, and the next tick tells."""
+def test_workload_detects_a_corrupted_page(work: Path) -> None:
+    """The test overwrites part of the working set through /proc, and the next tick must report it."""
     with subprocess.Popen([work], stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True) as process:
         assert process.stdout is not None
         try:
             while not ticks(process.stdout.readline()):
                 pass
             change_a_page(process.pid)
-            lines: list[str] = []  # ticks from before the change may wait in the pipe, many on a busy machine
+            lines: list[str] = []  # the pipe may still hold many older ticks
             while all(tick.ok for tick in ticks("".join(lines))) and len(lines) < 60:
                 lines.append(process.stdout.readline())
         finally:
@@ -190,7 +190,7 @@ def test_the_guests_program_finds_a_page_that_was_changed(work: Path) -> None:
 
 
 def name_of(page: int) -> bytes:
-    """Word 0 of a page of worker 0 (work.c, mix)."""
+    """Return word 0 of a page of worker 0 (mix() in work.c)."""
     word = (page + 0x9E3779B97F4A7C15) % 2**64
     word = (word ^ word >> 30) * 0xBF58476D1CE4E5B9 % 2**64
     word = (word ^ word >> 27) * 0x94D049BB133111EB % 2**64
@@ -198,7 +198,7 @@ def name_of(page: int) -> bytes:
 
 
 def change_a_page(pid: int) -> None:
-    """A word of page 5, found by its name at the beginning of some page of the process."""
+    """Overwrite a word of page 5, which is identified by its first word."""
     with Path(f"/proc/{pid}/mem").open("r+b", buffering=0) as memory:
         for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
             if found := re.match(r"([0-9a-f]+)-([0-9a-f]+) rw-p 00000000 00:00 0 *$", line):
@@ -210,18 +210,18 @@ def change_a_page(pid: int) -> None:
                         memory.seek(begin + at + 2048)
                         memory.write(b"changed!")
                         return
-    raise AssertionError("the working set is not found")
+    raise AssertionError("the working set was not found")
 
 
-def test_a_disk_is_what_the_guest_expects(work: Path, tmp_path: Path) -> None:
+def test_make_disk_writes_unique_words(work: Path, tmp_path: Path) -> None:
     path = tmp_path / "disk"
     subprocess.run([work, "make-disk", path, "3"], check=True)
     content = path.read_bytes()
     assert len(content) == 3 * 4096
-    assert len({content[at : at + 8] for at in range(0, len(content), 8)}) == 3 * 512, "each word is another"
+    assert len({content[at : at + 8] for at in range(0, len(content), 8)}) == 3 * 512, "all words must differ"
 
 
-def test_configurations_hold_what_was_asked_for() -> None:
+def test_guest_config_contains_the_requested_settings() -> None:
     text = Guest("g", vcpus=2, pages=7, rate=9, pressure=3, network=True, disk=True).config()
     for part in ("vcpus=2", "pages=7", "rate=9", "pressure=3", "access=ro", "bridge=guests", "persistent=0"):
         assert part in text
@@ -229,12 +229,12 @@ def test_configurations_hold_what_was_asked_for() -> None:
     assert set(guests.SAMPLES) == {"pvh", "pvh2", "pvh-idle", "pvh-net", "pvh-disk"}
 
 
-def test_tests_of_the_lab_get_all_arguments() -> None:
-    words = ["-k", "power_failures", "--rounds", "10", "tests/system/xen/test_failover.py"]
-    assert parse(["campaign", *words]).for_pytest == words
+def test_lab_test_commands_pass_unknown_arguments_to_pytest() -> None:
+    argv = ["-k", "power_failures", "--rounds", "10", "tests/system/xen/test_failover.py"]
+    assert parse(["campaign", *argv]).for_pytest == argv
     assert parse(["--dir", "lab", "test", "-x"]).for_pytest == ["-x"]
 
 
-def test_no_other_command_takes_what_it_does_not_know() -> None:
+def test_other_lab_commands_reject_unknown_arguments() -> None:
     with pytest.raises(SystemExit):
         parse(["status", "-k", "x"])

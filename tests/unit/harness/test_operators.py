@@ -1,4 +1,4 @@
-"""The campaign of random operators judges rightly: each fault that it looks for is found once it is planted."""
+"""The checks of the random operators accept valid histories, and detect each planted violation."""
 
 from __future__ import annotations
 
@@ -6,71 +6,71 @@ from itertools import islice
 
 import pytest
 
-from tests.support.chaos.operators.checks import QUICKEST_RETURN, Answer, Copies, History, Whereabouts
+from tests.support.chaos.operators.checks import MIN_FAILBACK_TIME, Copies, History, Reply, SplitBrainDetector
 from tests.support.chaos.operators.ledger import Ledger
-from tests.support.chaos.operators.operations import LASTING, WEIGHTS, bursts
+from tests.support.chaos.operators.operations import TEMPORARY, WEIGHTS, bursts
 
 
-def answer(request: str, step: int, sent: float, heard: float, *, text: str = "", host: str = "a") -> Answer:
-    return Answer(request, step, text or f"{request} {step} ok", host, sent, heard)
+def reply(request: str, step: int, sent: float, received: float, *, text: str = "", host: str = "a") -> Reply:
+    return Reply(request, step, text or f"{request} {step} ok", host, sent, received)
 
 
-# ------------------------------------------------------------ answers
+# ------------------------------------------------------------ replies
 
 
-def history(*answers: Answer) -> list[str]:
-    judge = History()
-    for one in answers:
-        judge.hear(one)
-    return judge.violations
+def history(*replies: Reply) -> list[str]:
+    checker = History()
+    for one in replies:
+        checker.add(one)
+    return checker.violations
 
 
-def test_a_history_with_losses_and_retries_is_well() -> None:
-    first = answer("u 1", 5, 0.0, 1.0)
-    again = answer("u 1", 5, 0.0, 1.5, host="b")
-    # Two users ask at once: the one whose answer comes later may have been served first.
-    late, early = answer("v 1", 8, 2.0, 3.0), answer("u 3", 7, 2.0, 3.1)
+def test_history_with_losses_and_retries_is_accepted() -> None:
+    first = reply("u 1", 5, 0.0, 1.0)
+    again = reply("u 1", 5, 0.0, 1.5, host="b")
+    # Concurrent requests: the reply that arrives later may have been executed first.
+    late, early = reply("v 1", 8, 2.0, 3.0), reply("u 3", 7, 2.0, 3.1)
     assert history(first, again, late, early) == []
 
 
 @pytest.mark.parametrize(
     ("planted", "found"),
     [
-        (answer("v 1", 5, 2.0, 3.0), "one step has answered two requests"),
-        (answer("u 1", 9, 0.0, 3.0), "one request has two answers"),
-        (answer("u 1", 5, 0.0, 3.0, text="u 1 5 ok 1 other"), "one request has two answers"),
-        (answer("v 1", 4, 1.1, 3.0), "the guest went back"),
+        (reply("v 1", 5, 2.0, 3.0), "one step has answered two requests"),
+        (reply("u 1", 9, 0.0, 3.0), "one request has two different replies"),
+        (reply("u 1", 5, 0.0, 3.0, text="u 1 5 ok 1 other"), "one request has two different replies"),
+        (reply("v 1", 4, 1.1, 3.0), "the guest was rolled back"),
     ],
 )
-def test_a_history_that_was_taken_back_is_found(planted: Answer, found: str) -> None:
-    (violation,) = history(answer("u 1", 5, 0.0, 1.0), planted)
+def test_history_with_a_rollback_is_a_violation(planted: Reply, found: str) -> None:
+    (violation,) = history(reply("u 1", 5, 0.0, 1.0), planted)
     assert found in violation
 
 
-def whereabouts(*seen: tuple[str, float]) -> list[str]:
-    """`seen`: host, and when it answered, at once."""
-    judge = Whereabouts()
+def split_brains(*seen: tuple[str, float]) -> list[str]:
+    """`seen`: pairs of a host and the time of a probe that it answered immediately."""
+    checker = SplitBrainDetector()
     for number, (host, moment) in enumerate(seen):
-        judge.hear(answer(f"{host} {number}", number, moment, moment + 0.01, host=host))
-    return judge.violations
+        checker.add(reply(f"{host} {number}", number, moment, moment + 0.01, host=host))
+    return checker.violations
 
 
-def test_a_guest_may_go_there_and_back() -> None:
-    there, back = 3.0, 3.2 + QUICKEST_RETURN
-    assert whereabouts(("a", 0.0), ("a", 0.1), ("b", there), ("b", 3.1), ("a", back)) == []
+def test_failover_and_failback_is_no_split_brain() -> None:
+    there, back = 3.0, 3.2 + MIN_FAILBACK_TIME
+    assert split_brains(("a", 0.0), ("a", 0.1), ("b", there), ("b", 3.1), ("a", back)) == []
 
 
-def test_two_guests_that_answer_are_found() -> None:
-    (violation,) = whereabouts(("a", 0.0), ("b", 0.1), ("a", 0.2))
-    assert "two guests answer" in violation
+def test_alternating_replies_are_a_split_brain() -> None:
+    (violation,) = split_brains(("a", 0.0), ("b", 0.1), ("a", 0.2))
+    assert "split brain" in violation
 
 
-def test_an_answer_that_was_long_on_its_way_is_no_second_guest() -> None:
-    judge = Whereabouts()
-    judge.hear(answer("a 1", 1, 0.0, 0.01))
-    judge.hear(answer("b 1", 3, 0.3, 0.31, host="b"))
-    judge.hear(answer("a 2", 2, 0.1, 0.4))  # asked before the other host answered
-    assert judge.violations == []
+def test_delayed_reply_is_no_split_brain() -> None:
+    checker = SplitBrainDetector()
+    checker.add(reply("a 1", 1, 0.0, 0.01))
+    checker.add(reply("b 1", 3, 0.3, 0.31, host="b"))
+    checker.add(reply("a 2", 2, 0.1, 0.4))  # sent before the other host replied
+    assert checker.violations == []
 
 
 # ------------------------------------------------------------ copies
@@ -82,20 +82,20 @@ def copies() -> Copies:
     return found
 
 
-def test_a_guest_whose_standby_lives_has_to_come_back() -> None:
+def test_copies_after_primary_loss_keep_the_replica() -> None:
     found = copies()
     found.killed_with("a.1", "power cut")
     assert found.left == ["b.1:secondary-8"]
 
 
-def test_one_whose_copies_were_both_ended_need_not() -> None:
+def test_copies_after_loss_of_both_are_empty() -> None:
     found = copies()
     found.killed_with("a.1", "power cut")
     found.killed("b.1:secondary-8", "killed")
     assert found.left == []
 
 
-def test_a_replica_that_has_become_the_guest_dies_with_it() -> None:
+def test_copies_promoted_replica_dies_with_its_guest() -> None:
     found = copies()
     found.killed("a.1:guest-7", "killed")
     found.runs("b.1:guest-9", "b.1:secondary-8")
@@ -103,7 +103,7 @@ def test_a_replica_that_has_become_the_guest_dies_with_it() -> None:
     assert found.left == []
 
 
-def test_a_killed_guest_that_is_seen_once_more_is_dead_all_the_same() -> None:
+def test_copies_killed_guest_seen_again_stays_dead() -> None:
     found = copies()
     found.killed_with("b.1", "power cut")
     found.killed("a.1:guest-7", "killed")
@@ -111,14 +111,14 @@ def test_a_killed_guest_that_is_seen_once_more_is_dead_all_the_same() -> None:
     assert found.left == []
 
 
-def test_an_order_to_end_drops_the_replica_of_a_living_guest_only() -> None:
+def test_copies_clean_stop_drops_the_replica_only_of_a_running_guest() -> None:
     found = copies()
-    found.told_to_end("in order")
+    found.stopped_cleanly("clean stop")
     assert found.left == ["a.1:guest-7"]
     found = copies()
     found.killed("a.1:guest-7", "killed")
-    found.told_to_end("in order")
-    assert found.left == ["b.1:secondary-8"], "what nobody may throw away"
+    found.stopped_cleanly("clean stop")
+    assert found.left == ["b.1:secondary-8"], "the only copy must be kept"
 
 
 # ------------------------------------------------------------ the ledger
@@ -172,16 +172,16 @@ def test_ledger_key_that_reappears_is_guarded_again() -> None:
     assert found.audit({"a": set(), "b": {1, 3}}) == {2}
 
 
-# ------------------------------------------------------------ orders
+# ------------------------------------------------------------ operations
 
 
-def test_a_seed_gives_the_same_orders_each_time() -> None:
+def test_bursts_are_determined_by_the_seed() -> None:
     assert list(islice(bursts(7, 3), 50)) == list(islice(bursts(7, 3), 50))
     assert list(islice(bursts(7, 3), 5)) != list(islice(bursts(8, 3), 5))
 
 
-def test_everything_is_done_sooner_or_later() -> None:
-    orders = [order for burst in islice(bursts(1, 3), 400) for order in burst]
-    assert {order.do for order in orders} == set(WEIGHTS)
-    assert {order.guest for order in orders} == {0, 1, 2}
-    assert all(bool(order.lasts) == (order.do in LASTING) for order in orders)
+def test_bursts_cover_all_actions_and_guests() -> None:
+    operations = [operation for burst in islice(bursts(1, 3), 400) for operation in burst]
+    assert {operation.action for operation in operations} == set(WEIGHTS)
+    assert {operation.guest for operation in operations} == {0, 1, 2}
+    assert all(bool(operation.duration) == (operation.action in TEMPORARY) for operation in operations)

@@ -1,4 +1,4 @@
-"""Play one seed, in namespaces of its own, and print what came of it as one JSON object."""
+"""Run one seed in new namespaces, and print the result as a JSON object."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ INSIDE = "--inside"
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.operators", description=__doc__)
-    parser.add_argument("directory", type=Path, help="new, with a short path: sockets are made there")
+    parser.add_argument("directory", type=Path, help="a new directory; its path must be short enough for Unix sockets")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--minutes", type=float, default=1.0)
-    parser.add_argument("--bursts", type=int, help="most of them")
+    parser.add_argument("--bursts", type=int, help="stop after this many bursts")
     parser.add_argument("--storage", type=int, metavar="N", help="run the storage operator instead, for N operations")
     parser.add_argument("--plant", action="store_true", help="with --storage: ignore ancestry, until a write is lost")
     parser.add_argument(INSIDE, action="store_true", help=argparse.SUPPRESS)
@@ -33,13 +33,13 @@ def main(arguments: list[str]) -> int:
         path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
         return subprocess.run(command, check=False, env={**os.environ, "PYTHONPATH": path}).returncode
     options.directory.mkdir(parents=True)
-    with (options.directory / "story").open("w", buffering=1) as story:
-        log = partial(print, file=story)
+    with (options.directory / "timeline").open("w", buffering=1) as timeline:
+        log = partial(print, file=timeline)
         if options.storage:
             result = StorageCampaign(options.directory, options.seed, log, plant=options.plant).run(options.storage)
         else:
             campaign = Campaign(options.directory, options.seed, log)
-            result = campaign.play(options.minutes * 60, options.bursts).document()
+            result = campaign.run(options.minutes * 60, options.bursts).document()
     sys.stdout.write(json.dumps(result) + "\n")
     return 0
 

@@ -1,4 +1,4 @@
-"""One seed's operator at work: a burst of orders, what the manual says to do after it, and the judgement."""
+"""The main loop for one seed: a burst of operations, the documented recovery, and the checks."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from collections import Counter
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from tests.support.chaos.operators.deployment import COPY, DISKS, Estate
-from tests.support.chaos.operators.machines import DEAF
-from tests.support.chaos.operators.operations import HARMLESS, Do, Order, bursts
+from tests.support.chaos.operators.deployment import COPY, DISKS, Deployment
+from tests.support.chaos.operators.machines import DROP_ALL
+from tests.support.chaos.operators.operations import HARMLESS, Action, Operation, bursts
 from tests.support.processes import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from tests.support.chaos.operators.deployment import Guest, Life
+    from tests.support.chaos.operators.deployment import Guest, GuestProcess
     from tests.support.chaos.operators.machines import Machine, Program
 
 GUESTS = 3
-MOVE_EVERY = 5  # bursts; then a guest is shut down, and started from its disk on the other host
-TICK = 0.005  # s between two looks at what is due
-# s. All is repaired as the manual has it: then the guests have to answer, and to be protected, on a busy machine.
-REST = 90.0
+MOVE_EVERY = 5  # bursts; then a guest is shut down and cold-started on the other host
+TICK = 0.005  # s between two polls of the scheduled actions
+# s within which recovery must leave all guests protected and replying, on a busy machine.
+RECOVERY_TIMEOUT = 90.0
 COPY_DOMID, COPY_PORT = 50, 47200
 REFUSED = 30.0  # s until an engine is refused, on a busy machine
 SLOW = "rate 8mbit burst 20k latency 400ms"
-# Commands that change nothing; each is asked for the guest that the order is about.
-LOOKS = (
+# Commands that must not affect a protected guest. The guest's UUID is appended to `--uuid`.
+INSPECTIONS = (
     ("status",),
     ("status", "--json"),
     ("status", "--exit-code"),
@@ -41,134 +41,136 @@ LOOKS = (
     ("check", "--uuid"),
     ("recover", "--uuid"),
 )
-# s without an answer that one order alone may cost, on a busy machine. Those that are not here may cost a failover.
-ALONE = {
-    Do.STOP_STANDBY: 5.0,
-    Do.RESTART_STANDBY: 5.0,
-    Do.STOP_ENGINE: 5.0,
-    Do.HANG_UP: 3.0,
-    Do.COPY_GUEST: 3.0,
-    Do.SECOND_ENGINE: 3.0,
-    Do.SECOND_STANDBY: 3.0,
-    Do.FALSE_CONFIRM: 3.0,
-    Do.LOOK: 3.0,
-    Do.BREAK_FENCE: 3.0,
-    Do.HANG_FENCE: 3.0,
+# Longest allowed outage in s after a single operation, on a busy machine. Other operations may cause a failover.
+MAX_OUTAGE = {
+    Action.STOP_SECONDARY: 5.0,
+    Action.RESTART_SECONDARY: 5.0,
+    Action.STOP_PRIMARY: 5.0,
+    Action.SEND_SIGHUP: 3.0,
+    Action.CLONE_GUEST: 3.0,
+    Action.DUPLICATE_PRIMARY: 3.0,
+    Action.DUPLICATE_SECONDARY: 3.0,
+    Action.FALSE_OVERRIDE: 3.0,
+    Action.INSPECT: 3.0,
+    Action.BREAK_FENCE: 3.0,
+    Action.HANG_FENCE: 3.0,
 }
 FAILOVER = 30.0
-RESTART = 10.0  # s that somebody who restarts a daemon waits for its end
-SILENT = 2.0  # s after which a primary knows that its standby is silent, on a busy machine
-AT_ONCE = 5.0  # s until users have the answers that an operator's word has released, on a busy machine
+RESTART = 10.0  # s that a restart waits for the daemon to exit
+LOSS_DETECTED = 2.0  # s until a primary has detected a heartbeat timeout, on a busy machine
+RELEASED_WITHIN = 5.0  # s until clients receive the replies that `standalone --force` has released, on a busy machine
 
 
 @dataclass
 class Result:
-    """Figures of one seed."""
+    """The results of one seed."""
 
     seed: int
     seconds: float = 0.0
     bursts: int = 0
-    troubles: dict[str, int] = field(default_factory=dict)
+    faults: dict[str, int] = field(default_factory=dict)
     failovers: int = 0
-    losses: int = 0  # of guests whose copies the operator had ended, all of them
+    losses: int = 0  # guests of which the operator had destroyed every copy
     fenced: int = 0
-    answers: int = 0
-    silences: list[float] = field(default_factory=list)  # s: the longest of each burst
+    replies: int = 0
+    outages: list[float] = field(default_factory=list)  # s; the longest of each guest in each burst
     violations: list[str] = field(default_factory=list)
-    story: list[str] = field(default_factory=list)  # its end, where there are violations
+    timeline: list[str] = field(default_factory=list)  # the last lines, if there are violations
 
     def document(self) -> dict[str, Any]:
         return asdict(self)
 
 
 class Campaign:
-    def __init__(self, directory: Path, seed: int, say: Callable[[str], None]) -> None:
+    def __init__(self, directory: Path, seed: int, log: Callable[[str], None]) -> None:
         self._began = time.monotonic()
-        self._say_aloud = say
-        self._story: list[str] = []
-        self._due: list[tuple[Callable[[], bool], Callable[[], None]]] = []  # (when, what) to do later
+        self._output = log
+        self._timeline: list[str] = []
+        self._due: list[tuple[Callable[[], bool], Callable[[], None]]] = []  # scheduled (condition, action) pairs
         self._result = Result(seed)
         self._counts: Counter[str] = Counter()
-        self.estate = Estate(directory, GUESTS, seed, self._say)
+        self.deployment = Deployment(directory, GUESTS, seed, self._log)
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         line = f"{time.monotonic() - self._began:8.2f} {text}"
-        self._story.append(line)
-        self._say_aloud(line)
+        self._timeline.append(line)
+        self._output(line)
 
     # ------------------------------------------------------------ the run
 
-    def play(self, seconds: float, most: int | None = None) -> Result:
-        """Bursts until the time is over, or `most` were played, or something is wrong."""
+    def run(self, seconds: float, most: int | None = None) -> Result:
+        """Run bursts until `seconds` have passed, `most` bursts have run, or a violation is found."""
         result = self._result
-        self._rest("the first protection")
+        self._recover("the first protection")
         for burst in bursts(result.seed, GUESTS):
             if result.violations or time.monotonic() - self._began > seconds or result.bursts == most:
                 break
             result.bursts += 1
-            self._play(burst)
+            self._run_burst(burst)
             if result.bursts % MOVE_EVERY == 0 and not result.violations:
-                self._move(self.estate.guests[result.bursts // MOVE_EVERY % DISKS])
-        self.estate.close()
-        self._judge()
-        for machine in self.estate.machines:
+                self._move(self.deployment.guests[result.bursts // MOVE_EVERY % DISKS])
+        self.deployment.close()
+        self._check()
+        for machine in self.deployment.machines:
             for text in machine.tracebacks():
-                self._wrong(f"a traceback is no message to a person: {text}")
+                self._violation(f"traceback: {text}")
         result.seconds = time.monotonic() - self._began
-        result.troubles = dict(self._counts)
-        result.failovers, result.losses = self.estate.failovers, self.estate.losses
-        result.fenced, result.answers = self.estate.fenced, self.estate.answers
+        result.faults = dict(self._counts)
+        result.failovers, result.losses = self.deployment.failovers, self.deployment.losses
+        result.fenced, result.replies = self.deployment.fenced, self.deployment.replies
         if result.violations:
-            result.story = self._story[-150:]
+            result.timeline = self._timeline[-150:]
         return result
 
-    def _play(self, burst: list[Order]) -> None:
-        for guest in self.estate.guests:
-            assert guest.users is not None
-            guest.users.longest_silence()
-        for number, order in enumerate(burst):
-            self._wait(order.pause)
-            self._say(f"burst {self._result.bursts}: {order}")
-            self._counts[order.do] += order.do not in HARMLESS
-            self._obey(order, first=number == 0, alone=len(burst) == 1)
-        while self._due:  # what lasts is over before anything is repaired
+    def _run_burst(self, burst: list[Operation]) -> None:
+        for guest in self.deployment.guests:
+            assert guest.clients is not None
+            guest.clients.longest_outage()
+        for number, operation in enumerate(burst):
+            self._wait(operation.pause)
+            self._log(f"burst {self._result.bursts}: {operation}")
+            self._counts[operation.action] += operation.action not in HARMLESS
+            self._perform(operation, first=number == 0, alone=len(burst) == 1)
+        while self._due:  # temporary faults expire before recovery starts
             self._wait(TICK)
-        self._rest(f"burst {self._result.bursts}")
-        limit = ALONE.get(burst[0].do, FAILOVER) if len(burst) == 1 else REST
-        for guest in self.estate.guests:
-            assert guest.users is not None
-            silence = guest.users.longest_silence()
-            self._result.silences.append(round(silence, 2))
-            if silence > limit:
-                self._wrong(f"{guest.name} gave no answer for {silence:.1f} s after {[str(order) for order in burst]}")
+        self._recover(f"burst {self._result.bursts}")
+        limit = MAX_OUTAGE.get(burst[0].action, FAILOVER) if len(burst) == 1 else RECOVERY_TIMEOUT
+        for guest in self.deployment.guests:
+            assert guest.clients is not None
+            outage = guest.clients.longest_outage()
+            self._result.outages.append(round(outage, 2))
+            if outage > limit:
+                self._violation(
+                    f"{guest.name} did not reply for {outage:.1f} s after {[str(operation) for operation in burst]}"
+                )
 
     def _move(self, guest: Guest) -> None:
-        self.estate.move(guest)
-        self._rest(f"a move of {guest.name}")
+        self.deployment.move(guest)
+        self._recover(f"a move of {guest.name}")
 
-    def _rest(self, what: str) -> None:
+    def _recover(self, what: str) -> None:
         began = time.monotonic()
-        missing = self.estate.rest(REST)
+        missing = self.deployment.recover(RECOVERY_TIMEOUT)
         if missing:
-            self._wrong(f"{what}: not well again within {REST:g} s: {'; '.join(missing)}")
-        self._judge()
-        self._say(f"at rest after {time.monotonic() - began:.1f} s")
+            self._violation(f"{what}: not recovered within {RECOVERY_TIMEOUT:g} s: {'; '.join(missing)}")
+        self._check()
+        self._log(f"recovered after {time.monotonic() - began:.1f} s")
 
-    def _judge(self) -> None:
-        found = list(self.estate.violations)
-        self.estate.violations.clear()
-        for guest in self.estate.guests:
-            if guest.users is not None:
-                found += guest.users.violations()
+    def _check(self) -> None:
+        found = list(self.deployment.violations)
+        self.deployment.violations.clear()
+        for guest in self.deployment.guests:
+            if guest.clients is not None:
+                found += guest.clients.violations()
         for text in found:
-            self._wrong(text)
+            self._violation(text)
 
-    def _wrong(self, text: str) -> None:
-        self._say(f"VIOLATION: {text}")
+    def _violation(self, text: str) -> None:
+        self._log(f"VIOLATION: {text}")
         self._result.violations.append(text)
 
     def _wait(self, seconds: float) -> None:
-        """Meanwhile what is due is done."""
+        """Sleep, and run the scheduled actions meanwhile."""
         until = time.monotonic() + seconds
         while True:
             for entry in [entry for entry in self._due if entry[0]()]:
@@ -183,8 +185,10 @@ class Campaign:
         when = time.monotonic() + seconds
         self._due.append((lambda: time.monotonic() >= when, action))
 
-    def _once_ended(self, program: Program, action: Callable[[], None]) -> None:
-        """Act once the daemon has ended; never if it goes on, as a secondary does that may have a guest's only copy."""
+    def _on_exit(self, program: Program, action: Callable[[], None]) -> None:
+        """Schedule `action` for the daemon's exit. Skipped if it keeps running, as a secondary with the only copy
+        does.
+        """
         until = time.monotonic() + RESTART
 
         def over() -> bool:
@@ -192,162 +196,166 @@ class Campaign:
 
         self._due.append((over, lambda: action() if program.code is not None else None))
 
-    # ------------------------------------------------------------ orders
+    # ------------------------------------------------------------ operations
 
-    def _obey(self, order: Order, *, first: bool, alone: bool) -> None:
-        """`first` of its burst: everything is well still. `alone` in it: so it stays."""
-        estate = self.estate
-        guest = estate.guests[order.guest]
-        lives = estate.lives(guest)
-        runner = lives[0].host if lives else estate.runner(guest)
-        host = runner if order.at_runner else estate.other(runner)
-        engine, standby = estate.engine(guest), estate.standby(host)
-        match order.do:
-            case Do.KILL_GUEST:
-                for life in lives[:1]:
-                    self._kill_guest(guest, life)
-            case Do.KILL_ENGINE if engine:
+    def _perform(self, operation: Operation, *, first: bool, alone: bool) -> None:
+        """Perform an operation. `first`: no fault of this burst precedes it. `alone`: none follows it either."""
+        deployment = self.deployment
+        guest = deployment.guests[operation.guest]
+        processes = deployment.processes(guest)
+        runner = processes[0].host if processes else deployment.runner(guest)
+        host = runner if operation.at_primary else deployment.other(runner)
+        engine, secondary = deployment.engine(guest), deployment.secondary(host)
+        match operation.action:
+            case Action.KILL_GUEST:
+                for process in processes[:1]:
+                    self._kill_guest(guest, process)
+            case Action.KILL_PRIMARY if engine:
                 engine.signal(signal.SIGKILL)
-            case Do.KILL_STANDBY if standby:
-                self._kill_standby(host, standby)
-            case Do.STOP_ENGINE if engine:
+            case Action.KILL_SECONDARY if secondary:
+                self._kill_secondary(host, secondary)
+            case Action.STOP_PRIMARY if engine:
                 self._stop_engine(guest, engine)
-            case Do.RESTART_ENGINE if engine:
+            case Action.RESTART_PRIMARY if engine:
                 self._stop_engine(guest, engine)
-                self._once_ended(engine, lambda: self._start_engine(guest))
-            case Do.STOP_STANDBY if standby:
-                self._stop_standby(host, standby)
-            case Do.RESTART_STANDBY if standby:
-                self._stop_standby(host, standby)
-                self._once_ended(standby, lambda: self._start_standby(host))
-            case Do.FREEZE_GUEST:
-                for life in lives[:1]:
-                    self._freeze(life.host, life.pid, order.lasts)
-            case Do.FREEZE_ENGINE if engine:
-                self._freeze(engine.host, engine.pid, order.lasts)
-            case Do.FREEZE_STANDBY if standby:
-                self._freeze(host, standby.pid, order.lasts)
-            case Do.FREEZE_HOST:
+                self._on_exit(engine, lambda: self._start_engine(guest))
+            case Action.STOP_SECONDARY if secondary:
+                self._stop_secondary(host, secondary)
+            case Action.RESTART_SECONDARY if secondary:
+                self._stop_secondary(host, secondary)
+                self._on_exit(secondary, lambda: self._start_secondary(host))
+            case Action.FREEZE_GUEST:
+                for process in processes[:1]:
+                    self._freeze(process.host, process.pid, operation.duration)
+            case Action.FREEZE_PRIMARY if engine:
+                self._freeze(engine.host, engine.pid, operation.duration)
+            case Action.FREEZE_SECONDARY if secondary:
+                self._freeze(host, secondary.pid, operation.duration)
+            case Action.FREEZE_HOST:
                 host.signal_all(signal.SIGSTOP)
-                self._after(order.lasts, lambda: host.signal_all(signal.SIGCONT))
-            case Do.CUT_POWER:
+                self._after(operation.duration, lambda: host.signal_all(signal.SIGCONT))
+            case Action.CUT_POWER:
                 host.cut_power()
-                estate.died(host, "power cut")
-            case Do.CUT_LINK | Do.CUT_USERS:
-                cable = "link" if order.do is Do.CUT_LINK else "users"
+                deployment.died(host, "power cut")
+            case Action.CUT_LINK | Action.CUT_CLIENTS:
+                cable = "link" if operation.action is Action.CUT_LINK else "users"
                 host.plug(cable, up=False)
-                self._after(order.lasts, lambda: host.plug(cable, up=True))
-            case Do.CUT_ONE_WAY | Do.SLOW_LINK:
-                host.shape("link", SLOW if order.do is Do.SLOW_LINK else DEAF)
-                self._after(order.lasts, lambda: host.shape("link", ""))
-            case Do.FILL_DISK:
+                self._after(operation.duration, lambda: host.plug(cable, up=True))
+            case Action.CUT_ONE_WAY | Action.SLOW_LINK:
+                host.shape("link", SLOW if operation.action is Action.SLOW_LINK else DROP_ALL)
+                self._after(operation.duration, lambda: host.shape("link", ""))
+            case Action.FILL_DISK:
                 host.fill_disk(full=True)
-                self._after(order.lasts, lambda: host.fill_disk(full=False))
-            case Do.BREAK_FENCE:
-                estate.switch.fail(order.lasts)
-            case Do.HANG_FENCE:
-                estate.switch.hang(order.lasts)
-            case Do.DAWDLE:
-                self._after(order.lasts, lambda: None)
-            case Do.HANG_UP:
-                for program in filter(None, (engine, standby)):
+                self._after(operation.duration, lambda: host.fill_disk(full=False))
+            case Action.BREAK_FENCE:
+                deployment.switch.fail(operation.duration)
+            case Action.HANG_FENCE:
+                deployment.switch.hang(operation.duration)
+            case Action.WAIT:
+                self._after(operation.duration, lambda: None)
+            case Action.SEND_SIGHUP:
+                for program in filter(None, (engine, secondary)):
                     program.signal(signal.SIGHUP)
-            case Do.SECOND_ENGINE:
-                for life in lives[:1]:
-                    estate.start_engine(guest, life)
-            case Do.SECOND_STANDBY:
-                self._start_standby(host)
-            case Do.LOSE_STANDBY:
+            case Action.DUPLICATE_PRIMARY:
+                for process in processes[:1]:
+                    deployment.start_engine(guest, process)
+            case Action.DUPLICATE_SECONDARY:
+                self._start_secondary(host)
+            case Action.LOSE_SECONDARY:
                 host.cut_power()
-                estate.died(host, "power cut")
-                self._after(SILENT, lambda: self._confirm_lost(host, alone=alone))
-            case Do.COPY_GUEST if first and lives:
+                deployment.died(host, "power cut")
+                self._after(LOSS_DETECTED, lambda: self._force_standalone(host, alone=alone))
+            case Action.CLONE_GUEST if first and processes:
                 self._copy(host, guest)
-            case Do.FALSE_CONFIRM if first and lives:
-                self._confirm_falsely(host, guest)
-            case Do.FALSE_CONFIRM | Do.COPY_GUEST | Do.LOOK:
-                self._look(host, guest, LOOKS[order.dice % len(LOOKS)])
+            case Action.FALSE_OVERRIDE if first and processes:
+                self._override_falsely(host, guest)
+            case Action.FALSE_OVERRIDE | Action.CLONE_GUEST | Action.INSPECT:
+                self._inspect(host, guest, INSPECTIONS[operation.choice % len(INSPECTIONS)])
 
-    def _kill_guest(self, guest: Guest, life: Life) -> None:
-        life.host.signal(life.pid, signal.SIGKILL)
-        with self.estate.lock:
-            guest.copies.runs(life.place, self.estate.standby_place(life.host))
-            guest.copies.killed(life.place, "killed")
+    def _kill_guest(self, guest: Guest, process: GuestProcess) -> None:
+        process.host.signal(process.pid, signal.SIGKILL)
+        with self.deployment.lock:
+            guest.copies.runs(process.place, self.deployment.secondary_place(process.host))
+            guest.copies.killed(process.place, "killed")
 
-    def _kill_standby(self, host: Machine, standby: Program) -> None:
-        place = self.estate.standby_place(host)
-        standby.signal(signal.SIGKILL)
-        with self.estate.lock:
-            for guest in self.estate.guests:
+    def _kill_secondary(self, host: Machine, secondary: Program) -> None:
+        place = self.deployment.secondary_place(host)
+        secondary.signal(signal.SIGKILL)
+        with self.deployment.lock:
+            for guest in self.deployment.guests:
                 guest.copies.killed(place, "killed")
 
     def _stop_engine(self, guest: Guest, engine: Program) -> None:
-        with self.estate.lock:
-            guest.copies.told_to_end("its protection was ended in order")
+        with self.deployment.lock:
+            guest.copies.stopped_cleanly("its primary was stopped cleanly")
         engine.signal(signal.SIGTERM)
 
-    def _stop_standby(self, host: Machine, standby: Program) -> None:
-        place = self.estate.standby_place(host)
-        with self.estate.lock:
-            for guest in self.estate.guests:
+    def _stop_secondary(self, host: Machine, secondary: Program) -> None:
+        place = self.deployment.secondary_place(host)
+        with self.deployment.lock:
+            for guest in self.deployment.guests:
                 if place in guest.copies.left:
-                    guest.copies.told_to_end("its standby was ended in order")
-        standby.signal(signal.SIGTERM)
+                    guest.copies.stopped_cleanly("its secondary was stopped cleanly")
+        secondary.signal(signal.SIGTERM)
 
     def _start_engine(self, guest: Guest) -> None:
-        for life in self.estate.lives(guest)[:1]:
-            self.estate.start_engine(guest, life)
+        for process in self.deployment.processes(guest)[:1]:
+            self.deployment.start_engine(guest, process)
 
-    def _start_standby(self, host: Machine) -> None:
+    def _start_secondary(self, host: Machine) -> None:
         if host.on:
-            self.estate.start_standby(host)
+            self.deployment.start_secondary(host)
 
     def _freeze(self, host: Machine, pid: int, seconds: float) -> None:
         host.signal(pid, signal.SIGSTOP)
         self._after(seconds, lambda: host.signal(pid, signal.SIGCONT))
 
-    def _confirm_falsely(self, host: Machine, guest: Guest) -> None:
-        """Everything is well, so nobody may believe that the other host is off."""
-        command = "standalone" if host is self.estate.runner(guest) else "failover"
+    def _override_falsely(self, host: Machine, guest: Guest) -> None:
+        """Check that an override is refused while both hosts are healthy."""
+        command = "standalone" if host is self.deployment.runner(guest) else "failover"
         code, text = host.call(command, command, guest.uuid, "--force")
         if code == 0:
-            self._wrong(f"{host.name} believed that the other host is off, which it hears: {text.strip()}")
+            self._violation(f"{host.name} accepted an override although its peer is reachable: {text.strip()}")
 
-    def _confirm_lost(self, lost: Machine, *, alone: bool) -> None:
-        """Say of each guest on the other host that its standby is off, so that its users need not wait for it."""
-        host = self.estate.other(lost)
-        guests = [guest for guest in self.estate.guests if any(life.host is host for life in self.estate.lives(guest))]
+    def _force_standalone(self, lost: Machine, *, alone: bool) -> None:
+        """Run `standalone --force` for each guest on the surviving host, which must release its output."""
+        host = self.deployment.other(lost)
+        guests = [
+            guest
+            for guest in self.deployment.guests
+            if any(process.host is host for process in self.deployment.processes(guest))
+        ]
         if lost.on or not guests:
             return
         for guest in guests:
             code, text = host.call("standalone", "standalone", guest.uuid, "--force")
-            self._say(f"{guest.name}: standalone --force on {host.name}: {code} {text.strip()}")
-        said = time.monotonic()
+            self._log(f"{guest.name}: standalone --force on {host.name}: {code} {text.strip()}")
+        forced_at = time.monotonic()
 
-        def judge() -> None:
+        def check() -> None:
             for guest in guests:
-                if guest.users and not guest.users.answered_since(said):
-                    self._wrong(f"{guest.name} gives no answers, though its standby was confirmed to be off")
+                if guest.clients and not guest.clients.replied_since(forced_at):
+                    self._violation(f"{guest.name} does not reply after `standalone --force`")
 
         if alone:
-            self._after(AT_ONCE, judge)
+            self._after(RELEASED_WITHIN, check)
 
     def _copy(self, host: Machine, guest: Guest) -> None:
-        """The guest is well, so no standby may take a copy of it for the guest."""
+        """Check that the secondary refuses a clone of a healthy guest."""
         domid = COPY_DOMID + guest.number
         which = ("--domid", str(domid), "--namespace", COPY)
-        words = ("--name", "copy", *which, "--uuid", guest.uuid, "--memory", "4MiB")
-        copy = host.start(COPY, "guest", *words, "--listen", f"127.0.0.1:{COPY_PORT + guest.number}")
+        argv = ("--name", "copy", *which, "--uuid", guest.uuid, "--memory", "4MiB")
+        copy = host.start(COPY, "guest", *argv, "--listen", f"127.0.0.1:{COPY_PORT + guest.number}")
         until(lambda: " runs: " in copy.text() or copy.code is not None, "a copy of a guest")
-        standby = self.estate.other(host).link
-        engine = host.start("copy-primary", "primary", *which, "--secondary", standby)
+        secondary = self.deployment.other(host).link
+        engine = host.start("copy-primary", "primary", *which, "--secondary", secondary)
         if not engine.daemon.ended(REFUSED):
-            self._wrong(f"a copy of {guest.name} on {host.name} is {engine.state()}, and was not refused")
-        self._say(f"the copy's primary ended with {engine.code}: {engine.text().strip().rpartition(chr(10))[2]}")
+            self._violation(f"a copy of {guest.name} on {host.name} is {engine.state()}, and was not refused")
+        self._log(f"the copy's primary exited with {engine.code}: {engine.text().strip().rpartition(chr(10))[2]}")
         copy.signal(signal.SIGTERM)
         copy.daemon.ended(REFUSED)
-        shutil.rmtree(host.state_dir / "embedded" / COPY, ignore_errors=True)  # the next copy is a new one
+        shutil.rmtree(host.state_dir / "embedded" / COPY, ignore_errors=True)  # the next clone starts without state
 
-    def _look(self, host: Machine, guest: Guest, words: tuple[str, ...]) -> None:
+    def _inspect(self, host: Machine, guest: Guest, argv: tuple[str, ...]) -> None:
         if host.on:
-            host.start("look", *words, *([guest.uuid] if words[-1] == "--uuid" else []))
+            host.start("inspect", *argv, *([guest.uuid] if argv[-1] == "--uuid" else []))

@@ -1,132 +1,132 @@
-"""Judges decide from what users saw, and from which processes died, whether checkpointd broke a promise. Pure."""
+"""Checks checkpointd's guarantees against the clients' replies and the processes that were killed. Pure."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from dataclasses import dataclass
 
-# s; no guest can have gone from one host to another and back in less, for a standby listens that long before it acts.
-# Two answers from the one host with one from the other between them, all within it, are two guests.
-QUICKEST_RETURN = 1.0
+# s; a guest cannot fail over and back faster, because of the secondary's heartbeat timeout. Replies from host A, then
+# B, then A within this time prove a split brain.
+MIN_FAILBACK_TIME = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """One answer to one user. Times are in seconds of one clock."""
+class Reply:
+    """One reply to a client. Times are in seconds of one clock."""
 
-    request: str  # whose, and which of his
-    step: int  # of the guest, that executed it
-    text: str  # the whole of it
-    host: str  # that it came from
+    request: str  # client ID and sequence number
+    step: int  # the guest's step that executed it
+    text: str  # the complete reply
+    host: str  # the host that sent it
     sent: float  # when the request was sent for the first time
-    heard: float
+    received: float
 
 
 class History:
-    """All answers that a guest ever gave, wherever it ran: one history must explain them.
+    """Checks that one history explains all replies of a guest, on whichever host it ran.
 
-    Each step of the guest executes one request. Three things tell of a history that was taken back, or of two guests: a
-    step that answered two requests, a request that was answered in two ways, and a step that is no later than one that
-    was heard of before the request was sent.
+    Each step executes one request. A rollback or a split brain shows in one of three ways: one step answers two
+    requests, one request has two different replies, or a reply's step is not later than one that was received before
+    the request was sent.
     """
 
     def __init__(self) -> None:
         self.violations: list[str] = []
-        self.answers = 0
-        self._by_step: dict[int, Answer] = {}
-        self._by_request: dict[str, Answer] = {}
-        # The highest step heard so far, each time that it grew.
-        self._heard: list[float] = []
+        self.replies = 0
+        self._by_step: dict[int, Reply] = {}
+        self._by_request: dict[str, Reply] = {}
+        # Time and value of each increase of the highest step received.
+        self._received_at: list[float] = []
         self._steps: list[int] = []
 
-    def hear(self, answer: Answer) -> None:
-        """Take the next answer, in the order in which they were heard."""
-        before = self._by_request.get(answer.request)
+    def add(self, reply: Reply) -> None:
+        """Add the next reply, in order of arrival."""
+        before = self._by_request.get(reply.request)
         if before is not None:
-            if before.text != answer.text:
-                self._wrong("one request has two answers", before, answer)
-            return  # to a request that was sent again
-        self.answers += 1
-        self._by_request[answer.request] = answer
-        other = self._by_step.setdefault(answer.step, answer)
-        if other is not answer:
-            self._wrong("one step has answered two requests", other, answer)
+            if before.text != reply.text:
+                self._violation("one request has two different replies", before, reply)
+            return  # a reply to a retransmission
+        self.replies += 1
+        self._by_request[reply.request] = reply
+        other = self._by_step.setdefault(reply.step, reply)
+        if other is not reply:
+            self._violation("one step has answered two requests", other, reply)
             return
-        known = bisect_left(self._heard, answer.sent)
-        if known and self._steps[known - 1] >= answer.step:
+        known = bisect_left(self._received_at, reply.sent)
+        if known and self._steps[known - 1] >= reply.step:
             earlier = self._by_step[self._steps[known - 1]]
-            self._wrong("the guest went back to before an answer that was heard", earlier, answer)
-        if not self._steps or answer.step > self._steps[-1]:
-            self._heard.append(answer.heard)
-            self._steps.append(answer.step)
+            self._violation("the guest was rolled back behind a received reply", earlier, reply)
+        if not self._steps or reply.step > self._steps[-1]:
+            self._received_at.append(reply.received)
+            self._steps.append(reply.step)
 
-    def _wrong(self, what: str, one: Answer, other: Answer) -> None:
+    def _violation(self, what: str, one: Reply, other: Reply) -> None:
         self.violations.append(f"{what}: {one}, then {other}")
 
 
-class Whereabouts:
-    """Two guests that answer, found by users who ask one host each, all the time."""
+class SplitBrainDetector:
+    """Detects a split brain from the replies to probes, each of which goes to one host."""
 
     def __init__(self) -> None:
         self.violations: list[str] = []
-        self._recent: list[Answer] = []
+        self._recent: list[Reply] = []
 
-    def hear(self, answer: Answer) -> None:
-        """Take an answer to a request that was sent once, and to one host only."""
-        recent = [other for other in self._recent if answer.heard - other.sent < QUICKEST_RETURN]
-        first = next((other for other in recent if other.host == answer.host), None)
+    def add(self, reply: Reply) -> None:
+        """Add the reply to a request that was sent once, and to one host only."""
+        recent = [other for other in self._recent if reply.received - other.sent < MIN_FAILBACK_TIME]
+        first = next((other for other in recent if other.host == reply.host), None)
         if first is not None:
             for other in recent:
-                if other.host != answer.host and first.heard < other.sent and other.heard < answer.sent:
-                    self.violations.append(f"two guests answer: {first}, then {other}, then {answer}")
+                if other.host != reply.host and first.received < other.sent and other.received < reply.sent:
+                    self.violations.append(f"split brain: {first}, then {other}, then {reply}")
                     break
-        self._recent = [*recent, answer]
+        self._recent = [*recent, reply]
 
 
 class Copies:
-    """Where whole copies of one guest are: as long as one is left, the guest has to come back.
+    """Tracks the complete copies of one guest. As long as one survives, the guest must recover.
 
-    A place is a process that has the guest's memory: the guest's own, or the secondary with its replica. What is not
-    known for sure counts as no copy: a guest that ought to be there is one that nobody may lose.
+    A place is a process that holds the guest's memory: the guest's host process, or the secondary with its replica. An
+    uncertain copy is not counted, so every counted copy is one that checkpointd must not lose.
     """
 
     def __init__(self) -> None:
         self._guests: set[str] = set()  # processes that run it
-        self._replicas: set[str] = set()  # secondaries that have all of it
-        self._dead: set[str] = set()  # a process that was killed is seen for a moment more
-        self.story: list[str] = []
+        self._replicas: set[str] = set()  # secondaries with a complete replica
+        self._dead: set[str] = set()  # a killed process can stay visible briefly
+        self.timeline: list[str] = []
 
     def protected(self, guest: str, secondary: str) -> None:
-        """The guest is protected, and nothing else goes on: these two processes have all of it."""
+        """Record that the guest is protected and no fault is active: both processes hold a complete copy."""
         self._guests, self._replicas = {guest}, {secondary}
-        self.story = [f"runs in {guest}, stood by for in {secondary}"]
+        self.timeline = [f"runs in {guest}, replica in {secondary}"]
 
     def runs(self, guest: str, secondary: str = "") -> None:
-        """The guest runs in this process. `secondary`: the process that started it, whose replica is used up."""
+        """Record that the guest runs in this process. `secondary`: the process whose replica was promoted."""
         if guest in self._dead:
             return
         if guest not in self._guests:
-            self.story.append(f"runs in {guest}")
+            self.timeline.append(f"runs in {guest}")
         self._guests.add(guest)
         self._replicas.discard(secondary)
 
     def killed(self, place: str, how: str) -> None:
-        """An operator or a fence killed this process."""
+        """Record that an operator or a fence killed this process."""
         if place in self._guests | self._replicas:
-            self.story.append(f"{place}: {how}")
+            self.timeline.append(f"{place}: {how}")
         self._dead.add(place)
         self._guests.discard(place)
         self._replicas.discard(place)
 
     def killed_with(self, host: str, how: str) -> None:
-        """A host went off, with all places on it."""
+        """Record that a host was powered off."""
         for place in [place for place in self.left if place.startswith(host + ":")]:
             self.killed(place, how)
 
-    def told_to_end(self, how: str) -> None:
-        """Protection was ended in order. The replica of a living guest is rightly dropped; else it is all there is."""
+    def stopped_cleanly(self, how: str) -> None:
+        """Record a clean stop of protection. The replica may be dropped only if the guest is running."""
         if self._guests and self._replicas:
-            self.story.append(how)
+            self.timeline.append(how)
             self._replicas.clear()
 
     @property

@@ -1,4 +1,4 @@
-"""Users of one guest: workers use it wherever it runs, and a lookout asks each host whether it runs there."""
+"""The clients of one guest: workers use it on any host, and a probe checks on which hosts it runs."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from itertools import cycle
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.embedded.kv import Load, SilenceError
-from tests.support.chaos.operators.checks import Answer, History, Whereabouts
+from tests.support.chaos.operators.checks import History, Reply, SplitBrainDetector
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 WORKERS = 2
-KEYS = 4  # of each worker; it reads them all once more at its end
-PAUSE = 0.02  # s between an answer and the next request
-LOOK_EVERY = 0.03  # s between two questions to hosts, on average
-PATIENCE = 5.0  # s until a worker tries something else
+KEYS = 4  # per worker; each is read once more when the worker stops
+PAUSE = 0.02  # s between a reply and the next request
+POLL_INTERVAL = 0.03  # mean s between two probes
+REQUEST_TIMEOUT = 5.0  # s until a worker abandons a request
 
 
-def _answer(data: bytes, host: str, sent: float) -> Answer:
+def _parse_reply(data: bytes, host: str, sent: float) -> Reply:
     client, sequence, step = data.split(b" ", 3)[:3]
     text = data.decode("ascii", "replace")
-    return Answer(f"{client.decode()} {sequence.decode()}", int(step), text, host, sent, time.monotonic())
+    return Reply(f"{client.decode()} {sequence.decode()}", int(step), text, host, sent, time.monotonic())
 
 
 class _Sockets:
-    """A socket for each host, because an answer has to come from where its request went."""
+    """One socket per host, so that each reply can be attributed to a host."""
 
     def __init__(self, addresses: Mapping[str, tuple[str, int]]) -> None:
         self._to = addresses
@@ -39,7 +39,7 @@ class _Sockets:
         self._hosts = {connection: host for host, connection in self._sockets.items()}
 
     def send(self, host: str, data: bytes) -> None:
-        with suppress(OSError):  # there is no way to a host that is off
+        with suppress(OSError):  # a host that is off is unreachable
             self._sockets[host].sendto(data, self._to[host])
 
     def receive(self, timeout: float) -> list[tuple[str, bytes]]:
@@ -55,20 +55,20 @@ class _Sockets:
             connection.close()
 
 
-class _Everywhere:
-    """A worker's transport: it asks all hosts at once, as a network does that has not learned where the guest is."""
+class _FloodTransport:
+    """A worker's transport. Floods each request to all hosts, like a switch that has not learned the guest's port."""
 
-    def __init__(self, addresses: Mapping[str, tuple[str, int]], users: Users) -> None:
+    def __init__(self, addresses: Mapping[str, tuple[str, int]], clients: ClientGroup) -> None:
         self._addresses = addresses
         self._sockets = _Sockets(addresses)
-        self._users = users
-        self._sent: dict[bytes, float] = {}  # when the request under way was sent first
+        self._clients = clients
+        self._sent: dict[bytes, float] = {}  # when the current request was first sent
         self._ready: list[bytes] = []
-        self.hung_up = False
+        self.disconnected = False
 
     def send(self, data: bytes) -> None:
-        if self.hung_up:
-            raise SilenceError("hung up")
+        if self.disconnected:
+            raise SilenceError("disconnected")
         name = b" ".join(data.split(b" ", 2)[:2])
         if name not in self._sent:
             self._sent = {name: time.monotonic()}
@@ -79,8 +79,8 @@ class _Everywhere:
         if not self._ready:
             for host, data in self._sockets.receive(timeout):
                 sent = self._sent.get(b" ".join(data.split(b" ", 2)[:2]))
-                if sent is not None:  # else it is late: to a request that was given up
-                    self._users.heard(_answer(data, host, sent))
+                if sent is not None:  # otherwise it is a late reply to an abandoned request
+                    self._clients.received(_parse_reply(data, host, sent))
                     self._ready.append(data)
         return self._ready.pop(0) if self._ready else None
 
@@ -88,41 +88,43 @@ class _Everywhere:
         self._sockets.close()
 
 
-class Users:
-    """All users of one guest, from their making until close(). They tell the judges of each answer at once."""
+class ClientGroup:
+    """All clients of one guest. They run from construction until close(), and check each reply on arrival."""
 
     def __init__(self, name: str, addresses: Mapping[str, tuple[str, int]], seed: int, *, disk: bool = False) -> None:
-        """`addresses`: of the guest on each host. `name`: new to the guest. `disk`: it has one, so they save keys."""
+        """`addresses`: the guest's address on each host. `name`: a new client ID. `disk`: also save keys to disk."""
         self._lock = threading.Lock()
         self._history = History()
-        self._whereabouts = Whereabouts()
+        self._detector = SplitBrainDetector()
         self._last = time.monotonic()
         self._longest = 0.0
-        self._asked = 0.0  # when the latest request that was answered was sent
-        self._transports = [_Everywhere(addresses, self) for _ in range(WORKERS)]
+        self._asked = 0.0  # send time of the latest request that got a reply
+        self._transports = [_FloodTransport(addresses, self) for _ in range(WORKERS)]
         self._loads = [
-            Load(transport, seed=seed + number, pause=PAUSE, keys=KEYS, patience=PATIENCE, disk=disk)
+            Load(transport, seed=seed + number, pause=PAUSE, keys=KEYS, patience=REQUEST_TIMEOUT, disk=disk)
             for number, transport in enumerate(self._transports)
         ]
         self._addresses = addresses
         self._name = name
         self._over = threading.Event()
-        self._lookout = threading.Thread(target=self._look_out, name=f"lookout-{name}", daemon=True)
-        for thread in (*self._loads, self._lookout):
+        self._probe = threading.Thread(target=self._run_probe, name=f"probe-{name}", daemon=True)
+        for thread in (*self._loads, self._probe):
             thread.start()
 
-    def heard(self, answer: Answer, *, of_host: bool = False) -> None:
+    def received(self, reply: Reply, *, of_host: bool = False) -> None:
         with self._lock:
-            self._history.hear(answer)
+            self._history.add(reply)
             if of_host:
-                self._whereabouts.hear(answer)
-            self._longest = max(self._longest, answer.heard - self._last)
-            self._last = answer.heard
-            self._asked = max(self._asked, answer.sent)
+                self._detector.add(reply)
+            self._longest = max(self._longest, reply.received - self._last)
+            self._last = reply.received
+            self._asked = max(self._asked, reply.sent)
 
-    def _look_out(self) -> None:
-        """Ask one host after the other, at random moments: held answers of two guests may else always overlap."""
-        chance = random.Random(self._name)
+    def _run_probe(self) -> None:
+        """Probe the hosts alternately at random times; otherwise the buffered replies of two guests may always
+        overlap.
+        """
+        rng = random.Random(self._name)
         sockets = _Sockets(self._addresses)
         sent: dict[bytes, float] = {}
         for number, host in enumerate(cycle(self._addresses), 1):
@@ -131,65 +133,63 @@ class Users:
             name = f"{self._name}-{host} {number}".encode()
             sent[name] = time.monotonic()
             sockets.send(host, name + b" ping")
-            until = sent[name] + chance.uniform(0, 2 * LOOK_EVERY)
+            until = sent[name] + rng.uniform(0, 2 * POLL_INTERVAL)
             while (left := until - time.monotonic()) > 0:
                 for place, data in sockets.receive(left):
                     asked = sent.pop(b" ".join(data.split(b" ", 2)[:2]), None)
                     if asked is not None:
-                        self.heard(_answer(data, place, asked), of_host=True)
+                        self.received(_parse_reply(data, place, asked), of_host=True)
         sockets.close()
 
-    # ------------------------------------------------------------ what they say
+    # ------------------------------------------------------------ results
 
     @property
-    def answers(self) -> int:
-        return self._history.answers
+    def replies(self) -> int:
+        return self._history.replies
 
-    def answered_since(self, moment: float) -> bool:
-        """Whether a request was answered that was sent after that moment."""
+    def replied_since(self, moment: float) -> bool:
+        """Return whether a request that was sent after `moment` has got a reply."""
         return self._asked > moment
 
-    def silent_for(self) -> float:
-        """Seconds since anybody got an answer."""
+    def outage_so_far(self) -> float:
+        """Return the seconds since the last reply to any client."""
         return time.monotonic() - self._last
 
-    def longest_silence(self) -> float:
-        """Since this was asked last, in seconds."""
+    def longest_outage(self) -> float:
+        """Return the longest time without a reply since the previous call, in seconds."""
         with self._lock:
-            longest, self._longest = max(self._longest, self.silent_for()), 0.0
+            longest, self._longest = max(self._longest, self.outage_so_far()), 0.0
         return longest
 
     def violations(self) -> list[str]:
-        """All violations so far."""
+        """Return all violations so far."""
         with self._lock:
-            seen = [*self._history.violations, *self._whereabouts.violations]
+            seen = [*self._history.violations, *self._detector.violations]
         return seen + [text for load in self._loads for text in load.violations]
 
-    def leave(self) -> None:
-        """Stop asking. The workers read all that they wrote once more."""
+    def stop(self) -> None:
+        """Stop sending requests, after the workers have read back their keys."""
         self._over.set()
-        self._lookout.join()
+        self._probe.join()
         for load in self._loads:
             load.stop()
 
     def booted(self) -> list[str]:
-        """Read all once more after leave(), because the guest was booted from its disk since, and close. All violations
-        that only this shows.
-        """
-        before, self._history = self._history, History()  # the guest counts its steps anew
+        """Read back all keys after stop() and a cold start of the guest, then close. Return the new violations."""
+        before, self._history = self._history, History()  # the guest's step counter has restarted
         found = [text for load in self._loads for text in load.booted().violations]
-        self._history.answers += before.answers
+        self._history.replies += before.replies
         for transport in self._transports:
             transport.close()
         return [*self._history.violations, *found]
 
-    def close(self, *, guest_answers: bool) -> list[str]:
-        """The workers read all that they wrote once more, if there is somebody to ask. All violations."""
+    def close(self, *, guest_replies: bool) -> list[str]:
+        """Stop, after reading back all keys if the guest still replies. Return all violations."""
         for transport in self._transports:
-            transport.hung_up = not guest_answers
+            transport.disconnected = not guest_replies
         self._over.set()
-        self._lookout.join()
+        self._probe.join()
         found = [text for load in self._loads for text in load.stop().violations]
         for transport in self._transports:
             transport.close()
-        return [*self._history.violations, *self._whereabouts.violations, *found]
+        return [*self._history.violations, *self._detector.violations, *found]

@@ -1,6 +1,6 @@
-"""Hosts as namespaces: a network, processes, and directories of its own each, two cables, and a power switch.
+"""Hosts as namespaces. Each has a separate network, processes and directories, and two network links.
 
-Call this in namespaces that are nobody else's (box() in this package): the cables' other ends are made there.
+Run this module inside private namespaces (see BOX), because it creates the outer ends of the links there.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 PROGRAM = Path(sys.executable).with_name("checkpointd")
-# Starts a command with a network, mounts and processes of its own, which all end with it.
+# Runs a command in new network, mount and PID namespaces, which are destroyed when it exits.
 BOX = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
-# Sizes of a host's disk and of the one with its guests' volumes, as mount has them. The first has keys, ownership
-# records, the host's history, and a journal and an undo log for each guest with a disk.
+# Sizes, as mount takes them, of a host's state file system and of the one for its guests' volumes. The first holds
+# keys, ownership records, the host's history, and a journal and an undo log for each guest with a disk.
 DISK, VOLUMES = "32m", "256m"
-JOURNAL = "1MiB"  # for the writes of one guest, twice: a copy of a whole disk is larger
-BRIDGE = "hosts"  # between them; nobody else is on it
-# What a host does once it has power. Its first process lives as long as the pipe to its maker, and collects orphans.
+JOURNAL = "1MiB"  # holds one guest's writes twice over; a full sync is larger
+BRIDGE = "hosts"  # connects only the hosts
+# A host's init process. It reaps orphans, and exits when the pipe from its creator is closed.
 BOOT = """
 mount -t tmpfs run /run && mkdir -p /var/lib/checkpointd && mount --bind "$1" /var/lib/checkpointd || exit
 find "$5" -mindepth 2 -maxdepth 2 ! -name '*.disk' ! -name '*.disk.*' -exec rm -r {} + || exit
@@ -45,32 +45,32 @@ mount --bind "$2" /proc/sys/kernel/random/boot_id && echo mounted && read -r _ |
 ip link set lo up && ip addr add "$3" dev link && ip link set dev link up || exit
 ip addr add "$4" dev users && ip link set dev users up && echo up && read -r _
 """
-# A token bucket that no packet fits in: the cable is cut in one direction only.
-DEAF = "rate 8bit burst 1 latency 1ms"
+# A token bucket that no packet fits in, which cuts the link in one direction.
+DROP_ALL = "rate 8bit burst 1 latency 1ms"
 
 
-def run(*words: str) -> None:
-    subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
+def run(*argv: str) -> None:
+    subprocess.run(argv, check=True, stdout=subprocess.DEVNULL)
 
 
-def impossible() -> str:
-    """Why no hosts can be made on this machine; "": they can. The one program that may be missing is installed."""
+def unsupported_reason() -> str:
+    """Return why this machine cannot create hosts, or "" if it can. Installs iproute2 if it is missing."""
     if os.geteuid():
-        return "hosts are namespaces with networks and mounts of their own, which only root can make"
+        return "creating network and mount namespaces requires root"
     if subprocess.run([*BOX, "true"], check=False, capture_output=True).returncode:
-        return "this machine, a container perhaps, lets root make no namespaces"
+        return "root cannot create namespaces on this machine; it may be a container"
     if not shutil.which("ip", path=requirements.PATH):
         requirements.install(["iproute2"])
     return ""
 
 
-def _try(*words: str) -> None:
-    """Run a command that may fail, because a cable can go with its host at any moment."""
-    subprocess.run(words, check=False, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+def _try(*argv: str) -> None:
+    """Run a command that may fail, because a link can disappear with its host at any time."""
+    subprocess.run(argv, check=False, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
 def is_gone(pid: int) -> bool:
-    """Whether the process has ended, collected by its parent or not."""
+    """Return whether the process has exited, reaped or not."""
     return state_of(pid) in ("", "Z", "X")
 
 
@@ -81,7 +81,7 @@ def children(pid: int) -> list[int]:
 
 
 class Program:
-    """A command that runs on a host: what it says, and its process as seen from outside."""
+    """A command that runs on a host: its output, and its PID in the outer namespace."""
 
     def __init__(self, name: str, daemon: Daemon, host: Machine) -> None:
         self.name = name
@@ -93,7 +93,7 @@ class Program:
 
     @property
     def code(self) -> int | None:
-        """The process's exit code, once it has ended."""
+        """The exit code, or None while the command runs."""
         return self.daemon.process.poll()
 
     def signal(self, number: int) -> None:
@@ -105,20 +105,20 @@ class Program:
                     self.collect()
 
     def collect(self) -> None:
-        """Let nsenter go on, which stops with its command, and has to collect it if that is dead."""
+        """Continue nsenter, which stops together with its command and must reap it."""
         if self.code is None:
             with suppress(ProcessLookupError):
                 os.kill(self._outer, signal.SIGCONT)
 
     def state(self) -> str:
-        """The last that a primary told."""
+        """Return the last state that the daemon has reported."""
         if self.daemon.notify.fileno() >= 0:
             self.daemon.catch_up()
         states = [word for word in self.daemon.notifications if word.startswith("STATUS=")]
         return states[-1].removeprefix("STATUS=") if states else ""
 
     def is_ready(self) -> bool:
-        """Return whether the daemon has reported that it serves."""
+        """Return whether the daemon has reported readiness."""
         self.state()
         return "READY=1" in self.daemon.notifications
 
@@ -127,16 +127,14 @@ class Program:
 
 
 class Machine(Closing):
-    """A host. When its power goes it keeps its disk (`directory`/state) and its guests' (`directory`/volumes), and
-    nothing else.
-    """
+    """A host. Only its state (`directory`/state) and its guests' volumes (`directory`/volumes) survive a power cut."""
 
     def __init__(self, name: str, number: int, directory: Path) -> None:
         self.name = name
         self.number = number
         self.directory = directory / name
-        self.link = f"10.77.0.{number}"  # its address for the other hosts
-        self.users = f"10.78.{number}.2"  # and for the users of its guests
+        self.link = f"10.77.0.{number}"  # its address on the replication link
+        self.client_address = f"10.78.{number}.2"  # its address for the guests' clients
         self.boot_id = ""
         self.boots = 0
         self.programs: list[Program] = []
@@ -157,12 +155,12 @@ class Machine(Closing):
         return bool(self._init) and not is_gone(self._init)
 
     @property
-    def life(self) -> str:
-        """Names this boot of it."""
+    def boot_name(self) -> str:
+        """The name of the current boot."""
         return f"{self.name}.{self.boots}"
 
     def boot(self) -> None:
-        """Switch the host on. It must be off."""
+        """Power the host on. It must be off."""
         assert not self.on, f"{self.name} is on"
         self._clean_up()
         self.boots += 1
@@ -173,17 +171,17 @@ class Machine(Closing):
             [
                 *BOX,
                 *("bash", "-c", BOOT, "init", str(self.state_dir), str(identity)),
-                *(f"{self.link}/24", f"{self.users}/24", str(self.volumes)),
+                *(f"{self.link}/24", f"{self.client_address}/24", str(self.volumes)),
             ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,
         )
-        self._hear("mounted")
+        self._expect("mounted")
         (self._init,) = children(self._power.pid)
         for port, inside in enumerate(("link", "users")):
             cable = self.cable(inside)
-            mac = f"02:00:00:00:{self.number:02x}:{port:02x}"  # it keeps its network cards, so that others find it
+            mac = f"02:00:00:00:{self.number:02x}:{port:02x}"  # stable across boots, so that ARP caches stay valid
             peer = ("peer", "name", inside, "address", mac, "netns", str(self._init))
             run("ip", "link", "add", cable, "type", "veth", *peer)
             run("ip", "link", "set", cable, "up")
@@ -192,23 +190,23 @@ class Machine(Closing):
         assert self._power.stdin is not None
         self._power.stdin.write(b"\n")
         self._power.stdin.flush()
-        self._hear("up")
+        self._expect("up")
 
-    def _hear(self, word: str) -> None:
+    def _expect(self, word: str) -> None:
         assert self._power is not None
         assert self._power.stdout is not None
-        said = self._power.stdout.readline().decode().strip()
-        assert said == word, f"{self.name} does not boot: {said!r} instead of {word!r}"
+        line = self._power.stdout.readline().decode().strip()
+        assert line == word, f"{self.name} does not boot: {line!r} instead of {word!r}"
 
     def cut_power(self) -> None:
-        """Cut the host's power: all that ran there is gone when this returns. Idempotent, and for any thread."""
+        """Cut the host's power, and wait until all its processes have exited. Idempotent and thread-safe."""
         if self._init:
             with suppress(ProcessLookupError):
                 os.kill(self._init, signal.SIGKILL)
-            until(self._is_off, f"the end of {self.name}")
+            until(self._is_off, f"the power-off of {self.name}")
 
     def _is_off(self) -> bool:
-        """Whether its first process has ended, which is the last to do so."""
+        """Return whether its init process has exited, which is the last to do so."""
         for program in list(self.programs):
             program.collect()
         return is_gone(self._init)
@@ -233,9 +231,10 @@ class Machine(Closing):
     # ------------------------------------------------------------ processes
 
     def start(self, name: str, *arguments: str, faults: str = "") -> Program:
-        """Run `checkpointd ARGUMENTS` there, with its default directories. `faults`: see checkpointd.util.failpoints.
+        """Run `checkpointd ARGUMENTS` on this host, with its default directories. `faults`: see
+        checkpointd.util.failpoints.
 
-        On a host that is off it has ended at once.
+        On a host that is off, the command exits immediately.
         """
         self._started += 1
         log = self.directory / "logs" / f"{self._started:04}-{name}.log"
@@ -259,11 +258,11 @@ class Machine(Closing):
         return program
 
     def running(self, name: str) -> Program | None:
-        """The oldest program of this name that lives."""
+        """Return the oldest running program with this name."""
         return next((p for p in self.programs if p.name == name and p.code is None), None)
 
     def call(self, name: str, *arguments: str, timeout: float = TIMEOUT) -> tuple[int, str]:
-        """Run such a command to its end: its exit code, and what it said."""
+        """Run a command to completion. Return its exit code and output."""
         program = self.start(name, *arguments)
         try:
             code = program.daemon.wait(timeout)
@@ -275,7 +274,7 @@ class Machine(Closing):
         return code, text
 
     def tracebacks(self) -> list[str]:
-        """The last line of each that was ever printed there, with the log that has it."""
+        """Return the exception line of each traceback in this host's logs, with the log's name."""
         found = []
         for log in sorted((self.directory / "logs").iterdir()):
             for text in log.read_text(errors="replace").split("Traceback (most recent call last)")[1:]:
@@ -284,7 +283,7 @@ class Machine(Closing):
         return found
 
     def pids(self) -> Iterator[tuple[int, int]]:
-        """(here, there): the numbers of each process that runs there, except its first."""
+        """Yield the outer and inner PID of each process of this host, except init."""
         try:
             space = os.stat(f"/proc/{self._init}/ns/pid").st_ino
         except OSError:
@@ -297,7 +296,7 @@ class Machine(Closing):
                     yield int(path.name), int(inner)
 
     def signal(self, pid: int, number: int) -> None:
-        """Signal any process of this host, by its number here."""
+        """Signal a process of this host by its outer PID."""
         with suppress(ProcessLookupError):
             os.kill(pid, number)
         for program in self.programs:
@@ -312,8 +311,8 @@ class Machine(Closing):
             for program in self.programs:
                 program.signal(number)
 
-    def standing_by(self) -> dict[str, str]:
-        """Ask the secondary for the state of each of its guests, by UUID. {}: none answers."""
+    def secondary_states(self) -> dict[str, str]:
+        """Return the secondary's state for each guest by UUID, or {} if no secondary responds."""
         for path in self.files("run/checkpointd/daemons/secondary-*.json"):
             with suppress(OSError, ValueError, CheckpointdError):
                 fields = json.loads(path.read_text())
@@ -324,13 +323,13 @@ class Machine(Closing):
         return {}
 
     def files(self, pattern: str) -> list[Path]:
-        """Files there, seen from here; none if it goes off meanwhile."""
+        """Return the matching files of this host as outer paths; none if it is powered off meanwhile."""
         with suppress(OSError):
             return list(Path(f"/proc/{self._init}/root").glob(pattern))
         return []
 
     def forget_disk(self, uuid: str) -> None:
-        """Remove all that the host has of the disk of a guest that is lost."""
+        """Remove the volume and the disk state of a lost guest."""
         for path in (*self.volumes.glob(f"*/{uuid}.*"), *self.state_dir.glob(f"embedded/*/disks/{uuid}.*")):
             path.unlink(missing_ok=True)
 
@@ -342,25 +341,25 @@ class Machine(Closing):
                 while file.write(bytes(4096)):
                     pass
 
-    # ------------------------------------------------------------ cables
+    # ------------------------------------------------------------ links
 
     def cable(self, kind: str) -> str:
-        """Name the outer end of one of its two cables, `link` and `users`."""
+        """Return the name of the outer interface of a link: `link` or `users`."""
         return f"{kind}{self.number}"
 
     def plug(self, kind: str, *, up: bool) -> None:
         _try("ip", "link", "set", self.cable(kind), "up" if up else "down")
 
     def shape(self, kind: str, bucket: str) -> None:
-        """Send all packets for this host through a token bucket; "": send them freely."""
+        """Pass all packets to this host through a token bucket; "" removes it."""
         where = ("dev", self.cable(kind), "root")
         _try("tc", "qdisc", "del", *where)
         if bucket:
             _try("tc", "qdisc", "add", *where, "tbf", *bucket.split())
 
 
-def lay_cables() -> None:
-    """Lay the bridge that connects all hosts."""
+def create_bridge() -> None:
+    """Create the bridge that connects all hosts."""
     run("ip", "link", "set", "lo", "up")
     run("ip", "link", "add", BRIDGE, "type", "bridge")
     run("ip", "link", "set", BRIDGE, "up")

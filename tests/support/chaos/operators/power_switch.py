@@ -1,4 +1,4 @@
-"""A power switch for all hosts, which a standby asks by its --fence-command. It may fail, and it may hang."""
+"""The fencing device of all hosts, driven by --fence-command. It can be made to fail or to hang."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ sys.exit(not answer.startswith("off"))
 
 
 class PowerSwitch(Closing):
-    """Switches a host off for whoever asks, and answers once all that ran there is gone."""
+    """Powers a host off on request, and responds once all its processes have exited."""
 
     def __init__(self, directory: Path, machines: Sequence[Machine], on_off: Callable[[Machine], None]) -> None:
-        """`on_off` is called by a thread of this switch, once a host is off."""
+        """`on_off` is called from a thread of the switch once a host is off."""
         self._machines = machines
         self._on_off = on_off
-        self._lock = threading.Lock()  # one at a time: two that ask to have each other switched off do not both win
+        self._lock = threading.Lock()  # serializes requests, so that two hosts cannot fence each other
         self._broken_until = self._hangs_until = 0.0
-        self.asked: list[tuple[float, str]] = []  # when (monotonic, s) somebody asked, and for which host
+        self.asked: list[tuple[float, str]] = []  # monotonic time in s and target host of each request
         self.command = directory / "fence"
         path = directory / "switch"
         self._listener = socket.socket(socket.AF_UNIX)
@@ -56,31 +56,31 @@ class PowerSwitch(Closing):
     def _serve(self) -> None:
         with suppress(OSError):  # closed
             while True:
-                asker, _ = self._listener.accept()
-                threading.Thread(target=self._answer, args=(asker,), name="switching", daemon=True).start()
+                requester, _ = self._listener.accept()
+                threading.Thread(target=self._serve_request, args=(requester,), name="switching", daemon=True).start()
 
-    def _answer(self, asker: socket.socket) -> None:
-        with asker, suppress(OSError):
-            address, _, boot_id = asker.recv(200).decode().partition(" ")
+    def _serve_request(self, requester: socket.socket) -> None:
+        with requester, suppress(OSError):
+            address, _, boot_id = requester.recv(200).decode().partition(" ")
             self.asked += [(time.monotonic(), machine.name) for machine in self._machines if machine.link == address]
             time.sleep(max(0.0, self._hangs_until - time.monotonic()))
             with self._lock:
                 if time.monotonic() < self._broken_until:
-                    asker.sendall(b"the switch does not answer")
+                    requester.sendall(b"the switch does not respond")
                     return
-                asker.setblocking(False)
+                requester.setblocking(False)
                 with suppress(BlockingIOError):
-                    if not asker.recv(1):
-                        return  # the asker is dead, or has given up: whom he meant may be well by now
+                    if not requester.recv(1):
+                        return  # the requester has died or timed out, and the target may have recovered
                 found = [machine for machine in self._machines if machine.link == address]
                 for machine in found:
-                    # Of an earlier life all is gone, and the one that the host has now is not meant.
+                    # A request for an earlier boot is already satisfied, and must not affect the current one.
                     if machine.boot_id == boot_id and machine.on:
                         machine.cut_power()
                         self._on_off(machine)
-                asker.setblocking(True)
-                asker.sendall(b"off" if found else b"no such host")
+                requester.setblocking(True)
+                requester.sendall(b"off" if found else b"no such host")
 
     def close(self) -> None:
-        self._listener.shutdown(socket.SHUT_RDWR)  # ends the thread
+        self._listener.shutdown(socket.SHUT_RDWR)  # stops the thread
         self._listener.close()

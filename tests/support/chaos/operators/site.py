@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from checkpointd.util.errors import OwnershipError, SplitBrainError
-from tests.support.chaos.operators.deployment import NAMESPACE, Estate, Guest
+from tests.support.chaos.operators.deployment import NAMESPACE, Deployment, Guest
 from tests.support.chaos.operators.ledger import Ledger
 from tests.support.chaos.operators.machines import is_gone, run
 from tests.support.processes import WaitTimeoutError, until
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from tests.support.chaos.operators.deployment import Life
+    from tests.support.chaos.operators.deployment import GuestProcess
     from tests.support.chaos.operators.machines import Machine, Program
 
 # Bytes. Four regions, and more than the journal holds, so that a resync writes in place. The guest finds its keys only
@@ -44,7 +44,7 @@ KEY = re.compile(rb"write-(\d+)\0")
 
 
 class ViolationError(Exception):
-    """checkpointd has broken a promise."""
+    """checkpointd has violated a guarantee."""
 
 
 def wait(condition: Callable[[], object], timeout: float = SETTLE) -> bool:
@@ -102,7 +102,7 @@ class Client:
         self._socket.close()
 
 
-class Site(Estate):
+class Site(Deployment):
     """The two hosts with one guest. Methods raise ViolationError."""
 
     def __init__(self, directory: Path, log: Callable[[str], None]) -> None:
@@ -113,13 +113,13 @@ class Site(Estate):
         self.ledger = Ledger()
         self.size = DISK
         self.counts: Counter[str] = Counter()  # of outcomes, for the report
-        # Why checkpointd cannot know which copy is current; "": it can. Cleared once the guest is protected.
+        # Why checkpointd cannot determine the current copy; "" if it can. Cleared once the guest is protected.
         self.ambiguity = ""
-        # Hosts whose volume the guest has had since its last clean shutdown there, or since they were the standby.
+        # Hosts on which the guest has run since its last clean shutdown there, or since they were the secondary.
         self.unclean: set[str] = set()
         self._current: set[int] = set()  # the keys that a boot must find, unless `ambiguity` is set
         self._client = Client()
-        self._unplugged = ""  # Machine.life of the host whose link is cut
+        self._unplugged = ""  # Machine.boot_name of the host whose link is cut
 
     def reset(self) -> None:
         """Reinstall both hosts, except for their keys, and protect a new guest."""
@@ -148,22 +148,26 @@ class Site(Estate):
     def keys(self, host: Machine) -> frozenset[int]:
         return keys_in(self.volume(host))
 
-    def running(self, host: Machine | None = None) -> list[Life]:
+    def running(self, host: Machine | None = None) -> list[GuestProcess]:
         """Return the processes that run the guest, paused or not, on one host or on both."""
-        lives = self.lives(self.guest)
-        self.unclean.update(life.host.name for life in lives)
-        return [life for life in lives if host in (None, life.host)]
+        processes = self.processes(self.guest)
+        self.unclean.update(process.host.name for process in processes)
+        return [process for process in processes if host in (None, process.host)]
 
     def write(self, timeout: float = ACK_WAIT) -> None:
         """Send a batch to each running copy, and wait up to `timeout` s for the acknowledgements."""
-        sent = {key for life in self.running() for key in self._client.send((life.host.users, self.guest.port))}
+        sent = {
+            key
+            for process in self.running()
+            for key in self._client.send((process.host.client_address, self.guest.port))
+        }
         deadline = time.monotonic() + timeout
         while not sent <= self.ledger.acknowledged and (left := deadline - time.monotonic()) > 0:
             self._collect(left)
 
     def request(self, host: Machine, verb: str) -> None:
         """Send `poweroff` or `reboot` to the guest."""
-        self._client.request((host.users, self.guest.port), verb)
+        self._client.request((host.client_address, self.guest.port), verb)
 
     def _collect(self, timeout: float = 0.0) -> None:
         keys = self._client.receive(timeout)
@@ -192,7 +196,7 @@ class Site(Estate):
 
     # ------------------------------------------------------------ commands
 
-    def standby_arguments(self, machine: Machine) -> list[str]:
+    def secondary_arguments(self, machine: Machine) -> list[str]:
         return [
             *("secondary", "--listen", machine.link, "--namespace", NAMESPACE, "--no-metrics"),
             *("--peer-timeout", "500ms", "--engine-restart-timeout", "1s", "--fence-command", str(self.switch.command)),
@@ -202,21 +206,21 @@ class Site(Estate):
         """Boot a host if it is off, and start its secondary if it has none."""
         if not host.on:
             host.boot()
-        if self.standby(host) is None:
-            secondary = self.start_standby(host)
+        if self.secondary(host) is None:
+            secondary = self.start_secondary(host)
             until(lambda: secondary.code is not None or secondary.is_ready(), "the secondary", START_TIMEOUT)
 
     def partition(self, host: Machine) -> None:
         host.plug("link", up=False)
-        self._unplugged = host.life
+        self._unplugged = host.boot_name
 
     @property
     def is_partitioned(self) -> bool:
-        return any(host.life == self._unplugged for host in self.machines)
+        return any(host.boot_name == self._unplugged for host in self.machines)
 
     def call(self, host: Machine, *arguments: str) -> tuple[int, str]:
         code, text = host.call(arguments[0], *arguments, timeout=START_TIMEOUT)
-        self.say(f"  {host.name}: {arguments[0]}: {code}: {' '.join(text.split())}")
+        self.log(f"  {host.name}: {arguments[0]}: {code}: {' '.join(text.split())}")
         return code, text
 
     def start_guest(self, host: Machine, name: str, namespace: str, port: int) -> Program:
@@ -227,7 +231,7 @@ class Site(Estate):
             *("--memory", "2MiB", "--disk", f"{self.size >> 10}KiB", "--listen", f"0.0.0.0:{port}"),
         )
         until(lambda: " runs: " in program.text() or program.code is not None, "the guest", START_TIMEOUT)
-        self.say(f"  {host.name}: {name}: {program.code}: {' '.join(program.text().split())}")
+        self.log(f"  {host.name}: {name}: {program.code}: {' '.join(program.text().split())}")
         return program
 
     def boot(self, host: Machine) -> Program:
@@ -244,7 +248,7 @@ class Site(Estate):
             self.counts["cold starts admitted and checked for stale data"] += 1
             if stale := self._current - self.keys(host):
                 raise ViolationError(f"stale start: {host.name} has booted without {len(stale)} acknowledged keys")
-            if any(life in others and not life.ask("info").get("paused", True) for life in self.running()):
+            if any(process in others and not process.ask("info").get("paused", True) for process in self.running()):
                 raise ViolationError(f"double start: {host.name} has booted the guest, which runs on the other host")
         return program
 
@@ -264,24 +268,24 @@ class Site(Estate):
         wait(lambda: primary.code is not None or primary.state(), START_TIMEOUT)
 
         def reachable() -> bool:
-            return self.standby(self.other(primary.host)) is not None and not self.is_partitioned
+            return self.secondary(self.other(primary.host)) is not None and not self.is_partitioned
 
         wait(lambda: primary.code is not None or primary.state() == "protected" or not reachable())
         outcome = primary.state() if primary.code is None else f"{primary.code}: {primary.text().strip()[-400:]}"
-        self.say(f"  {primary.host.name}: {primary.name}: {' '.join(outcome.split())}")
+        self.log(f"  {primary.host.name}: {primary.name}: {' '.join(outcome.split())}")
         self.counts["split brains reported"] += primary.code == SplitBrainError.exit_code
 
     def stop(self, program: Program, number: int = signal.SIGTERM) -> None:
-        """Signal a daemon, and wait for its exit. One that waits for its peer stays."""
+        """Signal a daemon, and wait for its exit. A daemon that waits for its peer keeps running."""
         program.signal(number)
         wait(lambda: program.code is not None, SETTLE / 2)
 
-    def destroy(self, life: Life) -> None:
+    def destroy(self, process: GuestProcess) -> None:
         """Destroy a copy of the guest, as `xl destroy` does, and stop its primary."""
-        life.ask("destroy")
-        if not wait(lambda: is_gone(life.pid)):
-            life.host.signal(life.pid, signal.SIGKILL)
-        if not wait(lambda: not self.primary(life.host), SETTLE / 4) and (primary := self.primary(life.host)):
+        process.ask("destroy")
+        if not wait(lambda: is_gone(process.pid)):
+            process.host.signal(process.pid, signal.SIGKILL)
+        if not wait(lambda: not self.primary(process.host), SETTLE / 4) and (primary := self.primary(process.host)):
             self.stop(primary, signal.SIGKILL)
 
     def force(self, host: Machine, command: str) -> str:
@@ -333,22 +337,26 @@ class Site(Estate):
         """Take the next step. Returns what was wrong; "": the guest is protected."""
         for host in self.machines:
             self.power_on(host)
-        lives = self.running()
-        if len(lives) > 1:
-            self.destroy(min(lives, key=lambda life: (not life.ask("info").get("paused"), len(self.keys(life.host)))))
+        processes = self.running()
+        if len(processes) > 1:
+            self.destroy(
+                min(
+                    processes, key=lambda process: (not process.ask("info").get("paused"), len(self.keys(process.host)))
+                )
+            )
             return "two copies run"
-        return self._protect(lives[0]) if lives else self._revive()
+        return self._protect(processes[0]) if processes else self._revive()
 
-    def _protect(self, life: Life) -> str:
-        host, peer = life.host, self.other(life.host)
+    def _protect(self, process: GuestProcess) -> str:
+        host, peer = process.host, self.other(process.host)
         primary = self.primary(host) or self.start_primary(host)
         self.settle(primary)
         if primary.code == SplitBrainError.exit_code and not self.running(peer):
             if not self.ambiguity:
                 raise ViolationError("needless split brain: no override, clone, volume or state directory explains it")
             self.discard(peer)
-        elif primary.code is not None and life.ask("info").get("paused"):
-            self.destroy(life)  # the other host has failed over
+        elif primary.code is not None and process.ask("info").get("paused"):
+            self.destroy(process)  # the other host has failed over
         if primary.code is not None or primary.state() != "protected":
             return f"the primary on {host.name} is {primary.state()}, exit code {primary.code}"
         self.write()
@@ -366,10 +374,10 @@ class Site(Estate):
 
     def _revive(self) -> str:
         for host in self.machines:
-            if primary := self.primary(host):  # it waits for a guest that has ended
+            if primary := self.primary(host):  # it waits for a guest that has exited
                 self.stop(primary, signal.SIGKILL)
         for host in self.machines:
-            if (state := host.standing_by().get(self.guest.uuid)) in FAILING_OVER:
+            if (state := host.secondary_states().get(self.guest.uuid)) in FAILING_OVER:
                 if not wait(self.running, SETTLE / 2) and "`checkpointd discard" in self.force(host, "failover"):
                     self.discard(host)
                 return f"the secondary on {host.name} is {state}"

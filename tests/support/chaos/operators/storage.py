@@ -83,7 +83,7 @@ class StorageCampaign:
             "grow a volume": (2, self._grow_volume),
             "kill one host or both during a resync": (8, self._interrupt_resync),
         }
-        # After one of these, checkpointd may be unable to tell which copy is current (Site.ambiguity).
+        # After one of these, checkpointd may be unable to determine which copy is current (Site.ambiguity).
         self._risky: Operations = {
             "`failover --force`": (6, lambda host: self._force(host, "failover")),
             "`standalone --force`": (5, lambda host: self._force(host, "standalone")),
@@ -142,7 +142,7 @@ class StorageCampaign:
             if operations[name][1](host):
                 break
         self._counts[name] += 1
-        running = [life.host.name for life in site.running()]
+        running = [process.host.name for process in site.running()]
         keys = [len(site.keys(each)) for each in site.machines]
         self._log(f"{self._counts.total()}: {name} ({host.name}); runs on {running}, keys {keys}")
         site.write()
@@ -154,7 +154,12 @@ class StorageCampaign:
     def _maybe_await_failover(self, lost: Machine) -> None:
         """Let the other host fail over, or race with it."""
         site, peer = self.site, self.site.other(lost)
-        if self._coin() and peer.standing_by().get(site.guest.uuid) in ("standby", "probing", "fencing", "promoting"):
+        if self._coin() and peer.secondary_states().get(site.guest.uuid) in (
+            "standby",
+            "probing",
+            "fencing",
+            "promoting",
+        ):
             wait(lambda: site.running(peer), SETTLE / 2)
 
     # ------------------------------------------------------------ the guest and its daemons
@@ -167,16 +172,16 @@ class StorageCampaign:
 
     def _shut_down(self, host: Machine, verb: str = "poweroff") -> bool:
         site = self.site
-        if not (lives := site.running(host)):
+        if not (processes := site.running(host)):
             return False
         primary = site.primary(host)
         site.request(host, verb)
-        wait(lambda: site.running(host) != lives, SETTLE / 2)
+        wait(lambda: site.running(host) != processes, SETTLE / 2)
         if verb == "reboot":
             wait(lambda: site.running(host), SETTLE / 2)
             return True
         wait(lambda: not primary or primary.code is not None, SETTLE / 4)
-        if wait(lambda: is_gone(lives[0].pid), SETTLE / 4) and host.on:
+        if wait(lambda: is_gone(processes[0].pid), SETTLE / 4) and host.on:
             site.unclean.discard(host.name)
         return True
 
@@ -184,9 +189,9 @@ class StorageCampaign:
         return self._shut_down(host, "reboot")
 
     def _kill_guest(self, host: Machine) -> bool:
-        if not (lives := self.site.running(host)):
+        if not (processes := self.site.running(host)):
             return False
-        host.signal(lives[0].pid, signal.SIGKILL)
+        host.signal(processes[0].pid, signal.SIGKILL)
         self._maybe_await_failover(host)
         return True
 
@@ -202,7 +207,7 @@ class StorageCampaign:
         return primary is not None
 
     def _stop_secondary(self, host: Machine) -> bool:
-        if secondary := self.site.standby(host):
+        if secondary := self.site.secondary(host):
             self.site.stop(secondary, self._random.choice((signal.SIGTERM, signal.SIGKILL)))
         return secondary is not None
 
@@ -216,7 +221,7 @@ class StorageCampaign:
         return True
 
     def _power_on(self, host: Machine) -> bool:
-        if host.on and self.site.standby(host):
+        if host.on and self.site.secondary(host):
             return False
         self.site.power_on(host)
         return True
@@ -233,7 +238,7 @@ class StorageCampaign:
     def _interrupt_resync(self, host: Machine) -> bool:
         """Let the guest write without protection, stop its next primary within the resync, and cut the power."""
         site, peer = self.site, self.site.other(host)
-        if not (site.running(host) and site.standby(peer)) or site.running(peer) or site.is_partitioned:
+        if not (site.running(host) and site.secondary(peer)) or site.running(peer) or site.is_partitioned:
             return False
         if old := site.primary(host):
             site.stop(old)
@@ -301,7 +306,7 @@ class StorageCampaign:
     def _is_idle(self, host: Machine) -> bool:
         """Return whether a host has a volume on which the guest neither runs nor is about to."""
         site = self.site
-        state = host.standing_by().get(site.guest.uuid)
+        state = host.secondary_states().get(site.guest.uuid)
         failover = state in FAILING_OVER and not (state == "standby" and site.primary(site.other(host)))
         return site.volume(host).exists() and not failover and not site.running(host)
 

@@ -1,15 +1,15 @@
 /*
- * The service of a lab's guest, and its beacon: both count, so that whoever looks on from outside sees whether a
- * failover took anything back.
+ * The network service and beacon of a lab guest. Both send counters, so that an outside observer can detect whether a
+ * failover has rolled back visible state.
  *
  *   serve PORT BEACONS
  *
- * Service: answers each line that comes over a TCP connection with the next number, which begins at 1.
+ * Service: replies to each line on a TCP connection with the next number, starting at 1.
  *
- * Beacon: sends BEACONS frames a second by each card, of several protocols in turn. Each has the word "beacon" and a
- * number of four bytes, most significant first, that no other frame by the same card has.
+ * Beacon: sends BEACONS frames per second on each NIC, rotating through several protocols. Each frame contains "beacon"
+ * and a 32-bit big-endian number that is unique for that NIC.
  *
- * Both numbers are kept twice. If the two differ, the guest says CORRUPT on its console.
+ * Both counters are stored twice. If the copies differ, the guest prints CORRUPT on its console.
  */
 #include <arpa/inet.h>
 #include <linux/if_packet.h>
@@ -54,21 +54,20 @@ static void *answer(void *argument) {
     return NULL;
 }
 
-/* What comes between the two hardware addresses and the word "beacon". Nobody has to take these frames in, so they have
- * no checksums. */
+/* The bytes between the MAC addresses and "beacon". No host has to accept these frames, so they have no checksums. */
 static const struct head {
     size_t length;
     const char *bytes;
 } heads[] = {
 #define HEAD(bytes) {sizeof(bytes) - 1, bytes}
-    HEAD("\x88\xb5"),                 /* a type for experiments */
+    HEAD("\x88\xb5"),                 /* the experimental EtherType */
     HEAD("\x81\x00\x00\x05\x88\xb5"), /* the same in VLAN 5 */
-    /* An ARP probe. Its sender has no address yet, or others would learn a wrong one. The word is the hardware address
-     * that is asked for, the number the IP address. */
+    /* An ARP probe, without a sender address, so that no ARP cache is poisoned. "beacon" is the target MAC address, and
+     * the number is the target IP address. */
     HEAD("\x08\x06\0\1\x08\0\6\4\0\1\0\0\0\0\0\0\0\0\0\0"),
     /* UDP over IPv4 to 255.255.255.255, port 9 */
     HEAD("\x08\0\x45\0\0\x26\0\0\0\0\1\x11\0\0\x0a\x4d\0\2\xff\xff\xff\xff\0\x09\0\x09\0\x12\0\0"),
-    /* A neighbour solicitation over IPv6, from :: to ff02::1. Word and number end the address that is asked for. */
+    /* An IPv6 neighbour solicitation from :: to ff02::1. "beacon" and the number end the target address. */
     HEAD("\x86\xdd\x60\0\0\0\0\x18\x3a\xff\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\xff\2\0\0\0\0\0\0\0\0\0\0\0\0\0\1"
          "\x87\0\0\0\0\0\0\0\xfe\x80\0\0\0\0"),
 };
@@ -81,8 +80,8 @@ static void send_beacon(int fd, const char *card, uint32_t number) {
     size_t length = 12;
     strncpy(request.ifr_name, card, IFNAMSIZ - 1);
     if (ioctl(fd, SIOCGIFFLAGS, &request))
-        return; /* there is no such card */
-    if (!(request.ifr_flags & IFF_UP)) { /* one that was attached later */
+        return; /* no such NIC */
+    if (!(request.ifr_flags & IFF_UP)) { /* it was hot-plugged */
         request.ifr_flags |= IFF_UP;
         ioctl(fd, SIOCSIFFLAGS, &request);
     }
@@ -96,7 +95,7 @@ static void send_beacon(int fd, const char *card, uint32_t number) {
     number = htonl(number);
     memcpy(frame + length + 6, &number, 4);
     to.sll_ifindex = (int)if_nametoindex(card);
-    sendto(fd, frame, length + 10, 0, (struct sockaddr *)&to, sizeof(to)); /* lost while there is no backend */
+    sendto(fd, frame, length + 10, 0, (struct sockaddr *)&to, sizeof(to)); /* dropped while there is no backend */
 }
 
 static void *beacon(void *argument) {

@@ -1,19 +1,19 @@
 /*
- * A guest's own disk under load: writes blocks at random, several at once, reads others, and compares them with what
- * its memory says that they are. It reports once a second on the console:
+ * Disk workload of a lab guest. Writes random blocks concurrently, reads others, and checks them against the write
+ * counts in memory. It reports once per second on the console:
  *
  *   stored 17 written 5003 read 1200 OK
  *
- * The writes are asynchronous (io_submit), so that some are under way whenever the guest is suspended. A block that is
- * being written may be old or new; each other one has to be what the memory says. Whatever is wrong once is reported as
- * a CORRUPT line, and in every line from then on.
+ * The writes are asynchronous (io_submit), so that some are in flight at every suspend. A block with a write in flight
+ * may be old or new; every other block must match its count. An error is reported in a CORRUPT line, and in every later
+ * report.
  *
- * Once a second the program has the disk flushed. At its start it reads all that it uses of the disk: each block is all
- * zero, or one that this program wrote. Each block also says of two others how often they had been written to by then:
+ * The disk is flushed once per second. At startup the program scans the used area: each block must be zero or written
+ * by this program. Each block also records the write counts of two other blocks at the time it was written:
  *
- *   - of one, how many writes had ended. If the disk has fewer, it is of no single moment. A disk that lost its power
- *     may be like that; one that a failover leaves may not;
- *   - of the other, how many writes had been flushed. If the disk has fewer, it has lost what it must not.
+ *   - the completed writes of one block. If the disk has fewer, it is not a point-in-time image. That is allowed after
+ *     a power cut, but not after a failover;
+ *   - the flushed writes of another block. If the disk has fewer, it has lost durable data.
  *
  *   store found 803 of 1024 blocks, 0 too old, OK
  *
@@ -34,11 +34,11 @@
 enum {
     WORDS = 512,        /* of 8 bytes, in a block */
     BYTES = WORDS * 8,
-    BLOCKS = 1024,      /* used ones, from the disk's beginning; the rest stays as it is */
-    ENDED = 2,          /* the words of a block that speak of other blocks, see said() */
+    BLOCKS = 1024,      /* used, from the start of the disk; the rest is not touched */
+    ENDED = 2,          /* the words that refer to other blocks, see count_ref() */
     FLUSHED = 3,
-    FILLED = 4,         /* the first word of the rest, which are known from block and count */
-    AT_ONCE = 8,        /* requests; every fourth one reads */
+    FILLED = 4,         /* the first word of the pattern, which is derived from block and count */
+    AT_ONCE = 8,        /* requests in flight; every fourth one reads */
 };
 
 static struct request {
@@ -47,10 +47,10 @@ static struct request {
     uint64_t *words;
     bool reads;
 } requests[AT_ONCE];
-static uint64_t counts[BLOCKS];     /* how many writes of each block have ended */
-static uint64_t flushed[BLOCKS];    /* how many of them the disk cannot lose any more */
-static bool busy[BLOCKS];           /* blocks with a request under way */
-static size_t latest;               /* the block whose write ended last */
+static uint64_t counts[BLOCKS];     /* completed writes per block */
+static uint64_t flushed[BLOCKS];    /* flushed writes per block */
+static bool busy[BLOCKS];           /* blocks with a request in flight */
+static size_t latest;               /* the block whose write completed last */
 static bool corrupt;
 
 static uint64_t mix(uint64_t x) { /* a bijection without a pattern (splitmix64) */
@@ -76,17 +76,17 @@ static void check(const uint64_t *words, size_t block, uint64_t count) {
     for (size_t i = 0; i < WORDS; i++)
         if (words[i] != right[i] && (i < ENDED || i >= FILLED || !count)) {
             corrupt = true;
-            printf("CORRUPT block %zu word %zu is %016llx, and the last write was number %llu; the block says %llu\n", block,
-                   i, (unsigned long long)words[i], (unsigned long long)count, (unsigned long long)words[1]);
+            printf("CORRUPT block %zu word %zu is %016llx, and the last write was number %llu; the block has %llu\n",
+                   block, i, (unsigned long long)words[i], (unsigned long long)count, (unsigned long long)words[1]);
             return;
         }
 }
 
-static uint64_t said(size_t block, const uint64_t *of) { /* how often a block was written to, in one word */
+static uint64_t count_ref(size_t block, const uint64_t *of) { /* a block's number and write count, in one word */
     return (uint64_t)block << 48 | of[block];
 }
 
-static bool is_older(uint64_t word) { /* has the disk fewer writes of a block than the word says? */
+static bool is_older(uint64_t word) { /* does the disk have fewer writes of the block than this reference? */
     return counts[word >> 48] < (word & 0xffffffffffff);
 }
 
@@ -96,7 +96,7 @@ static void fail(const char *what) {
 }
 
 static void submit(aio_context_t context, int fd, struct request *request, size_t blocks, uint64_t *random) {
-    /* Most blocks of a new disk are zero. So one request reads what was written last, which always changes its buffer. */
+    /* Most blocks of a new disk are zero, so one request reads the latest write, which always changes its buffer. */
     request->block = request == &requests[4] ? latest : mix((*random)++) % blocks;
     while (busy[request->block])
         request->block = mix((*random)++) % blocks;
@@ -104,8 +104,8 @@ static void submit(aio_context_t context, int fd, struct request *request, size_
     request->reads = request == &requests[0] || request == &requests[4];
     if (!request->reads) {
         fill(request->words, request->block, counts[request->block] + 1);
-        request->words[ENDED] = said(latest, counts);
-        request->words[FLUSHED] = said(mix(*random) % blocks, flushed);
+        request->words[ENDED] = count_ref(latest, counts);
+        request->words[FLUSHED] = count_ref(mix(*random) % blocks, flushed);
     }
     request->iocb = (struct iocb){
         .aio_data = (uint64_t)(uintptr_t)request, .aio_fildes = (uint32_t)fd, .aio_nbytes = BYTES,
@@ -122,7 +122,7 @@ int main(int argc, char **argv) {
     int fd = rate > 0 ? open(argv[1], O_RDWR | O_DIRECT | O_CLOEXEC) : -1;
     off_t size = fd < 0 ? 0 : lseek(fd, 0, SEEK_END);
     size_t blocks = (size_t)size / BYTES < BLOCKS ? (size_t)size / BYTES : BLOCKS, found = 0, old = 0;
-    static uint64_t others[BLOCKS][2];  /* what each block says of others */
+    static uint64_t others[BLOCKS][2];  /* each block's references to other blocks */
     aio_context_t context = 0;
     uint64_t random = 0, written = 0, read = 0;
     if (blocks < 2 * AT_ONCE)
@@ -151,7 +151,7 @@ int main(int argc, char **argv) {
     printf("store found %zu of %zu blocks, %zu too old, %s\n", found, blocks, old, corrupt ? "CORRUPT" : "OK");
     for (size_t i = 0; i < AT_ONCE; i++)
         submit(context, fd, &requests[i], blocks, &random);
-    time_t told = time(NULL);
+    time_t reported = time(NULL);
     for (unsigned long turn = 1;;) {
         struct io_event events[AT_ONCE];
         long n = syscall(SYS_io_getevents, context, 1, AT_ONCE, events, NULL);
@@ -159,7 +159,7 @@ int main(int argc, char **argv) {
             struct request *request = (struct request *)(uintptr_t)events[i].data;
             if (events[i].res != BYTES) {
                 corrupt = true;
-                printf("CORRUPT block %zu: %s gives %lld\n", request->block, request->reads ? "read" : "write",
+                printf("CORRUPT block %zu: %s returned %lld\n", request->block, request->reads ? "read" : "write",
                        (long long)events[i].res);
             } else if (request->reads) {
                 check(request->words, request->block, counts[request->block]);
@@ -173,8 +173,8 @@ int main(int argc, char **argv) {
             usleep((useconds_t)(1000000 / rate));
             submit(context, fd, request, blocks, &random);
         }
-        if (time(NULL) != told) {
-            told = time(NULL);
+        if (time(NULL) != reported) {
+            reported = time(NULL);
             if (lseek(fd, 0, SEEK_END) != size)
                 printf("store resized to %lld\n", (long long)(size = lseek(fd, 0, SEEK_END)));
             static uint64_t ended[BLOCKS];
@@ -182,8 +182,8 @@ int main(int argc, char **argv) {
             if (fdatasync(fd) != 0)
                 fail("store: flush");
             memcpy(flushed, ended, sizeof flushed);
-            printf("stored %lu written %llu read %llu %s\n", turn++, (unsigned long long)written, (unsigned long long)read,
-                   corrupt ? "CORRUPT" : "OK");
+            printf("stored %lu written %llu read %llu %s\n", turn++, (unsigned long long)written,
+                   (unsigned long long)read, corrupt ? "CORRUPT" : "OK");
             fflush(stdout);
         }
     }

@@ -1,27 +1,26 @@
 /*
- * The load of a lab's guest. It changes pages at random, checks its own memory without pause, and says once a
- * second on the console what it found:
+ * Memory workload of a lab guest. Writes random pages, continuously checks its memory, and reports once per second on
+ * the console:
  *
  *   tick 17 uptime 23.41 checked OK ops 5003 mem_kb 131072 churn 0 echo 0 disk 0
  *
- * The uptime is what the guest has run. What it slept between a pause and the resume is not in it: Linux tells that by
- * the wall clocks of both hosts (CLOCK_BOOTTIME), which may be seconds apart. All else goes by that clock, so that a
- * pause is a stall, and what was to be done meanwhile is owed.
+ * The uptime excludes suspends. Linux derives their length from the wall clocks of both hosts (CLOCK_BOOTTIME), which
+ * may be seconds apart. Everything else uses that clock, so a suspend counts as a stall, and missed writes are made up.
  *
- * Words of the kernel line, or of one that it is given in its place:
- *   pages=N       working set, split among one worker for each vcpu (default 1024)
- *   rate=N        changes a second, of all workers together (default 1000); 0 sleeps, and only checks
- *   spin=1        workers do not sleep between changes, and see every stall of more than 2 ms, at 100 % of each vcpu.
- *                 Once a second they say so, also if they do not come to check all of their pages, as a tick needs:
- *                 felt seconds 1.002 ops 2000 stalls 3 stall_ms 12.5 longest_ms 8.1
- *   tick=N        s between two ticks, at least (default 1)
- *   pressure=MIB  memory that is taken, filled, checked and given back without pause, as far as there is any
- *   echo=PORT     answers UDP datagrams with "tick N " and what they held
+ * Parameters, from the kernel command line or from the only argument:
+ *   pages=N       working set, split among one worker per vcpu (default 1024)
+ *   rate=N        page writes per second, over all workers (default 1000); 0 only checks
+ *   spin=1        workers use 100% of each vcpu, and detect every stall above 2 ms. They report once per second, even
+ *                 if they have not completed the sweep that a tick requires:
+ *                 stall_report seconds 1.002 ops 2000 stalls 3 stall_ms 12.5 longest_ms 8.1
+ *   tick=N        minimum s between two ticks (default 1)
+ *   pressure=MIB  memory that is continuously allocated, filled, checked and freed, if available
+ *   echo=PORT     echoes UDP datagrams, prefixed with "tick N "
  *   disk=NAME     reads random blocks of /dev/NAME, which `work make-disk` made, and checks them
  *
- * A page: word 0 says which page it is, word 1 counts its changes, word 2 is the sum of all behind it. A torn page
- * fails its sum, a foreign or lost page its name, and a whole page of another moment its count, which is kept a
- * second time elsewhere. Whatever is wrong once is reported as a CORRUPT line, and in every tick from then on.
+ * Page layout: word 0 identifies the page, word 1 counts its writes, and word 2 is the sum of the remaining words. A
+ * torn page fails the sum, a foreign or lost page the identifier, and a stale page the count, which is also stored
+ * separately. An error is reported in a CORRUPT line, and in every later tick.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -44,27 +43,27 @@
 enum {
     WORDS = 512,               /* of 8 bytes, in a page */
     MAX_WORKERS = 8,
-    CHURN_BLOCK = 256,         /* pages taken at a time under pressure */
-    CHURN_MARGIN_KB = 8 << 10, /* left free under pressure, or the kernel would begin to kill */
+    CHURN_BLOCK = 256,         /* pages per allocation under pressure */
+    CHURN_MARGIN_KB = 8 << 10, /* left free under pressure, to avoid the OOM killer */
 };
 #define SECOND 1000000000ull  /* ns */
-#define STALL 2000000ull      /* ns; shorter ones are the emulation's own */
-/* ns between two looks at the clock, while there is something to do. In software emulation each wake of a guest costs
- * its host's processor the translations of all addresses: with one in each ms, dom0 took twice as long for all it did. */
+#define STALL 2000000ull      /* ns; shorter stalls are caused by the emulation */
+/* ns between two wakeups of a busy worker. Under emulation each wakeup flushes the host's TLB: with one per ms, dom0
+ * ran at half speed. */
 #define STEP 20000000ull
 #define IDLE_STEP 100000000ull
-#define SWEEP_AT_ONCE 16      /* pages checked between two looks at the clock, at least */
+#define SWEEP_AT_ONCE 16      /* minimum pages checked between two clock reads */
 
 struct worker {
     pthread_t thread;
     unsigned number;
     size_t pages;
-    double rate; /* changes a second */
+    double rate; /* writes per second */
     uint64_t *memory, *counts;
     uint64_t random;
-    uint64_t last; /* look at the clock */
+    uint64_t last; /* time of the last clock read */
     _Atomic uint64_t changes, sweeps; /* since the start */
-    _Atomic uint64_t stalls, stalled, longest; /* since they were told: count; ns; ns */
+    _Atomic uint64_t stalls, stalled, longest; /* since the last report: count; ns; ns */
 };
 
 static struct worker workers[MAX_WORKERS];
@@ -109,7 +108,7 @@ static uint64_t mix(uint64_t x) { /* a bijection without a pattern (splitmix64) 
 
 static uint64_t next_random(uint64_t *state) { return mix((*state)++); }
 
-static void *take(size_t nbytes) {
+static void *allocate(size_t nbytes) {
     void *memory = mmap(NULL, nbytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
     if (memory == MAP_FAILED) {
         perror("work: mmap");
@@ -129,7 +128,7 @@ static uint64_t name_of(const struct worker *w, size_t p) { return mix((uint64_t
 
 static void check_page(const struct worker *w, size_t p, bool whole) {
     const uint64_t *page = w->memory + p * WORDS;
-    __asm__ volatile("" ::: "memory"); /* read memory as it is now, not as the compiler remembers it */
+    __asm__ volatile("" ::: "memory"); /* force a reload from memory */
     if (page[0] != name_of(w, p))
         report_corrupt("worker %u page %zu: is named %016llx, not %016llx", w->number, p,
                        (unsigned long long)page[0], (unsigned long long)name_of(w, p));
@@ -150,18 +149,18 @@ static void change_page(struct worker *w, size_t p, uint64_t value) {
     page[1] = ++w->counts[p];
 }
 
-static void note_stall(struct worker *w, uint64_t length) {
+static void record_stall(struct worker *w, uint64_t length) {
     atomic_fetch_add(&w->stalls, 1);
     atomic_fetch_add(&w->stalled, length);
     if (length > atomic_load(&w->longest))
         atomic_store(&w->longest, length);
 }
 
-/* Looks at the clock; gives the time since the last look. */
-static uint64_t look(struct worker *w, uint64_t *t) {
+/* Read the clock, and return the time since the previous read. */
+static uint64_t elapsed(struct worker *w, uint64_t *t) {
     uint64_t gap = (*t = now()) - w->last;
     if (spin && gap > STALL)
-        note_stall(w, gap);
+        record_stall(w, gap);
     w->last = *t;
     return gap;
 }
@@ -171,32 +170,32 @@ static void *work(void *argument) {
     uint64_t step = w->rate > 0 ? STEP : IDLE_STEP;
     size_t swept = 0;
     uint64_t t = now(), sweep_at = t, wake = t, busy = 0;
-    double due = 0; /* changes that are owed */
+    double due = 0; /* writes that are due */
     w->last = t;
     prctl(PR_SET_TIMERSLACK, 1);
     for (;;) {
-        uint64_t gap = look(w, &t) + busy;
+        uint64_t gap = elapsed(w, &t) + busy;
         due += w->rate * (double)gap / SECOND;
         if (due > w->rate / 2)
-            due = w->rate / 2; /* a stall of more than half a second is not made up for */
+            due = w->rate / 2; /* catch up at most half a second */
         busy = 0;
         for (; due >= 1; due--) {
             uint64_t value = next_random(&w->random);
             change_page(w, value % w->pages, value);
             atomic_fetch_add_explicit(&w->changes, 1, memory_order_relaxed);
-            /* Each costs a fault where the memory's changes are logged: what many of them take is no stall. */
+            /* With dirty logging each write may fault. Read the clock each time, so that their sum is not a stall. */
             if (spin)
-                busy += look(w, &t);
+                busy += elapsed(w, &t);
         }
         if (t >= sweep_at) {
-            /* Half a second for a sweep where workers sleep, also if they are woken late; a quarter of it in one go. */
+            /* Sleeping workers spread a sweep over half a second, even if woken late; at most a quarter per wakeup. */
             size_t at_once = SWEEP_AT_ONCE + (spin ? 0 : 2 * w->pages * gap / SECOND);
             if (at_once > w->pages / 4 + SWEEP_AT_ONCE)
                 at_once = w->pages / 4 + SWEEP_AT_ONCE;
             for (size_t n = 0; n < at_once && swept < w->pages; n++) {
                 check_page(w, swept++, true);
                 if (spin)
-                    busy += look(w, &t);
+                    busy += elapsed(w, &t);
             }
             if (swept == w->pages) {
                 swept = 0;
@@ -207,7 +206,7 @@ static void *work(void *argument) {
         if (!spin) {
             wake += step;
             if (wake <= t)
-                wake = t + step; /* late: keep no debt of wakes */
+                wake = t + step; /* late: skip the missed wakeups */
             sleep_until(wake);
         }
     }
@@ -226,14 +225,14 @@ static unsigned long memory_kb(const char *what) {
     return value;
 }
 
-/* Takes pages, fills and checks them, and gives them back, so that they wander between guest and free list. */
+/* Allocate, fill, check and free pages, so that they move between the workload and the free list. */
 static void *churn(void *argument) {
     size_t nr_blocks = (size_t)argument, nbytes = (size_t)CHURN_BLOCK * WORDS * 8;
     uint64_t **blocks = calloc(nr_blocks, sizeof(*blocks));
     for (uint64_t round = 0;; round++) {
         size_t taken = 0;
         while (taken < nr_blocks && memory_kb("MemAvailable") > CHURN_MARGIN_KB + nbytes / 1024) {
-            uint64_t *block = blocks[taken] = take(nbytes);
+            uint64_t *block = blocks[taken] = allocate(nbytes);
             for (size_t i = 0; i < nbytes / 8; i++)
                 block[i] = round << 40 | taken << 20 | i / WORDS;
             taken++;
@@ -297,7 +296,7 @@ static int make_disk(const char *path, size_t nr_blocks) {
 static void *read_disk(void *argument) {
     int fd = open(argument, O_RDONLY | O_DIRECT | O_CLOEXEC);
     off_t size = fd < 0 ? 0 : lseek(fd, 0, SEEK_END);
-    uint64_t *words = take(WORDS * 8), random = 0;
+    uint64_t *words = allocate(WORDS * 8), random = 0;
     if (size < WORDS * 8) {
         perror("work: disk");
         return NULL;
@@ -306,7 +305,7 @@ static void *read_disk(void *argument) {
         size_t block = next_random(&random) % ((size_t)size / (WORDS * 8));
         ssize_t got = pread(fd, words, WORDS * 8, (off_t)(block * WORDS * 8));
         if (got != WORDS * 8)
-            report_corrupt("disk block %zu: read gives %zd, errno %d", block, got, errno);
+            report_corrupt("disk block %zu: read returned %zd, errno %d", block, got, errno);
         else
             for (size_t i = 0; i < WORDS; i++)
                 if (words[i] != disk_word(block, i)) {
@@ -336,8 +335,8 @@ static void start_workers(size_t pages, double rate) {
         w->pages = pages / nr_workers + 1;
         w->rate = rate / nr_workers;
         w->random = mix(i);
-        w->memory = take(w->pages * WORDS * 8);
-        w->counts = take(w->pages * 8);
+        w->memory = allocate(w->pages * WORDS * 8);
+        w->counts = allocate(w->pages * 8);
         for (size_t p = 0; p < w->pages; p++)
             w->memory[p * WORDS] = name_of(w, p);
         start(work, w);
@@ -358,14 +357,15 @@ static uint64_t changes_so_far(void) {
     return changes;
 }
 
-/* Once a second, whatever else the guest comes to. */
-static void *tell_stalls(void *argument) {
-    struct worker *first = argument; /* what one vcpu saw: all are stopped together */
+/* Report once per second, independently of the ticks. */
+static void *report_stalls(void *argument) {
+    struct worker *first = argument; /* one vcpu is enough, because all are suspended together */
     for (uint64_t last = now(), done = 0;;) {
         sleep_until(last + SECOND);
         uint64_t t = now(), changes = changes_so_far();
         flockfile(stdout);
-        printf("felt seconds %.3f ops %llu stalls %llu stall_ms %.1f longest_ms %.1f\n", (double)(t - last) / SECOND,
+        printf("stall_report seconds %.3f ops %llu stalls %llu stall_ms %.1f longest_ms %.1f\n",
+               (double)(t - last) / SECOND,
                (unsigned long long)(changes - done), (unsigned long long)atomic_exchange(&first->stalls, 0),
                (double)atomic_exchange(&first->stalled, 0) / 1e6, (double)atomic_exchange(&first->longest, 0) / 1e6);
         fflush(stdout);
@@ -403,7 +403,7 @@ int main(int argc, char **argv) {
     if (!file || !fgets(line, sizeof(line), file))
         return 1;
     fclose(file);
-    if (argc == 2) /* to try it elsewhere */
+    if (argc == 2) /* for tests outside a guest */
         snprintf(line, sizeof(line), "%s", argv[1]);
     for (char *word = strtok(line, " \n"); word; word = strtok(NULL, " \n")) {
         long number;
@@ -427,14 +427,14 @@ int main(int argc, char **argv) {
     }
     file = fopen("/proc/self/oom_score_adj", "we");
     if (file) {
-        fprintf(file, "-1000"); /* out of memory the kernel must say so, not end the check */
+        fprintf(file, "-1000"); /* the OOM killer must not stop the check */
         fclose(file);
     }
     printf("work: %zu pages, %.0f changes a second, pressure %zu MiB\n", pages, rate, pressure);
     fflush(stdout);
     start_workers(pages, rate);
     if (spin)
-        start(tell_stalls, &workers[0]);
+        start(report_stalls, &workers[0]);
     if (pressure)
         start(churn, (void *)(pressure * 256 / CHURN_BLOCK));
     if (port)

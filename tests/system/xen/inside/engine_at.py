@@ -1,4 +1,4 @@
-"""An engine that comes to one step of an epoch, prints a line, and stays there, for tests that kill it.
+"""An engine that advances to one step of an epoch, prints a line, and waits there to be killed.
 
 python engine_at.py DOMID RUN_DIR attached|asked|suspended|harvested|resumed
 """
@@ -16,8 +16,8 @@ from checkpointd.hypervisor.xen.lib import Xenstore, check, ffi, lib, open_libs
 from checkpointd.native import Bitmap
 
 ALL = UnsafeOptions(disk=True, output=True, untested=False)
-SUSPEND_TIMEOUT = 300 * 10**9  # ns; software emulation beside other hosts is slow
-ASKED = 30 * 10**9  # ns; for so long its watcher looks whether the guest stops
+SUSPEND_TIMEOUT = 300 * 10**9  # ns; emulation next to other hosts is slow
+ASKED = 30 * 10**9  # ns for which the supervisor polls for a late suspend
 
 
 def engine(domid: int, run_dir: Path, step: str) -> None:
@@ -26,7 +26,7 @@ def engine(domid: int, run_dir: Path, step: str) -> None:
     if step != "attached":
         domain.enable_dirty_log()
     if step == "asked":
-        # What a pause does first, without the wait that follows.
+        # The first step of a checkpoint, without waiting for the suspend.
         assert domain._asked is not None
         domain._asked.memory[:] = ASKED.to_bytes(8, sys.byteorder)
         Xenstore(open_libs()).write(f"/local/domain/{domid}/control/shutdown", "suspend")

@@ -2,9 +2,9 @@
 
 python replica_at.py DOMID CONSOLE [unlogged | booting]
 
-CONSOLE is the file with the words of the guest about its disk (tests/system/xen/guest/store.c).
-With `unlogged` the device model does not tell which pages it writes to, as if nobody had asked it.
-With `booting` the guest is still in its firmware, and epochs go on until it has loaded its drivers and ticks.
+CONSOLE is the guest's console log, with its disk reports (tests/system/xen/guest/store.c).
+With `unlogged`, the device model's dirty log is disabled.
+With `booting`, the guest is still in its firmware, and epochs continue until it has loaded its drivers and ticks.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from tests.support.rigs.bare_engine import LIMIT, Engine, Truth
 
 EPOCHS: Final = 5
 BETWEEN: Final = 1.0  # s between two epochs, in which the guest reads some blocks of its disk
-BOOT_STEP: Final = 10.0  # s between two epochs of a guest that boots; it needs most of its host
+BOOT_STEP: Final = 10.0  # s between two epochs of a booting guest, which needs most of its host's CPU
 BOOT_LIMIT: Final = 900.0  # s; a third of that on a slow machine
 READS: Final = 4  # blocks; two for each of the two buffers that the guest reads into
 
 
 def forget_writes(domid: int) -> None:
-    """Switch off the device model's log, by the socket that xl uses for its own commands."""
+    """Disable the device model's dirty log through libxl's QMP socket."""
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile("r") as answers:
         connection.connect(f"/var/run/xen/qmp-libxl-{domid}")
         answers.readline()
@@ -49,21 +49,21 @@ def wait_for_reads(console: Path) -> None:
 
     lines = len(counts())
     end = time.monotonic() + LIMIT
-    while not (new := counts()[lines + 1 :]) or new[-1] < new[0] + READS:  # the next line may be under way already
+    while not (new := counts()[lines + 1 :]) or new[-1] < new[0] + READS:  # the next line may already be in progress
         assert time.monotonic() < end, "the guest does not read its disk"
         time.sleep(BETWEEN)
 
 
 def follow_boot(engine: Engine, console: Path) -> None:
-    """Take epochs from before the guest's first word to its first tick."""
+    """Take epochs from before the guest's first console output until its first tick."""
 
-    def said() -> str:
+    def console_text() -> str:
         return console.read_text() if console.exists() else ""
 
     engine.epoch()
-    assert not said(), "the guest has booted before its first epoch"
+    assert not console_text(), "the guest has booted before its first epoch"
     end = time.monotonic() + BOOT_LIMIT
-    while "tick 1 " not in said():
+    while "tick 1 " not in console_text():
         assert time.monotonic() < end, "the guest does not boot"
         time.sleep(BOOT_STEP)
         engine.epoch()
@@ -77,7 +77,7 @@ def main(domid: int, console: Path, *, logged: bool, booting: bool) -> None:
             engine.epoch()
             time.sleep(BETWEEN)
         if not logged:
-            forget_writes(domid)  # until the next pause, which switches the log on again
+            forget_writes(domid)  # until the next checkpoint, which enables the log again
             engine.precopy()  # the guest always reads into the same two pages, and these are still in Xen's log
             wait_for_reads(console)
         engine.epoch(stay=True)

@@ -1,4 +1,4 @@
-"""`checkpointd check` in dom0: on guests that can be protected, and on those that cannot, with the reason."""
+"""`checkpointd check` in dom0, on guests that can be protected and on guests that cannot."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from checkpointd.util.proc import HostIdentity, boot_id
 from tests.support.lab.guests import DISK, Guest
 
 NAME = "check-me"  # of the guest that most tests share
-OTHER = "check-me-too"  # of one that a test has for itself, beside it
+OTHER = "check-me-too"  # of a second guest that a single test creates
 LIMIT = 300.0  # s for one call of xl, and for a guest's kernel to reach its disk; seconds on an idle machine
-LOOK = 0.2  # s between two looks at what nothing announces
+POLL_INTERVAL = 0.2  # s between two polls
 
 
-def xl(*words: str) -> str:
-    done = subprocess.run(["xl", *words], capture_output=True, text=True, timeout=LIMIT)
-    assert done.returncode == 0, f"xl {' '.join(words)}: {done.stderr}"
+def xl(*argv: str) -> str:
+    done = subprocess.run(["xl", *argv], capture_output=True, text=True, timeout=LIMIT)
+    assert done.returncode == 0, f"xl {' '.join(argv)}: {done.stderr}"
     return done.stdout.strip()
 
 
 @contextmanager
 def running(name: str, config: str, directory: Path) -> Iterator[int]:
-    """A guest of that name and configuration; its domid."""
+    """Run a guest with this name and configuration, and yield its domid."""
     path = directory / "guest.cfg"
     path.write_text(config)
     xl("create", "-q", str(path))
@@ -49,22 +49,22 @@ def running(name: str, config: str, directory: Path) -> Iterator[int]:
 
 @pytest.fixture(scope="module")
 def idle(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """A PVH guest with nothing in the way, for the tests that leave it as it was."""
+    """An eligible PVH guest, for tests that leave it unchanged."""
     config = Guest(NAME, pages=64, rate=0).config()
     with running(NAME, config, tmp_path_factory.mktemp("guest")) as domid:
         yield domid
 
 
 def check(tmp_path: Path, domid: int, *options: str) -> tuple[int, dict[str, list[dict[str, Any]]]]:
-    """Exit code, and the items by name. In this process: a new one costs half a minute in software emulation."""
+    """Return the exit code and the results by name. Runs in this process, because a new one takes 30 s to start."""
     arguments = [
         *("check", "--json", "--domid", str(domid), "--hypervisor", "xen"),
         *("--run-dir", str(tmp_path / "run"), "--state-dir", str(tmp_path / "state"), *options),
     ]
-    said = io.StringIO()
-    with redirect_stdout(said):
+    output = io.StringIO()
+    with redirect_stdout(output):
         code = cli.main(arguments)
-    document = json.loads(said.getvalue())
+    document = json.loads(output.getvalue())
     assert document["exit_code"] == code
     items: dict[str, list[dict[str, Any]]] = {}
     for item in document["items"]:
@@ -76,8 +76,8 @@ def refused(items: dict[str, list[dict[str, Any]]]) -> set[str]:
     return {name for name, found in items.items() for item in found if item["verdict"] == "refused"}
 
 
-def test_a_pvh_guest_can_be_protected_and_is_left_as_it_was(tmp_path: Path, idle: int) -> None:
-    for _ in range(2):  # the dirty log is tried: what the first look began it has ended
+def test_check_pvh_guest_passes_without_side_effects(tmp_path: Path, idle: int) -> None:
+    for _ in range(2):  # the second run shows that the first has disabled the dirty log again
         code, items = check(tmp_path, idle)
         assert code == 0, refused(items)
         assert items["type"][0]["text"] == "PVH"
@@ -86,7 +86,7 @@ def test_a_pvh_guest_can_be_protected_and_is_left_as_it_was(tmp_path: Path, idle
         assert items["secondary"][0]["verdict"] == "unknown"
 
 
-def test_a_guest_that_is_paused_or_is_not_there(tmp_path: Path, idle: int) -> None:
+def test_check_paused_or_missing_guest_is_refused(tmp_path: Path, idle: int) -> None:
     xl("pause", NAME)
     try:
         code, items = check(tmp_path, idle)
@@ -95,11 +95,11 @@ def test_a_guest_that_is_paused_or_is_not_there(tmp_path: Path, idle: int) -> No
     assert (code, refused(items)) == (HypervisorError.exit_code, {"state"})
     code, items = check(tmp_path, 4000)
     assert (code, refused(items)) == (NoSuchDomainError.exit_code, {"domain"})
-    assert NAME in items["domain"][0]["text"]  # what there is instead
+    assert NAME in items["domain"][0]["text"]  # it lists the existing domains
 
 
-def test_what_a_dead_engine_left(tmp_path: Path, idle: int) -> None:
-    gone = HostIdentity(boot_id(), os.getpid(), 1)  # no process of this number began then
+def test_check_state_of_a_dead_engine_is_a_warning(tmp_path: Path, idle: int) -> None:
+    gone = HostIdentity(boot_id(), os.getpid(), 1)  # no process with this PID started at that time
     uuid = xl("list", "-v", NAME).split()[-1]
     engine_state.store(tmp_path / "run", engine_state.EngineState(uuid, idle, gone))
     code, items = check(tmp_path, idle)
@@ -108,7 +108,7 @@ def test_what_a_dead_engine_left(tmp_path: Path, idle: int) -> None:
     assert f"checkpointd recover --domid {idle}" in items["engine"][0]["hint"]
 
 
-def test_a_guest_that_starts_at_boot(tmp_path: Path, idle: int) -> None:
+def test_check_autostart_guest_is_reported(tmp_path: Path, idle: int) -> None:
     autostart.AUTOSTART.mkdir(exist_ok=True)
     entry = autostart.AUTOSTART / "check-me.cfg"
     entry.write_text(Guest(NAME).config())
@@ -120,8 +120,8 @@ def test_a_guest_that_starts_at_boot(tmp_path: Path, idle: int) -> None:
     assert str(entry) in items["start at boot"][0]["text"]
 
 
-def test_a_secondary_on_the_same_host_finds_the_guest_there(tmp_path: Path, idle: int) -> None:
-    """Nobody uses `check` so, but every item of the other side is judged on a real Xen."""
+def test_check_secondary_on_the_same_host_finds_the_guest_running(tmp_path: Path, idle: int) -> None:
+    """Not a real configuration, but it runs every check of the secondary on real Xen."""
     secondary = subprocess.Popen(
         [
             *("checkpointd", "secondary", "--no-metrics", "--unsafe-no-fencing"),
@@ -145,7 +145,7 @@ def test_a_secondary_on_the_same_host_finds_the_guest_there(tmp_path: Path, idle
     assert items["fence"][0]["verdict"] == "warning"
 
 
-def test_a_writable_disk_needs_leave_and_a_network_is_held(tmp_path: Path) -> None:
+def test_check_writable_disk_needs_the_unsafe_option_and_output_is_buffered(tmp_path: Path) -> None:
     config = Guest(OTHER, pages=64, rate=0, network=True, disk=True).config()
     with running(OTHER, config.replace("access=ro", "access=rw"), tmp_path) as domid:
         code, items = check(tmp_path, domid)
@@ -157,7 +157,7 @@ def test_a_writable_disk_needs_leave_and_a_network_is_held(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("persistent", [False, True])
-def test_a_read_only_disk_is_fine_without_persistent_grants(tmp_path: Path, persistent: bool) -> None:
+def test_check_read_only_disk_passes_only_without_persistent_grants(tmp_path: Path, persistent: bool) -> None:
     config = Guest(OTHER, pages=64, rate=0, disk=True, persistent_grants=persistent).config()
     with running(OTHER, config, tmp_path) as domid:
         connected(domid)
@@ -171,24 +171,24 @@ def test_a_read_only_disk_is_fine_without_persistent_grants(tmp_path: Path, pers
 
 
 def connected(domid: int) -> None:
-    """Wait until the guest's disk is: only then both ends have said what they can do."""
+    """Wait until the guest's disk is connected. Only then have both ends published their features."""
     store = Xenstore(open_libs())
     try:
         top = f"/local/domain/{domid}/device/vbd"
         deadline = time.monotonic() + LIMIT
         while not (ids := store.list(top)) or store.read(f"{top}/{ids[0]}/state") != "4":
             assert time.monotonic() < deadline, "the guest's disk is never connected"
-            time.sleep(LOOK)
+            time.sleep(POLL_INTERVAL)
     finally:
         store.close()
 
 
-def test_a_pv_guest_is_refused_with_the_reason(tmp_path: Path) -> None:
+def test_check_pv_guest_is_refused_with_the_reason(tmp_path: Path) -> None:
     config = Guest(OTHER, pages=64, rate=0).config().replace('type="pvh"', 'type="pv"')
     with running(OTHER, config, tmp_path) as domid:
         assert commands.configuration(domid).kind == "pv"
         code, items = check(tmp_path, domid)
-    # Debian's Xen 4.17 was built without shadow paging once, and is built with it by now.
+    # Early Debian builds of Xen 4.17 have no shadow paging; later ones do.
     capable = xl("info", "virt_caps").split()
     assert (code, refused(items)) == (
         UnsupportedGuestError.exit_code,

@@ -1,4 +1,4 @@
-"""In dom0: engines on a real guest that are killed with SIGKILL at each step at which that could strand the guest."""
+"""In dom0: kills an engine with SIGKILL at each step at which that could leave a real guest suspended."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, recover
 from checkpointd.util.errors import DomainBusyError
 
-# Of the guest, for xl: a PVH guest that does little, or what the test outside has put there.
+# The guest's xl configuration: an almost idle PVH guest, or the one that test_inside.py provides.
 QUIET = "console=hvc0 quiet rdinit=/init pages=64 rate=1"
 CONFIG = [os.environ["STRANDED"]] if "STRANDED" in os.environ else ["/root/pvh.cfg", f'extra="{QUIET}"']
 NAME = "stranded"
 SOCKETS = "/var/run/xen"
-LIMIT = 300.0  # s, for anything; software emulation beside other hosts is slow
-# s from the death of an engine (docs/design/xen.md). The device model of an HVM guest has to run first, and shares the
-# host's only processor: that took 1.4 s on a fast machine, and 8 s on a slow one.
+LIMIT = 300.0  # s for any operation; emulation next to other hosts is slow
+# s from the engine's death until the guest runs (docs/design/xen.md). An HVM guest's device model must resume first, on
+# the host's only processor: that took 1.4 s on a fast machine, and 8 s on a slow one.
 RUNS_AGAIN = 20.0 if "STRANDED" in os.environ else 1.0
-LOOK = 0.02  # s between two looks at what tells of itself by no event
-LOOK_MOST = 0.1  # s; several times what a look and the wait before it take
+POLL_INTERVAL = 0.02  # s between two polls
+MAX_POLL_TIME = 0.1  # s; several times the normal duration of one poll and its sleep
 ENGINE = Path(__file__).parent / "engine_at.py"
 STEPS = ("attached", "asked", "suspended", "harvested", "resumed")
 
@@ -43,25 +43,25 @@ class Guest:
         self.libs = open_libs()
         self.store = Xenstore(self.libs)
         self.ops = XenDomainOps()
-        self.eventually(self.listens, "the guest's control of suspends")
+        self.eventually(self.listens, "the guest's suspend support")
         self.device_model = Path(f"{SOCKETS}/qmp-libxl-{self.domid}")
 
     def listens(self) -> bool:
-        """Whether the guest's kernel watches control/shutdown already."""
+        """Return whether the guest's kernel already watches control/shutdown."""
         path = f"/local/domain/{self.domid}/control/feature-suspend"
         return self.store.read(path) == "1"
 
     def eventually(self, condition: Any, what: str) -> float:
-        """How long it took, s; of each look LOOK_MOST at most: in longer ones this host stood still, as in software
-        emulation it does now and then, and the watcher with it.
+        """Wait for the condition, and return the seconds that it took. Each poll counts as at most MAX_POLL_TIME,
+        because a longer one means that the emulated host stalled, and the supervisor with it.
         """
         began = last = time.monotonic()
         took = 0.0
         while not condition():
-            assert last < began + LIMIT, f"never came: {what}"
-            time.sleep(LOOK)
+            assert last < began + LIMIT, f"timeout: {what}"
+            time.sleep(POLL_INTERVAL)
             now = time.monotonic()
-            took += min(now - last, LOOK_MOST)
+            took += min(now - last, MAX_POLL_TIME)
             last = now
         return took
 
@@ -73,7 +73,7 @@ class Guest:
 
     @property
     def device_model_runs(self) -> bool:
-        """Whether the device model of an HVM guest runs. PVH guests have none, and nothing is wrong with it."""
+        """Whether the device model of an HVM guest runs. True for a PVH guest, which has none."""
         if not self.device_model.exists():
             return True
         with socket.socket(socket.AF_UNIX) as connection:
@@ -82,9 +82,9 @@ class Guest:
             status = next(line for line in connection.makefile("rb") if b'"running"' in line)
             return b'"running": true' in status
 
-    def answers_a_suspend(self, run_dir: Path) -> None:
-        """Check that the guest's kernel runs, and that the next engine can suspend it. The watcher has ended before,
-        because it resumes any guest that suspends in its first seconds: the dead engine may have asked for that.
+    def check_suspend_works(self, run_dir: Path) -> None:
+        """Check that the guest's kernel runs, and that the next engine can suspend it. First waits for the supervisor
+        to exit, because it resumes any late suspend that the dead engine may have requested.
         """
         watcher = ["pgrep", "-f", f"xen.recovery.supervisor.*{run_dir}"]
         self.eventually(
@@ -96,10 +96,10 @@ class Guest:
         self.store.watch("@releaseDomain", "released")
         self.store.fired()
         self.store.write(path, "suspend")
-        told = select.poll()
-        told.register(self.store.fileno(), select.POLLIN)
+        poller = select.poll()
+        poller.register(self.store.fileno(), select.POLLIN)
         while not self.suspended:
-            assert told.poll(LIMIT * 1000), "xenstored does not tell of the suspend"
+            assert poller.poll(LIMIT * 1000), "xenstored did not report the suspend"
             self.store.fired()
         self.store.unwatch("@releaseDomain", "released")
         self.ops.resume(self.domid)
@@ -123,7 +123,7 @@ def start(guest: Guest, run_dir: Path, step: str) -> subprocess.Popen[bytes]:
     )
     assert process.stdout is not None
     with process.stdout:
-        assert select.select([process.stdout], [], [], LIMIT)[0], f"the engine did not come to {step}"
+        assert select.select([process.stdout], [], [], LIMIT)[0], f"the engine did not reach {step}"
         assert process.stdout.readline() == b"there\n"
     return process
 
@@ -136,7 +136,7 @@ def watcher_of(run_dir: Path, domid: int) -> int:
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_killed_engines_guest_runs_on(
+def test_guest_resumes_after_its_engine_is_killed(
     guest: Guest, tmp_path: Path, step: str, record_property: Callable[[str, object], None]
 ) -> None:
     process = start(guest, tmp_path, step)
@@ -148,34 +148,34 @@ def test_a_killed_engines_guest_runs_on(
     record_property("stranded_while_the_host_ran_s", took)
     assert took < RUNS_AGAIN
     process.wait(LIMIT)
-    guest.answers_a_suspend(tmp_path)
+    guest.check_suspend_works(tmp_path)
     assert recover(tmp_path, guest.domid, guest.ops) == []
 
 
-def test_after_a_killed_engine_the_guest_gives_memory_back_and_takes_it(guest: Guest, tmp_path: Path) -> None:
-    """An ioreq server that nobody answers would stop it at the first page."""
+def test_ballooning_works_after_the_engine_is_killed(guest: Guest, tmp_path: Path) -> None:
+    """An orphaned ioreq server would block the guest at the first page."""
     process = start(guest, tmp_path, "attached")
     process.kill()
     process.wait(LIMIT)
     guest.eventually(lambda: states.load(tmp_path, guest.domid) is None, "release")
     for size in ("144", "160"):
         subprocess.run(["xl", "mem-set", NAME, size], check=True, timeout=LIMIT)
-    guest.answers_a_suspend(tmp_path)
+    guest.check_suspend_works(tmp_path)
 
 
-def test_with_the_watcher_killed_too_release_lets_the_guest_go(guest: Guest, tmp_path: Path) -> None:
+def test_recover_after_engine_and_supervisor_are_killed_resumes_the_guest(guest: Guest, tmp_path: Path) -> None:
     process = start(guest, tmp_path, "suspended")
     os.kill(watcher_of(tmp_path, guest.domid), signal.SIGKILL)
-    process.kill()  # sooner than it starts another, which takes a second
+    process.kill()  # before it restarts the supervisor, which takes a second
     process.wait(LIMIT)
     replaced = states.load(tmp_path, guest.domid) is None
     done = recover(tmp_path, guest.domid, guest.ops)
     assert replaced or "resumed the guest" in done
     assert not guest.suspended
-    guest.answers_a_suspend(tmp_path)
+    guest.check_suspend_works(tmp_path)
 
 
-def test_release_refuses_while_an_engine_lives(guest: Guest, tmp_path: Path) -> None:
+def test_recover_with_a_running_engine_is_refused_unless_forced(guest: Guest, tmp_path: Path) -> None:
     process = start(guest, tmp_path, "suspended")
     with pytest.raises(DomainBusyError, match=f"engine {process.pid}"):
         recover(tmp_path, guest.domid, guest.ops)
@@ -183,4 +183,4 @@ def test_release_refuses_while_an_engine_lives(guest: Guest, tmp_path: Path) -> 
     done = recover(tmp_path, guest.domid, guest.ops, force=True)
     assert done[0] == f"killed engine {process.pid}"
     process.wait(LIMIT)
-    guest.answers_a_suspend(tmp_path)
+    guest.check_suspend_works(tmp_path)

@@ -1,6 +1,4 @@
-"""Run in dom0: a guest gives memory back and takes it again while an engine keeps it mapped (csrc/p2m.c and
-csrc/invalidation.c).
-"""
+"""In dom0: a guest balloons out and in while an engine keeps its memory mapped (csrc/p2m.c, csrc/invalidation.c)."""
 
 from __future__ import annotations
 
@@ -22,18 +20,18 @@ from tests.support.lab.guests import TSC
 from tests.support.rigs.backends import XTAB
 from tests.support.rigs.bare_engine import LIMIT, MIB, PAGE, Engine, Truth
 
-MEMORY, LESS = 160, 120  # MiB; Debian's kernel lives in the latter, with room for the load
+MEMORY, LESS = 160, 120  # MiB; the smaller size is enough for Debian's kernel and the workload
 NAME = "invalidation-test"
 CONSOLE = Path(f"/var/log/xen/console/guest-{NAME}.log")
-# MiB that are taken, filled and given back all the time, as far as they are free: so the balloon takes pages that had
-# something in them, and not zeros alone, as each frame has that comes in.
+# MiB that are continuously allocated, filled and freed. The balloon then takes pages with data, which differ from the
+# zeroed frames that replace them.
 PRESSURE = 48
-SLACK = 256  # pages that Xen counts beside the guest's memory, and more
-GIVEN_BACK: Final = 1.0  # s from the last frame given back to all of them uncharged
-TURN = 0.05  # s between two looks of an engine, as the epoch loop takes them
-STILL = 200  # looks without a request, after which a guest has given back all that it was to
-FEW = 8  # pages: what Xen itself writes into those that it shares with a guest
-HELD = 10.0  # s; a guest that nothing stops gives all of it back in less
+SLACK = 256  # pages; more than Xen's overhead per guest
+GIVEN_BACK: Final = 1.0  # s from the last ballooned-out frame until all are uncharged
+POLL_INTERVAL = 0.05  # s between two polls, as in the epoch loop
+IDLE_POLLS = 200  # polls without an ioreq, after which ballooning counts as complete
+FEW = 8  # pages that Xen itself writes to, among those shared with the guest
+HELD = 10.0  # s; an unblocked guest balloons out in less time
 
 CONFIG = f"""
 name="{NAME}"
@@ -47,28 +45,28 @@ extra="console=hvc0 quiet rdinit=/init pages=256 rate=50 pressure={PRESSURE}"
 """
 
 
-def xl(*words: str) -> str:
-    return subprocess.run(["xl", *words], check=True, capture_output=True, text=True, timeout=LIMIT).stdout
+def xl(*argv: str) -> str:
+    return subprocess.run(["xl", *argv], check=True, capture_output=True, text=True, timeout=LIMIT).stdout
 
 
 def until(condition: Callable[[], bool], what: str) -> None:
     end = time.monotonic() + LIMIT
     while not condition():
         assert time.monotonic() < end, f"not within {LIMIT} s: {what}"
-        time.sleep(TURN)
+        time.sleep(POLL_INTERVAL)
 
 
 def tot_pages(domid: int) -> int:
     info = ffi.new("struct xen_dominfo *")
     check(lib.xen_domain_state(open_libs(), domid, info), "no such domain")
-    assert not end_reason(info.flags), "the guest has ended: QEMU may have broken it"  # nothing is worth waiting for
+    assert not end_reason(info.flags), "the guest has shut down; QEMU may have crashed it"  # fail early
     return int(info.tot_pages)
 
 
 @pytest.fixture(scope="module")
 def guest(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """The domid of a guest that has booted. Before that it obeys no balloon, and takes a request to suspend and forgets
-    it, because it cannot bring its tasks to rest ("freeze processes failed").
+    """The domid of a fully booted guest. Earlier it ignores the balloon target, and drops a suspend request because it
+    cannot freeze its tasks ("freeze processes failed").
     """
     config = tmp_path_factory.mktemp("guest") / "guest.cfg"
     config.write_text(CONFIG)
@@ -76,26 +74,26 @@ def guest(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     xl("create", "-q", str(config))
     try:
         domid = int(xl("domid", NAME))
-        until(lambda: b"\ntick 2 " in CONSOLE.read_bytes()[before:], "a guest that works")
+        until(lambda: b"\ntick 2 " in CONSOLE.read_bytes()[before:], "the guest's second tick")
         yield domid
     finally:
         xl("destroy", NAME)
 
 
-def give_and_take(domid: int, target: int) -> None:
+def balloon_to(domid: int, target: int) -> None:
     xl("mem-set", NAME, str(target))
     goal = target * MIB // PAGE
     end = time.monotonic() + LIMIT
     while abs((now := tot_pages(domid)) - goal) > SLACK:
         assert time.monotonic() < end, f"not within {LIMIT} s: the guest has {now} pages, not {goal}"
-        time.sleep(TURN)
+        time.sleep(POLL_INTERVAL)
 
 
 @pytest.fixture
 def domid(guest: int) -> int:
     """The guest, with all its memory."""
     xl("mem-max", NAME, str(MEMORY + 1))
-    give_and_take(guest, MEMORY)
+    balloon_to(guest, MEMORY)
     return guest
 
 
@@ -112,7 +110,7 @@ def truth(domid: int) -> Iterator[Truth]:
 
 
 def resize(engine: Engine, target: int) -> None:
-    """`xl mem-set`, with epochs meanwhile, until the guest has followed and its frames are counted so."""
+    """Run `xl mem-set`, and take epochs until Xen accounts the guest at that size."""
     xl("mem-set", NAME, str(target))
     goal = target * MIB // PAGE
     end = time.monotonic() + LIMIT
@@ -121,7 +119,7 @@ def resize(engine: Engine, target: int) -> None:
         engine.epoch()
 
 
-def test_memory_taken_and_given_back_leaves_an_exact_replica(attach: Callable[..., Engine], truth: Truth) -> None:
+def test_ballooning_out_and_in_leaves_an_exact_replica(attach: Callable[..., Engine], truth: Truth) -> None:
     engine = attach()
     engine.epoch()
     for _ in range(2):
@@ -132,69 +130,67 @@ def test_memory_taken_and_given_back_leaves_an_exact_replica(attach: Callable[..
     assert truth.wrong(engine) == []
 
 
-def test_a_guest_that_resumes_has_changed_nothing(attach: Callable[..., Engine]) -> None:
-    """A resumed guest's kernel puts the grant table into the p2m anew. If that counted as a change, each epoch would be
-    a full copy.
-    """
+def test_resume_causes_no_p2m_invalidation(attach: Callable[..., Engine]) -> None:
+    """A resumed kernel maps its grant table again. If that counted as a change, every epoch would be a full sync."""
     engine = attach()
-    engine.epoch()  # what is a hole is known once it is over
+    engine.epoch()  # the holes are known after the first epoch
     before = lib.xen_p2m_requests(engine.domain)
     for _ in range(5):
         engine.epoch()
     assert lib.xen_p2m_requests(engine.domain) == before
 
 
-def out_and_in(engine: Engine, *, looks: bool) -> None:
-    """Within one epoch the guest gives frames back, and takes others for the same pfns. Nothing is harvested meanwhile;
-    the engine at most looks after its mappings, as the epoch loop does between two epochs.
+def out_and_in(engine: Engine, *, polls: bool) -> None:
+    """Within one epoch, balloon frames out and populate the same pfns with other frames, without a harvest. `polls`:
+    the engine refreshes its mappings meanwhile, as the epoch loop does between epochs.
     """
     xl("mem-set", NAME, str(LESS))
     requests: list[int] = []
 
     def given() -> bool:
-        if looks:
+        if polls:
             engine.mappings.refresh()
             return tot_pages(engine.domid) <= LESS * MIB // PAGE + SLACK
-        # What it gives back stays charged: nothing but the end of its requests tells.
+        # The frames stay charged, so only the end of the ioreqs shows completion.
         requests.append(lib.xen_p2m_requests(engine.domain))
-        return len(requests) > STILL and requests[-1] == requests[-STILL] > 0
+        return len(requests) > IDLE_POLLS and requests[-1] == requests[-IDLE_POLLS] > 0
 
-    until(given, "the guest gives memory back")
+    until(given, "the guest balloons out")
     xl("mem-set", NAME, str(MEMORY))
-    # What is still mapped stays charged: unless it may have more than it had, the guest gets none back. After mem-set,
-    # which sets the most that it may have, too; the guest's balloon asks again without being told.
+    # Mapped frames stay charged, so the guest needs a higher maximum to balloon in. This must follow mem-set, which
+    # also sets the maximum. The balloon driver retries by itself.
     xl("mem-max", NAME, str(MEMORY + (MEMORY - LESS) + 8))
-    goal = (MEMORY - 1 if looks else MEMORY + 16) * MIB // PAGE
+    goal = (MEMORY - 1 if polls else MEMORY + 16) * MIB // PAGE
 
     def back() -> bool:
-        if looks:
+        if polls:
             engine.mappings.refresh()
         return tot_pages(engine.domid) > goal
 
-    until(back, "the guest takes memory again")
+    until(back, "the guest balloons in")
 
 
 @pytest.mark.parametrize(
-    ("deaf", "looks"), [(False, True), (False, False), (True, False)], ids=["told", "told-in-the-pause", "deaf"]
+    ("deaf", "polls"), [(False, True), (False, False), (True, False)], ids=["polled", "polled-in-the-pause", "ignored"]
 )
-def test_frames_that_change_within_an_epoch(
-    attach: Callable[..., Engine], truth: Truth, deaf: bool, looks: bool
+def test_frames_replaced_within_an_epoch_are_replicated(
+    attach: Callable[..., Engine], truth: Truth, deaf: bool, polls: bool
 ) -> None:
-    """An engine that hears of invalidations stages no old contents, though all its mappings live on until the pause. A
-    deaf engine does, which proves that the test can tell.
+    """An engine that receives invalidations stages no stale contents, even if its mappings last until the pause. One
+    that ignores them does, which proves that the test can detect it.
     """
     engine = attach(deaf=deaf)
     engine.epoch()
-    out_and_in(engine, looks=looks)
+    out_and_in(engine, polls=polls)
     engine.epoch()
     engine.epoch(stay=True)
     assert bool(truth.wrong(engine)) == deaf
 
 
-def test_frames_given_back_are_uncharged_within_a_second(attach: Callable[..., Engine]) -> None:
+def test_ballooned_out_frames_are_uncharged_within_a_second(attach: Callable[..., Engine]) -> None:
     engine = attach()
     engine.epoch()
-    assert engine.mappings.stats().mapped_bytes > LESS * MIB, "nothing is mapped: nothing is kept charged"
+    assert engine.mappings.stats().mapped_bytes > LESS * MIB, "the engine must have the guest mapped"
     xl("mem-set", NAME, str(LESS))
     goal, end = LESS * MIB // PAGE + SLACK, time.monotonic() + LIMIT
     last, requests = time.monotonic(), -1
@@ -204,18 +200,20 @@ def test_frames_given_back_are_uncharged_within_a_second(attach: Callable[..., E
         if answered != requests:
             last, requests = now, answered
         assert now < end, f"{tot_pages(engine.domid)} pages, not {goal}"
-        time.sleep(TURN)
+        time.sleep(POLL_INTERVAL)
     assert time.monotonic() - last < GIVEN_BACK
 
 
 HOLES = range(0x20000, 0xA0000)  # 512 MiB to 2.5 GiB: a small guest has nothing there
-AT_ONCE = 1024  # pfns that one call may ask for
+AT_ONCE = 1024  # maximum pfns per call
 
 
-def test_holes_cost_one_listing(attach: Callable[..., Engine], record_property: Callable[[str, object], None]) -> None:
-    """Absolute times mean little in emulation; their ratio does."""
+def test_holes_are_queried_only_once(
+    attach: Callable[..., Engine], record_property: Callable[[str, object], None]
+) -> None:
+    """Absolute times are meaningless under emulation, so the test compares their ratio."""
     engine = attach()
-    while engine.mappings.refresh():  # the first calls tell a change, and nothing is known after one
+    while engine.mappings.refresh():  # the first calls report a change, which clears the cache
         pass
     table = ffi.cast("struct ck_hypervisor *", engine.table)
 
@@ -229,7 +227,7 @@ def test_holes_cost_one_listing(attach: Callable[..., Engine], record_property: 
             assert words[0] >> 60 == words[AT_ONCE - 1] >> 60 == XTAB
         return took
 
-    xl("pause", NAME)  # what it does would be counted, too
+    xl("pause", NAME)  # its activity would distort the times
     try:
         first, second = listing(), listing()
     finally:
@@ -238,8 +236,8 @@ def test_holes_cost_one_listing(attach: Callable[..., Engine], record_property: 
     assert second < first / 10
 
 
-def test_a_round_without_dirt_costs_next_to_nothing(attach: Callable[..., Engine]) -> None:
-    """Over a million pfns: neither its bitmaps nor its p2m are gone through one by one."""
+def test_precopy_without_dirty_pages_is_cheap(attach: Callable[..., Engine]) -> None:
+    """With a million pfns, neither the bitmaps nor the p2m may be scanned entry by entry."""
     engine = attach()
     xl("pause", NAME)  # a paused guest dirties nothing
     try:
@@ -268,7 +266,7 @@ time.sleep(3600)
 """
 
 
-def test_a_holder_that_dies_stops_the_guest_and_destroying_its_server_frees_it(domid: int) -> None:
+def test_orphaned_ioreq_server_blocks_ballooning_until_it_is_destroyed(domid: int) -> None:
     holder = subprocess.Popen([sys.executable, "-c", HOLDER, str(domid)], stdout=subprocess.PIPE, text=True)
     assert holder.stdout is not None
     with holder.stdout:
@@ -278,12 +276,12 @@ def test_a_holder_that_dies_stops_the_guest_and_destroying_its_server_frees_it(d
     before = tot_pages(domid)
     xl("mem-set", NAME, str(LESS))
     goal = LESS * MIB // PAGE + SLACK
-    until(lambda: tot_pages(domid) < before, "the guest begins to give memory back")
+    until(lambda: tot_pages(domid) < before, "the guest starts to balloon out")
     end = time.monotonic() + HELD
     while time.monotonic() < end:
-        assert tot_pages(domid) > goal, "the guest was not stopped: nothing to free"
-        time.sleep(TURN)
+        assert tot_pages(domid) > goal, "the orphaned server did not block the guest"
+        time.sleep(POLL_INTERVAL)
     libs = open_libs()
     assert lib.xen_ioreq_destroy(libs, domid, server) == 0
-    until(lambda: tot_pages(domid) <= goal, "the guest goes on giving memory back")
+    until(lambda: tot_pages(domid) <= goal, "the guest continues to balloon out")
     assert lib.xen_ioreq_destroy(libs, domid, server) == -errno.ENOENT

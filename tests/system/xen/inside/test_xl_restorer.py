@@ -1,4 +1,4 @@
-"""The xl restorer with the real xl, on epochs of a real guest: what the unit test tries on a fake one."""
+"""The xl restorer with the real xl, on epochs of a real guest. The unit tests use a fake xl."""
 
 from __future__ import annotations
 
@@ -38,39 +38,39 @@ from tests.support.lab.guests import Guest, ticks
 
 NAME = "xl-restorer"
 EPOCHS = 4
-LIMIT = 240.0  # s, for what takes one or two where nobody else needs the processors
-LOOK = 0.2  # s between two looks at what nothing announces
-# xenconsoled opens a log under the name that the domain has when it sees it first.
+LIMIT = 240.0  # s, for operations that take one or two on an idle machine
+POLL_INTERVAL = 0.2  # s between two polls
+# xenconsoled names the log after the domain's name at the time it first sees it.
 CONSOLES = [Path(f"/var/log/xen/console/guest-{name}.log") for name in (NAME, f"{NAME}--incoming")]
-NR_PFNS = 1 << 20  # 4 GiB of pfn space: a small PVH guest has its last pages right below it
+NR_PFNS = 1 << 20  # 4 GiB of pfn space: a small PVH guest has its last pages just below that
 EPOCH_MEMORY = 1 << 28
 
 
-def xl(*words: str) -> str:
-    done = subprocess.run(["xl", *words], capture_output=True, text=True, timeout=LIMIT)
-    assert done.returncode == 0, f"xl {' '.join(words)}: {done.stderr}"
+def xl(*argv: str) -> str:
+    done = subprocess.run(["xl", *argv], capture_output=True, text=True, timeout=LIMIT)
+    assert done.returncode == 0, f"xl {' '.join(argv)}: {done.stderr}"
     return done.stdout.strip()
 
 
-def until(true: Callable[[], object], what: str) -> float:
-    """Seconds that it took."""
+def until(condition: Callable[[], object], what: str) -> float:
+    """Poll until the condition is true, and return the seconds that it took."""
     began = time.monotonic()
-    while not true():
+    while not condition():
         assert time.monotonic() - began < LIMIT, what
-        time.sleep(LOOK)
+        time.sleep(POLL_INTERVAL)
     return time.monotonic() - began
 
 
-def said() -> int:
-    """Ticks of the guest's consoles so far; none of them found its memory damaged."""
+def tick_count() -> int:
+    """Return the number of ticks on the guest's consoles. Checks that none reports corruption."""
     found = [tick for console in CONSOLES if console.exists() for tick in ticks(console.read_text(errors="replace"))]
-    assert all(tick.ok for tick in found), "the guest's memory is damaged"
+    assert all(tick.ok for tick in found), "the guest's memory is corrupt"
     return len(found)
 
 
 @pytest.fixture(scope="module")
 def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The first epochs of a guest that checks its own memory; the guest is gone."""
+    """A stream with the first epochs of a self-checking guest, which has been destroyed."""
     folder = tmp_path_factory.mktemp("recording")
     config, file = folder / "guest.cfg", folder / "recording.xl"
     config.write_text(Guest(NAME, memory=96, pages=256, rate=200).config())
@@ -78,7 +78,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         console.unlink(missing_ok=True)
     xl("create", "-q", str(config))
     try:
-        until(lambda: said() >= 2, "the guest does not come up")
+        until(lambda: tick_count() >= 2, "the guest did not boot")
         command = [sys.executable, "-m", recorder.__name__, xl("domid", NAME), str(file), "0.5", str(EPOCHS)]
         subprocess.run(command, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}, timeout=LIMIT, check=True)
     finally:
@@ -88,7 +88,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 class Recorded:
-    """A standby's replica that takes in one recorded epoch after the other."""
+    """A secondary's replica that commits the recorded epochs one by one."""
 
     def __init__(self, file: Path, notes: Path, limits: XlTimeouts | None = None) -> None:
         self._parts = self._read(file)
@@ -137,11 +137,11 @@ class Recorded:
         self.applied()
 
     def applied(self) -> None:
-        def so() -> bool:
+        def is_applied() -> bool:
             assert not self.restorer.alarm, self.restorer.alarm
             return self.restorer.status().applied_epoch == self.replica.epoch
 
-        until(so, "not applied")
+        until(is_applied, "not applied")
 
     @property
     def xl(self) -> int:
@@ -151,15 +151,15 @@ class Recorded:
         return feed.receive._process.pid
 
     def start(self) -> float:
-        """Seconds from the order to the release of the guest, which then runs on and finds its memory right."""
-        before = said()
+        """Start the guest, and check that it runs with intact memory. Return the seconds until it was unpaused."""
+        before = tick_count()
         began = time.monotonic()
         self.restorer.start(self.info, self.replica, paused=False)
         took = time.monotonic() - began
         found = find(self.domains, self.info.uuid)
         assert found is not None
         assert (found.name, found.paused) == (NAME, False)
-        until(lambda: said() >= before + 2, "it does not run")
+        until(lambda: tick_count() >= before + 2, "the guest does not run")
         return took
 
     def close(self) -> None:
@@ -180,7 +180,7 @@ def make(recording: Path, tmp_path: Path) -> Iterator[Callable[..., Recorded]]:
         yield lambda limits=None: made.enter_context(closing(Recorded(recording, tmp_path / "notes", limits)))
 
 
-def test_a_warm_activation_runs_the_guest(
+def test_warm_failover_starts_the_guest(
     make: Callable[..., Recorded], record_property: Callable[[str, object], None]
 ) -> None:
     recorded = make()
@@ -190,36 +190,36 @@ def test_a_warm_activation_runs_the_guest(
     held = find(recorded.domains, recorded.info.uuid)
     assert held is not None
     assert (held.name, held.paused) == (f"{NAME}--incoming", True)
-    record_property("warm_activation_s", recorded.start())
+    record_property("warm_failover_s", recorded.start())
 
 
-@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP])
-def test_an_xl_that_is_lost_is_replaced_at_the_activation(
-    make: Callable[..., Recorded], record_property: Callable[[str, object], None], blow: signal.Signals
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
+def test_failover_after_xl_is_killed_or_stopped_uses_a_new_xl(
+    make: Callable[..., Recorded], record_property: Callable[[str, object], None], signum: signal.Signals
 ) -> None:
     recorded = make(XlTimeouts(exit=10.0))
     recorded.applied()
-    os.kill(recorded.xl, blow)
-    record_property("activation_from_image_s", recorded.start())
+    os.kill(recorded.xl, signum)
+    record_property("failover_from_image_s", recorded.start())
 
 
 @pytest.mark.parametrize("point", ["xl.pages@9", "xl.after-seal", "xl.before-seal@2", "xl.before-release"])
-def test_our_death_leaves_the_guest_paused_and_the_next_life_goes_on(
+def test_secondary_crash_leaves_the_guest_paused_and_a_restart_recovers(
     recording: Path, make: Callable[..., Recorded], tmp_path: Path, point: str
 ) -> None:
-    die(recording, tmp_path, point)
-    before = said()
+    crash_at(recording, tmp_path, point)
+    before = tick_count()
     domains = LocalXenDomains(open_libs())
     uuid = _uuid(recording)
     if point == "xl.pages@9":
-        until(lambda: find(domains, uuid) is None, "xl has not given up")
+        until(lambda: find(domains, uuid) is None, "xl did not abort")
     else:
-        until(lambda: (found := find(domains, uuid)) and found.name == NAME, "xl has not finished it")
-        time.sleep(2)  # two of its ticks, if it ran
+        until(lambda: (found := find(domains, uuid)) and found.name == NAME, "xl did not finish the restore")
+        time.sleep(2)  # two ticks, if it were running
         found = find(domains, uuid)
         assert found is not None
         assert found.paused
-    assert said() == before
+    assert tick_count() == before
     domains.close()
     recorded = make()
     recorded.applied()
@@ -227,16 +227,16 @@ def test_our_death_leaves_the_guest_paused_and_the_next_life_goes_on(
 
 
 @pytest.mark.parametrize("point", ["xl.sealed", "xl.finished", "xl.before-release", "xl.unnoted"])
-def test_an_activation_that_we_die_in_is_finished_by_the_next_life(recording: Path, tmp_path: Path, point: str) -> None:
-    die(recording, tmp_path, point)
-    before = said()
+def test_interrupted_failover_is_finished_after_a_restart(recording: Path, tmp_path: Path, point: str) -> None:
+    crash_at(recording, tmp_path, point)
+    before = tick_count()
     domains, activations = LocalXenDomains(open_libs()), FailoverLog(OwnershipStore(tmp_path))
     uuid = _uuid(recording)
     try:
         left = activations.load(uuid)
         assert left is not None
         domid = XlRestorer(domains, tmp_path / "notes", activations).resume(left)
-        until(lambda: said() >= before + 2, "it does not run")
+        until(lambda: tick_count() >= before + 2, "the guest does not run")
         found = find(domains, uuid)
         assert found is not None
         assert (found.domid, found.name, found.paused) == (domid, NAME, False)
@@ -246,8 +246,8 @@ def test_an_activation_that_we_die_in_is_finished_by_the_next_life(recording: Pa
         domains.close()
 
 
-def die(recording: Path, folder: Path, point: str) -> None:
-    """A process like ours is killed at this point."""
+def crash_at(recording: Path, folder: Path, point: str) -> None:
+    """Run this file as a secondary that is killed at the failpoint."""
     done = subprocess.run(
         (sys.executable, __file__, str(recording), str(folder / "notes")),
         env={**os.environ, "CHECKPOINTD_FAULTS": f"{point}=kill", "PYTHONPATH": os.pathsep.join(sys.path)},
@@ -267,10 +267,10 @@ def _uuid(recording: Path) -> str:
 
 
 if __name__ == "__main__":
-    life = Recorded(Path(sys.argv[1]), Path(sys.argv[2]))
-    life.applied()
-    life.next()
-    life.activations.begin(
-        FailoverRecord(life.info.uuid, NAME, "", 2, life.replica.epoch or 0, FailoverPhase.FEEDING, boot_id())
+    secondary = Recorded(Path(sys.argv[1]), Path(sys.argv[2]))
+    secondary.applied()
+    secondary.next()
+    secondary.activations.begin(
+        FailoverRecord(secondary.info.uuid, NAME, "", 2, secondary.replica.epoch or 0, FailoverPhase.FEEDING, boot_id())
     )
-    life.restorer.start(life.info, life.replica, paused=False)
+    secondary.restorer.start(secondary.info, secondary.replica, paused=False)

@@ -36,9 +36,9 @@ from tests.support.chaos.power_cuts import (
     JOURNAL,
     SECTOR,
     SIZES,
+    DiskGuaranteeError,
     MemoryLog,
     PowerCutScenario,
-    WrongDisksError,
     in_memory,
     on_disk,
 )
@@ -94,8 +94,8 @@ def test_another_volume_is_no_epoch_whenever_it_takes_the_place_of_the_right_one
 
 def is_found(seed: int, deaf: str = "", exchanges: float = 0.0) -> bool:
     try:
-        PowerCutScenario(seed, deaf=deaf, exchanges=exchanges).play()
-    except WrongDisksError:
+        PowerCutScenario(seed, skip_sync=deaf, exchanges=exchanges).play()
+    except DiskGuaranteeError:
         return True
     return False
 

@@ -1,4 +1,4 @@
-"""A process that is stopped at a point stands exactly there."""
+"""Failpoints: `stop` halts a process exactly at the failpoint, and rules trigger on the specified hits."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from checkpointd.util import failpoints
 from checkpointd.util.errors import UsageError
 from tests.support.processes import wait_stopped
 
-PASSAGES = 30
-# A thread passes a point and then prints a line, beside a main thread that would take the process's signals.
+HITS = 30
+# A worker thread hits the failpoint and then writes a byte. The main thread would receive process-directed signals.
 PROGRAM = f"""
 import os, threading
 from checkpointd.util import failpoints
 
 def work():
-    for _ in range({PASSAGES}):
+    for _ in range({HITS}):
         failpoints.point("here")
         os.write(1, b"x")
 
@@ -44,10 +44,10 @@ def stopping() -> Iterator[subprocess.Popen[bytes]]:
         process.kill()
 
 
-def test_the_thread_that_stops_its_process_does_not_go_on(stopping: subprocess.Popen[bytes]) -> None:
-    for passed in range(PASSAGES):
+def test_stop_action_halts_the_calling_thread_immediately(stopping: subprocess.Popen[bytes]) -> None:
+    for passed in range(HITS):
         assert wait_stopped(stopping.pid)
-        # Take the news, or the next wait would see this stop again.
+        # Consume the status, or the next wait would report this stop again.
         os.waitid(os.P_PID, stopping.pid, os.WSTOPPED)
         assert stopping.stdout is not None
         assert (stopping.stdout.read() or b"") == (b"x" if passed else b"")
@@ -61,8 +61,8 @@ def arm() -> Iterator[Callable[[str], None]]:
     failpoints.arm("")
 
 
-def acts(*names: str) -> list[int]:
-    """The passages at which the rules in force raise."""
+def triggered(*names: str) -> list[int]:
+    """Hit the failpoints in order, and return the indexes at which a rule raises."""
     found = []
     for number, name in enumerate(names):
         try:
@@ -87,16 +87,16 @@ def acts(*names: str) -> list[int]:
         ("a@9>b=fail", []),
     ],
 )
-def test_passages_count_from_the_start_or_after_another_point(
+def test_rule_counts_hits_from_the_start_or_after_another_failpoint(
     arm: Callable[[str], None], spec: str, at: list[int]
 ) -> None:
     arm(spec)
-    assert acts(*"abbababab") == at
+    assert triggered(*"abbababab") == at
 
 
 @pytest.mark.parametrize(
     "spec", ["b", "b=", "=fail", "b@=fail", "b@x=fail", ">b=fail", "a>=fail", "a>>b=fail", "b=burn"]
 )
-def test_a_rule_that_nobody_understands_is_refused(spec: str) -> None:
+def test_malformed_rule_is_rejected(spec: str) -> None:
     with pytest.raises(UsageError):
         failpoints.parse(spec)

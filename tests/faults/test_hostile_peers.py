@@ -1,4 +1,4 @@
-"""Strangers at every port of a standby that protects a guest, and a trusted peer that has lost its mind."""
+"""Unauthenticated peers on every port of the daemons, and authenticated peers that send garbage."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from tests.support.rigs.pair import MS, Pair
 log = logging.getLogger(__name__)
 
 SEED = 1406
-HALF_OPEN = 300  # connections on each port at once
-ROUNDS = 100  # of strangers that come, say something and go
-QUIET_EPOCHS = 60  # that the pauses under attack are compared with
-GROWTH_MAX_KIB = 16 << 10  # what a process may have more after than before: allocators keep some
+HALF_OPEN = 300  # concurrent connections per port
+ROUNDS = 100  # connections that send garbage and close
+QUIET_EPOCHS = 60  # epochs over which the mean pause is measured
+GROWTH_MAX_KIB = 16 << 10  # allowed memory growth per process, because allocators retain some
 TCP_TIMEOUT = 10.0  # s
-# The signature of a ZMTP greeting, its version, and the name of the mechanism that we do not take.
+# A ZMTP greeting: signature, version, and the NULL mechanism, which the secondary rejects.
 GREETING = b"\xff" + bytes(7) + b"\x01\x7f\x03\x01NULL".ljust(24, b"\0") + bytes(32)
 
 
-# -------------------------------------------------------------------- strangers
+# -------------------------------------------------------------------- unauthenticated peers
 
 
 class Protected:
-    """A guest under protection by processes of their own, and what can be seen of it."""
+    """A guest that is protected by real daemon processes, and their baseline resource usage."""
 
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
@@ -47,7 +47,7 @@ class Protected:
         self.secondary = rig.secondary().ready()
         self.primary = rig.primary(4, "--interval", "20ms")
         self.primary.state("protected")
-        # By then all that a protection takes has been taken, on the other side too.
+        # After these epochs both daemons have allocated everything that they need.
         self.quiet = self.epochs(QUIET_EPOCHS)
         self.before = {daemon.name: resource_usage(daemon.pid) for daemon in self.daemons}
         self.notifications = self.primary.catch_up()
@@ -56,39 +56,39 @@ class Protected:
     def daemons(self) -> tuple[Daemon, Daemon]:
         return self.primary, self.secondary
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         return metrics_of(url_of(self.rig, self.primary))
 
     def epochs(self, count: int) -> float:
-        """Mean pause in s over so many epochs from now on."""
-        before = self.figures()
+        """Return the mean pause in s over the next `count` epochs."""
+        before = self.metrics()
         name = "checkpointd_epoch_pause_seconds"
-        until(lambda: self.figures()[f"{name}_count"] >= before[f"{name}_count"] + count, "epochs")
-        after = self.figures()
+        until(lambda: self.metrics()[f"{name}_count"] >= before[f"{name}_count"] + count, "epochs")
+        after = self.metrics()
         return (after[f"{name}_sum"] - before[f"{name}_sum"]) / (after[f"{name}_count"] - before[f"{name}_count"])
 
-    def is_unharmed(self) -> None:
-        """Every epoch went well, the session is the same one, and nothing was kept of what came."""
-        figures = self.figures()
+    def assert_unaffected(self) -> None:
+        """Check that no epoch failed, the session is unchanged, and no resources leaked."""
+        metrics = self.metrics()
         for result in ("failed", "abandoned"):
-            assert figures[f'checkpointd_epochs_total{{result="{result}"}}'] == 0, result
+            assert metrics[f'checkpointd_epochs_total{{result="{result}"}}'] == 0, result
         self.primary.catch_up()
         assert self.primary.notifications[self.notifications :] == []  # it never left "protected"
         (domain,) = status_of(self.rig, self.secondary)["domains"]
         assert domain["state"] == "standby"
         assert domain["alarm"] is None
         for daemon in self.daemons:
-            self._has_let_go(daemon)
+            self._assert_no_leak(daemon)
 
-    def _has_let_go(self, daemon: Daemon) -> None:
+    def _assert_no_leak(self, daemon: Daemon) -> None:
         before = self.before[daemon.name]
 
-        def has_ended_them() -> bool:
-            """A connection's descriptor goes first, and then its thread."""
+        def is_back_to_baseline() -> bool:
+            """A connection's thread exits after its descriptor is closed."""
             now = resource_usage(daemon.pid)
             return now.descriptors <= before.descriptors and now.threads <= before.threads
 
-        until(has_ended_them, f"the descriptors and threads of {daemon.name} back at {before}")
+        until(is_back_to_baseline, f"the descriptors and threads of {daemon.name} back at {before}")
         after = resource_usage(daemon.pid)
         assert after.anonymous_kib - before.anonymous_kib <= GROWTH_MAX_KIB, (before, after)
 
@@ -99,47 +99,47 @@ def protected(tmp_path: Path) -> Iterator[Protected]:
         yield Protected(rig)
 
 
-def visit(port: int, say: bytes) -> None:
-    """Connect, say it, take what is answered until the other side has enough or has answered."""
-    stranger = socket.create_connection(("127.0.0.1", port), timeout=TCP_TIMEOUT)
-    with stranger, suppress(OSError):  # it may end the connection while we still speak
-        stranger.sendall(say)
-        stranger.shutdown(socket.SHUT_WR)
-        while stranger.recv(4096):
+def send_and_drain(port: int, data: bytes) -> None:
+    """Connect, send `data`, and read until the peer closes the connection."""
+    connection = socket.create_connection(("127.0.0.1", port), timeout=TCP_TIMEOUT)
+    with connection, suppress(OSError):  # the daemon may close the connection during the send
+        connection.sendall(data)
+        connection.shutdown(socket.SHUT_WR)
+        while connection.recv(4096):
             pass
 
 
 def junk(generator: random.Random) -> bytes:
-    """A stranger's first words: noise, a part of a greeting, or a greeting of another mechanism and noise after it."""
+    """Return noise, a truncated greeting, a NULL greeting followed by noise, or an HTTP request."""
     noise = generator.randbytes(generator.randrange(1, 4000))
     return generator.choice(
         [noise, GREETING[: generator.randrange(1, 64)], GREETING + noise, b"GET / HTTP/1.1\r\n\r\n"]
     )
 
 
-def test_strangers_at_both_ports(protected: Protected) -> None:
-    """Noise and half greetings from some, silence from hundreds, which hold what they got as long as they may."""
+def test_unauthenticated_peers_on_replication_ports_do_not_affect_protection(protected: Protected) -> None:
+    """Some peers send garbage. Hundreds stay idle, and hold their connections as long as they can."""
     generator = random.Random(SEED)
     ports = [protected.rig.ports[name] for name in ("control", "bulk")]
-    beats = protected.figures()["checkpointd_heartbeat_rtt_seconds_count"]
+    beats = protected.metrics()["checkpointd_heartbeat_rtt_seconds_count"]
     with ExitStack() as stack:
         for number in range(HALF_OPEN):
             for port in ports:
-                silent = socket.create_connection(("127.0.0.1", port), timeout=TCP_TIMEOUT)
-                stack.enter_context(closing(silent))
+                idle = socket.create_connection(("127.0.0.1", port), timeout=TCP_TIMEOUT)
+                stack.enter_context(closing(idle))
                 if number % 2:
-                    silent.sendall(GREETING[: number % 64])
+                    idle.sendall(GREETING[: number % 64])
         for _ in range(ROUNDS):
-            visit(generator.choice(ports), junk(generator))
+            send_and_drain(generator.choice(ports), junk(generator))
         peak = resource_usage(protected.secondary.pid).descriptors
         attacked = protected.epochs(QUIET_EPOCHS)
-    assert protected.figures()["checkpointd_heartbeat_rtt_seconds_count"] > beats
-    # Reported and not judged: on a busy machine they are what the scheduler makes of them.
+    assert protected.metrics()["checkpointd_heartbeat_rtt_seconds_count"] > beats
+    # Logged but not checked, because pauses depend on the scheduler on a busy machine.
     log.info("pauses %.2f times those before, %d descriptors at the peak", attacked / protected.quiet, peak)
-    protected.is_unharmed()
+    protected.assert_unaffected()
 
 
-def test_strangers_at_the_http_ports(protected: Protected) -> None:
+def test_unauthenticated_peers_on_http_ports_do_not_affect_protection(protected: Protected) -> None:
     generator = random.Random(SEED + 1)
     urls = [url_of(protected.rig, daemon) for daemon in protected.daemons]
     ports = [int(url.rpartition(":")[2]) for url in urls]
@@ -148,22 +148,22 @@ def test_strangers_at_the_http_ports(protected: Protected) -> None:
             for port in ports:
                 slow = socket.create_connection(("127.0.0.1", port), timeout=TCP_TIMEOUT)
                 stack.enter_context(closing(slow))
-                with suppress(OSError):  # the oldest give way to the newest
+                with suppress(OSError):  # the server drops its oldest connections
                     slow.sendall(b"GET /metrics HT")
         for _ in range(ROUNDS // 5):
-            visit(generator.choice(ports), junk(generator))
+            send_and_drain(generator.choice(ports), junk(generator))
         attacked = protected.epochs(QUIET_EPOCHS)
         for url in urls:
             assert "checkpointd_build_info" in get(f"{url}/metrics")
     log.info("pauses %.2f times those before", attacked / protected.quiet)
-    protected.is_unharmed()
+    protected.assert_unaffected()
 
 
 # -------------------------------------------------------------------- trusted peers
 
 
-def test_a_trusted_peer_that_sends_garbage_harms_no_session(pair: Pair) -> None:
-    """The peer has the key of the engine that protects a guest, and opens connections of its own."""
+def test_authenticated_peer_sending_garbage_does_not_affect_other_sessions(pair: Pair) -> None:
+    """The peer uses the key of the engine that protects the guest, on separate connections."""
     generator = random.Random(SEED + 2)
     guest, standby, engine = pair.protected("dirty:32@50")
     own, peer = loopback_pair(pair.directory / "state" / "keys")
@@ -171,18 +171,18 @@ def test_a_trusted_peer_that_sends_garbage_harms_no_session(pair: Pair) -> None:
     context = new_context()
     acceptor = standby.service._acceptor
 
-    def blamed(times: int) -> None:
+    def wait_bad_frames(times: int) -> None:
         while sum(acceptor.bad_frames.values()) < times:
-            engine.acked_beyond(1)  # and that goes on all the while
+            engine.acked_beyond(1)  # replication continues meanwhile
 
     try:
         for number, traffic in enumerate((CONTROL, BULK), 1):
-            with closing(dealer(context, endpoint, own.own(), traffic)) as mad:
+            with closing(dealer(context, endpoint, own.own(), traffic)) as faulty:
                 for _ in range(ROUNDS):
                     parts = [generator.randbytes(generator.randrange(200)) for _ in range(2)]
-                    assert mad.poll(int(TCP_TIMEOUT * 1000), zmq.POLLOUT)
-                    mad.send_multipart(parts)
-                blamed(number * ROUNDS)
+                    assert faulty.poll(int(TCP_TIMEOUT * 1000), zmq.POLLOUT)
+                    faulty.send_multipart(parts)
+                wait_bad_frames(number * ROUNDS)
     finally:
         context.term()
     engine.committed()
@@ -191,46 +191,44 @@ def test_a_trusted_peer_that_sends_garbage_harms_no_session(pair: Pair) -> None:
     assert standby.replica(guest).equal
 
 
-# Which byte of a frame is spoilt: the last one of a page; the count of pages; the flags of reduced pages.
-SPOILT = {"digest": (Kind.PAGES, -1), "record": (Kind.PAGES, 8), "reduced": (Kind.COMPRESSED, 24)}
+# The byte to corrupt: the last byte of a page, the page count, or the flags of compressed pages.
+CORRUPTIONS = {"digest": (Kind.PAGES, -1), "record": (Kind.PAGES, 8), "reduced": (Kind.COMPRESSED, 24)}
 
 
-@pytest.mark.parametrize("what", SPOILT)
-def test_a_session_that_sends_garbage_ends_alone(pair: Pair, what: str) -> None:
-    """One engine's frame is malformed: its session is suspended, and its next hello takes it up again; the other
-    guest's goes on.
-    """
+@pytest.mark.parametrize("what", CORRUPTIONS)
+def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> None:
+    """The engine's next hello resumes the suspended session. The other guest's session is not interrupted."""
     standby = pair.standby(peer_timeout=30_000 * MS)
     guests = [pair.guest("dirty:32@50", domid=domid) for domid in (4, 5)]
-    kind, at = SPOILT[what]
+    kind, at = CORRUPTIONS[what]
     reduce = "always" if kind is Kind.COMPRESSED else "off"
-    mad = pair.engine(guests[0], standby, ack_timeout=400 * MS, compression=reduce)
-    sane = pair.engine(guests[1], standby, compression=reduce)
-    for engine in (mad, sane):
+    faulty = pair.engine(guests[0], standby, ack_timeout=400 * MS, compression=reduce)
+    healthy = pair.engine(guests[1], standby, compression=reduce)
+    for engine in (faulty, healthy):
         engine.wait("protected")
         engine.committed()
-    send = mad.gate.send
-    spoilt: list[int] = []
+    send = faulty.gate.send
+    corrupted: list[int] = []
 
-    def spoil(header: Header, payload: Any = b"", *, timeout_s: float) -> Any:
-        if header.kind is kind and not spoilt:
+    def corrupt(header: Header, payload: Any = b"", *, timeout_s: float) -> Any:
+        if header.kind is kind and not corrupted:
             wrong = bytearray(payload)
             wrong[at] ^= 0xFF
-            spoilt.append(header.epoch)
+            corrupted.append(header.epoch)
             if what != "digest":
-                header = replace(header, digest=mad.service._peer.session.key.digest(wrong))
+                header = replace(header, digest=faulty.service._peer.session.key.digest(wrong))
             return send(header, bytes(wrong), timeout_s=timeout_s)
         return send(header, payload, timeout_s=timeout_s)
 
-    mad.gate.send = spoil  # type: ignore[method-assign]  # it has lost its mind, for one frame
+    faulty.gate.send = corrupt  # type: ignore[method-assign]  # corrupts one frame
     until(lambda: standby.alarm(guests[0]), "an alarm")
     assert "suspended" in standby.alarm(guests[0])
-    (epoch,) = spoilt
-    until(lambda: mad.acked >= epoch, "the ack of the epoch that was spoilt")
-    for guest, engine in zip(guests, (mad, sane), strict=True):
+    (epoch,) = corrupted
+    until(lambda: faulty.acked >= epoch, "the ack of the corrupted epoch")
+    for guest, engine in zip(guests, (faulty, healthy), strict=True):
         engine.wait("protected")
         engine.committed()
         assert standby.replica(guest).equal
-    assert "holding" in mad.states
-    assert sane.states == ["syncing", "protected"]
+    assert "holding" in faulty.states
+    assert healthy.states == ["syncing", "protected"]
     assert not standby.alarm(guests[1])
