@@ -19,6 +19,7 @@ from checkpointd.ha.ownership import Ownership, PeerAddress, Side
 from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError
 from checkpointd.hypervisor.base import EndReason, PeerEndpoint, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import (
     DomainBusyError,
@@ -130,9 +131,9 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
     """Find the guest to protect. If it ended while it had no engine, do the toolstack's part of that end first, and
     wait for its next domain. Raises NoSuchDomainError, HypervisorError.
     """
-    uuid = options.uuid
+    domid, uuid = locate_guest(hypervisor, options)
     try:
-        return hypervisor.find(domid=options.domid, uuid=uuid)
+        return hypervisor.find(domid=domid, uuid=uuid)
     except NoSuchDomainError:
         if uuid is None:
             raise  # a domid alone does not say which guest to wait for

@@ -22,6 +22,7 @@ from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.main import lock_guest
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.store import DiskError, DiskFailedError
+from checkpointd.util import selector
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import OwnershipError, UsageError, VolumeError
 
@@ -90,7 +91,7 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
         for records in OwnershipStore.all_in(state_dir)
         if namespace in (None, records.namespace)
         for record in records.records()
-        if guest in (record.uuid, record.name)
+        if selector.matches(guest, record)
     ]
     if not found:
         raise UsageError(

@@ -1,20 +1,34 @@
-"""Options that several commands have, and their values from the configuration file."""
+"""Options that several commands share, and their defaults from the configuration file."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING
+from uuid import UUID
 
-from checkpointd.cli.stdio import complain
+from checkpointd.cli.stdio import print_error
 from checkpointd.daemon import paths
 from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
 
-# These commands run with the default directories if the configuration file is invalid. They only report, or resume a
-# guest that a dead engine has left suspended. Any other command could decide from the records of the wrong directory.
+# These commands fall back to the default directories if the configuration file is invalid, because they only report or
+# resume a suspended guest. Any other command could act on the records of the wrong directory.
 _TOLERANT = ("status", "history", "diagnose", "recover")
+
+
+def add_guest(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments that select a running guest. guest_of() returns the selection."""
+    which = parser.add_mutually_exclusive_group(required=True)
+    which.add_argument("guest", nargs="?", metavar="GUEST", help="name, domain ID or UUID of the guest")
+    which.add_argument("--domid", type=int, metavar="N", help="select the guest by domain ID")
+    which.add_argument("--uuid", type=UUID, help="select the guest by UUID")
+
+
+def guest_of(args: argparse.Namespace) -> str:
+    """Return the name, domain ID or UUID that was given for the arguments of add_guest()."""
+    return str(next(value for value in (args.guest, args.domid, args.uuid) if value is not None))
 
 
 def add_run_dir(parser: argparse.ArgumentParser) -> None:
@@ -41,7 +55,9 @@ def add_override(parser: argparse.ArgumentParser, force: str = "") -> None:
     parser.add_argument("guest", help="the guest's name or UUID")
     if force:
         parser.add_argument("--force", action="store_true", help=f"{force} (required)")
-    parser.add_argument("--namespace", metavar="NAME", help="of an embedded guest, if it has a record in several")
+    parser.add_argument(
+        "--namespace", metavar="NAME", help="namespace of an embedded guest that has records in several"
+    )
     add_run_dir(parser)
     add_state_dir(parser)
 
@@ -50,22 +66,20 @@ def require_force(args: argparse.Namespace) -> None:
     """Raise UsageError unless --force was given."""
     if not args.force:
         raise UsageError(
-            f"This command cannot verify that the other host of {args.guest} is off, so nothing is changed. Make sure "
-            f"of it (`checkpointd {args.command} --help`), and add --force"
+            f"This command cannot verify that the other host of {args.guest} is off. Nothing was changed. Verify it "
+            f"yourself (see `checkpointd {args.command} --help`), then add --force."
         )
 
 
 def add_untested_xen(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--unsafe-untested-xen",
-        action="store_true",
-        help="run on a version of Xen on which this release was not tested",
+        "--unsafe-untested-xen", action="store_true", help="allow a Xen version that this release was not tested with"
     )
 
 
 def apply_configuration(args: argparse.Namespace) -> None:
-    """Set those of the options above that `args` has, and that no flag has set, from the configuration file and the
-    defaults. Raises UsageError if the file is invalid, except for the commands in _TOLERANT, which print a warning.
+    """Fill in the unset options above from the configuration file and the defaults. Raises UsageError if the file is
+    invalid, except for the commands in _TOLERANT, which print a warning.
     """
     file = getattr(args, "config", None)
     unset = [name for name, value in vars(args).items() if value is None]
@@ -79,7 +93,7 @@ def apply_configuration(args: argparse.Namespace) -> None:
     except UsageError as error:
         if args.command not in _TOLERANT:
             raise
-        complain(f"{error}. Continuing with the defaults")
+        print_error(f"{error} Continuing with the defaults.")
         for name, default in (("run_dir", paths.default_run_dir), ("state_dir", paths.default_state_dir)):
             if name in unset and getattr(args, name) is None:
                 setattr(args, name, default())

@@ -5,9 +5,8 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-from checkpointd.admin import overrides
+from checkpointd.admin import daemons, overrides
 from checkpointd.cli import arguments
-from checkpointd.daemon import client
 from checkpointd.ha.ownership import Side
 from checkpointd.util.errors import OwnershipError, UsageError
 
@@ -38,7 +37,7 @@ def run(args: argparse.Namespace) -> int:
             "destroy it first"
         )
     # The secondary of this machine may stand by in another namespace than that of this record.
-    standby = client.serving(args.run_dir, "secondary", record.uuid)
+    standby = daemons.serving(args.run_dir, "secondary", record.uuid)
     if standby and standby[1]["host_dir"] != str(guest.records.host_dir.absolute()):
         standby = None
     losses = overrides.losses(guest)
@@ -50,7 +49,7 @@ def run(args: argparse.Namespace) -> int:
     if sys.stdin.isatty() and not args.yes and _answer(f"Type {record.called} to confirm: ") != record.called:
         raise UsageError("Not confirmed, so nothing is discarded")
     if standby:
-        client.order(standby[0], "release", guest=record.uuid, reason="an operator has discarded it", replica=True)
+        daemons.order(standby[0], "release", guest=record.uuid, reason="an operator has discarded it", replica=True)
     overrides.discard(guest)
     print(f"{guest.quoted} is discarded here. Protect it from its other host: `checkpointd primary`")
     return 0

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     import argparse
 
 DESCRIPTION = """\
-Manage the volumes that hold the disks of guests on this host. See docs/guide/disks.md.
+Manage the volumes that hold the disks of guests on this host.
 
   checkpointd disk assign GUEST VOLUME...
       On the secondary's host: allow the secondary to keep the guest's replica on these volumes, named as in the guest's
@@ -25,7 +25,7 @@ Manage the volumes that hold the disks of guests on this host. See docs/guide/di
   checkpointd disk freeze GUEST [--timeout 30] -- COMMAND...
       On the secondary's host: keep the volumes at one epoch while COMMAND takes a snapshot of them. The exit code is
       not 0 if COMMAND fails or the snapshot may be inconsistent."""
-GUEST = "name or UUID of the guest"
+GUEST = "name, domain ID or UUID of the guest"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -37,12 +37,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         arguments.add_run_dir(added)
         return added
 
-    action("list", "show each volume, its content, and whether its guest may start here")
+    action("list", "show each volume, its content, and whether its guest is allowed to start here")
     for added in (
         action("assign", "let the secondary keep a guest's replica on volumes"),
-        action("unassign", "take volumes away from a guest, without changing their content"),
+        action("unassign", "remove a guest's volumes without changing their content"),
     ):
-        added.add_argument("guest", help="the guest's UUID, or its name if this host knows the guest already")
+        added.add_argument("guest", help="the guest's UUID, or its name if this host already has a record of it")
         added.add_argument("volume", nargs="+", type=Path, help="a block device or raw file")
     action("resize", "grow a running guest's disks to the size of their volumes").add_argument("guest", help=GUEST)
     freeze = action("freeze", "keep a replica's volumes at one epoch while a command takes a snapshot")
@@ -56,7 +56,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     if args.action in ("resize", "freeze"):
-        from checkpointd.cli import disk_online  # only now: libxl waits for `add`
+        from checkpointd.cli import disk_online  # imported late, because libxl waits for `add`
 
         if args.action == "resize":
             return disk_online.resize(args.run_dir, args.guest)
@@ -66,7 +66,9 @@ def run(args: argparse.Namespace) -> int:
     elif args.action in ("assign", "unassign"):
         _assign(args)
     else:
-        from checkpointd.hypervisor.xen.disks import hotplug  # only now: the other actions work without Xen
+        from checkpointd.hypervisor.xen.disks import (
+            hotplug,  # imported late, because the other actions work without Xen
+        )
 
         if args.action == "vif":
             hotplug.admit_vif(args.backend, args.state_dir)
@@ -87,7 +89,7 @@ def _list(state_dir: Path) -> None:
 
 
 def _assign(args: argparse.Namespace) -> None:
-    from checkpointd.admin import overrides  # only now: the hotplug scripts must start quickly
+    from checkpointd.admin import overrides  # imported late, because the hotplug scripts must start quickly
 
     records = OwnershipStore(args.state_dir)
     try:

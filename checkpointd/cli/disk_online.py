@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.daemon.client import entry_of, serving
+from checkpointd.admin.daemons import entry_of, serving
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
 from checkpointd.util.errors import (
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
+    from checkpointd.admin.daemons import Guest
     from checkpointd.daemon import registry
-    from checkpointd.daemon.client import Guest
 
 RENEW: Final = 1.0  # s between two renewals of a freeze, whose lease is 5 s
 CAPACITY_TIMEOUT: Final = 6.0  # s; the secondary measures its volumes every 2 s, and reports with the next heartbeat

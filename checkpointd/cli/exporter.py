@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from checkpointd.admin.daemons import held_alone
 from checkpointd.daemon import options as settings
-from checkpointd.daemon.client import held_alone
 from checkpointd.daemon.config import ExporterOptions
 
 if TYPE_CHECKING:
     import argparse
 
 DESCRIPTION = """\
-Serve the metrics of all daemons of this host at one address, for Prometheus. The address stays the same while guests
-come, go and reboot. Run it as the user of the daemons, or as root.
+Serve the metrics of all daemons on this host at one address, for Prometheus. The address is stable while guests
+start, stop and reboot. Run it as the daemons' user or as root.
 
-  checkpointd exporter                             for a Prometheus on this host
-  checkpointd exporter --metrics 192.0.2.1:10948   for one elsewhere: whoever reaches the port can read them
+  checkpointd exporter                             for a Prometheus server on this host
+  checkpointd exporter --metrics 192.0.2.1:10948   for a remote one; there is no authentication
 
-The dashboard for Grafana, the one that Prometheus serves itself, and the alerts are in deploy/ of the sources."""
+Dashboards and alert rules are in deploy/grafana and deploy/prometheus of the source tree."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -28,6 +28,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     options = settings.load(ExporterOptions, args)
-    from checkpointd.daemon import exporter  # only now: help needs no prometheus_client
+    from checkpointd.daemon import exporter  # imported late, because --help does not need prometheus_client
 
-    return exporter.run(options, lambda: held_alone(options.run_dir, []))
+    return exporter.run(
+        options, lambda: [(guest["domain"], guest["uuid"]) for guest in held_alone(options.run_dir, [])]
+    )

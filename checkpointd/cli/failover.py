@@ -5,16 +5,15 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from checkpointd.admin import overrides
+from checkpointd.admin import daemons, overrides
 from checkpointd.cli import arguments
-from checkpointd.daemon import client
 from checkpointd.daemon.units import SECOND
 from checkpointd.util.errors import OwnershipError
 
 if TYPE_CHECKING:
     import argparse
 
-    from checkpointd.daemon.client import Daemon, Guest
+    from checkpointd.admin.daemons import Daemon, Guest
 
 DESCRIPTION = """\
 Start a guest from its replica on this host, without a fence. Run it on the standby's host.
@@ -33,12 +32,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     arguments.require_force(args)
-    standby = client.serving(args.run_dir, "secondary", args.guest)
+    standby = daemons.serving(args.run_dir, "secondary", args.guest)
     if standby and standby[1]["confirmable"]:
         print(_resume(*standby))
         return 0
     guest = overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: guest.is_standby)
-    if standby and not guest.is_standby and guest.record.promoted and standby[1]["state"] not in client.OVER:
+    if standby and not guest.is_standby and guest.record.promoted and standby[1]["state"] not in daemons.OVER:
         raise OwnershipError(
             f"This host has already taken {guest.quoted} over (state {standby[1]['state']}), so nothing is changed. If "
             "the guest does not run, `checkpointd status` shows why"
@@ -50,7 +49,7 @@ def run(args: argparse.Namespace) -> int:
         )
     if standby:
         reason = "an operator starts the guest from its disks"
-        client.order(standby[0], "release", guest=guest.record.uuid, reason=reason, replica=False)
+        daemons.order(standby[0], "release", guest=guest.record.uuid, reason=reason, replica=False)
     print(overrides.promote_disks(guest))
     return 0
 
@@ -58,7 +57,7 @@ def run(args: argparse.Namespace) -> int:
 def _resume(daemon: Daemon, guest: Guest) -> overrides.OverrideReport:
     """Have the secondary resume the guest from the replica of its memory."""
     now = time.time()
-    client.order(daemon, "failover", guest=guest["uuid"])
+    daemons.order(daemon, "failover", guest=guest["uuid"])
     acked = None if guest["epoch_age_ns"] is None else now - guest["epoch_age_ns"] / SECOND
     report = overrides.OverrideReport(
         f"{guest['domain']} is being started here. `checkpointd status` shows when it runs",

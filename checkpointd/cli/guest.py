@@ -1,4 +1,4 @@
-"""checkpointd guest: run an embedded guest, or compute a guest's memory again from its input logs."""
+"""checkpointd guest: run and manage embedded guests, or replay a guest's input logs."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from checkpointd.daemon import units
 from checkpointd.daemon.config import NAMESPACE
 from checkpointd.daemon.options import integer
 from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
+from checkpointd.util import selector
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, NoSuchDomainError, UsageError
 
 if TYPE_CHECKING:
@@ -24,41 +25,41 @@ if TYPE_CHECKING:
 DIFFERS = 1  # exit code of --compare
 
 DESCRIPTION = """\
-Run an embedded guest in this process, in the foreground: a small machine with memory, a dirty log and a UDP
-address, which needs no Xen. Once a line on standard output says that it runs, protect it with `checkpointd primary
---domid N`. SIGTERM or Ctrl-C destroys it.
+Run an embedded guest in the foreground: a small simulated machine with memory, a dirty log and a UDP address that
+does not need Xen. Once it reports that it is running, protect it with `checkpointd primary GUEST`. SIGTERM or Ctrl-C
+destroys it.
 
 Programs:
-  kv                a key-value store. Send it datagrams: ID SEQ set KEY VALUE, ID SEQ get KEY, ID SEQ incr KEY,
-                    ID SEQ ping, ID SEQ poweroff, ID SEQ reboot, ID SEQ crash. ID names the client, SEQ counts
-                    its requests; a retry with the same SEQ is answered, not executed twice. With a disk also:
-                    ID SEQ save KEY, answered once the value outlives the end of the guest.
-  dirty:PAGES@RATE  a load: rewrites PAGES pages scattered over the memory, each RATE times a second (default: 10).
-                    It answers ping, poweroff, reboot and crash.
-  disk:BLOCKS@RATE  a load: rewrites BLOCKS blocks of 4 KiB scattered over the disk, each RATE times a second (default:
-                    10). At boot it crashes if its disk has anything that it has not written.
-  compute:PAGES     a load: computes without rest, and writes its results, 64 bytes some ten thousand times a second,
-                    to PAGES pages in turn. It answers nobody.
+  kv                A key-value store. Requests are datagrams: ID SEQ set KEY VALUE, ID SEQ get KEY, ID SEQ incr KEY,
+                    ID SEQ ping, ID SEQ poweroff, ID SEQ reboot, ID SEQ crash. ID identifies the client and SEQ
+                    numbers its requests; a retry with the same SEQ is answered but not executed again. With a disk,
+                    ID SEQ save KEY replies once the value is durable.
+  dirty:PAGES@RATE  A memory load: rewrites PAGES scattered pages, each RATE times per second (default: 10). It also
+                    serves ping, poweroff, reboot and crash.
+  disk:BLOCKS@RATE  A disk load: rewrites BLOCKS scattered blocks of 4 KiB, each RATE times per second (default: 10).
+                    It crashes at boot if its disk contains data that it did not write.
+  compute:PAGES     A CPU load: computes continuously, and writes 64 bytes of results about ten thousand times per
+                    second, cycling through PAGES pages. It serves no requests.
 
-Orders for guests that run already, in all namespaces or in that of --namespace:
-  list              show their state, how they were started, and the command that protects them
-  destroy           end the guest --domid N like a power cut. Its secondary does not start it.
-  resume            let the paused guest --domid N go on. If the other side has taken it over, it is a copy of the
-                    past: destroy it instead.
+Actions on existing guests, in all namespaces or in --namespace:
+  list [GUEST]      Show their state, how they were started, and the command that protects them.
+  destroy GUEST     Destroy a guest, as by a power failure. Its secondary does not fail over.
+  resume GUEST      Unpause a guest. If the guest has failed over, this copy is stale: destroy it instead.
 
---replay LOG runs no guest. It computes the guest's memory again from the input log of its host (and of the hosts that
-took it over, in that order), up to a step, and can compare it with an image.
+--replay LOG does not run a guest. It recomputes the guest's memory up to a given step from the input logs of its
+hosts, in the order of the failovers, and can compare the result with an image.
 """
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "order",
+        "action",
         nargs="?",
         choices=("list", "destroy", "resume"),
-        help="an order for guests that run already (default: run a new one)",
+        help="an action on existing guests (default: run a new guest)",
     )
-    parser.add_argument("--domid", type=int, metavar="N", help="its domain id (default: the next free one, from 1)")
+    parser.add_argument("guest", nargs="?", metavar="GUEST", help="for an action: the name, domain ID or UUID")
+    parser.add_argument("--domid", type=int, metavar="N", help="domain ID (default: the lowest free one, from 1)")
     parser.add_argument(
         "--program",
         default="kv",
@@ -69,32 +70,32 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=units.parse_size,
         default=64 << 20,
         metavar="SIZE",
-        help="its memory, such as 256MiB; a multiple of 4KiB (default: 64MiB)",
+        help="memory size, such as 256MiB; a multiple of 4KiB (default: 64MiB)",
     )
     parser.add_argument(
         "--disk",
         type=units.parse_size,
         default=0,
         metavar="SIZE",
-        help="its disk, such as 8MiB; a multiple of 4KiB. It stays when the guest ends: the next one of the same "
-        "--uuid boots from it (default: none)",
+        help="disk size, such as 8MiB; a multiple of 4KiB. The disk persists, and the next guest with the same --uuid "
+        "boots from it (default: no disk)",
     )
-    parser.add_argument("--name", default="", help="its name (default: guest-DOMID)")
-    parser.add_argument("--uuid", type=UUID, help="its UUID (default: random)")
+    parser.add_argument("--name", default="", help="name (default: guest-DOMID)")
+    parser.add_argument("--uuid", type=UUID, help="UUID (default: random)")
     parser.add_argument(
-        "--listen", default="", metavar="HOST:PORT", help="its UDP address (default: 127.0.0.1, port 47000 + domid)"
+        "--listen", default="", metavar="HOST:PORT", help="UDP address (default: 127.0.0.1, port 47000 + domid)"
     )
     parser.add_argument(
         "--namespace",
         type=NAMESPACE.parse,
         metavar="NAME",
-        help="its group: primary, or that in which a secondary starts guests (default: primary)",
+        help="namespace: primary, or the --namespace of a secondary (default: primary)",
     )
     parser.add_argument(
         "--run-dir",
         type=Path,
         metavar="DIR",
-        help="directory of its socket and its input log (default: that of the daemons)",
+        help="directory for its socket and input log (default: the daemons' run directory)",
     )
     arguments.add_state_dir(parser)
     parser.add_argument(
@@ -102,87 +103,86 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=units.parse_size,
         default=16 << 20,
         metavar="SIZE",
-        help="buffer for output that is held back; packets beyond it are dropped (default: 16MiB)",
+        help="size of the output buffer; excess packets are dropped (default: 16MiB)",
     )
     parser.add_argument("--paused", action="store_true", help="start the guest paused")
 
     replay = parser.add_argument_group("replay")
-    replay.add_argument("--replay", type=Path, nargs="+", metavar="LOG", help="compute the guest of these input logs")
+    replay.add_argument("--replay", type=Path, nargs="+", metavar="LOG", help="replay these input logs")
     replay.add_argument(
-        "--until",
-        type=integer(0, 10**15).parse,
-        metavar="STEP",
-        help="the last step to compute (default: the logs' last)",
+        "--until", type=integer(0, 10**15).parse, metavar="STEP", help="last step to replay (default: all)"
     )
     replay.add_argument(
         "--compare",
         type=Path,
         metavar="IMAGE",
-        help=f"a raw image, or a libxc stream; exit code {DIFFERS} if it differs",
+        help=f"compare with a raw image or a libxc stream; exit code {DIFFERS} if it differs",
     )
-    replay.add_argument("--out", type=Path, metavar="FILE", help="write the memory there as a raw image")
+    replay.add_argument("--out", type=Path, metavar="FILE", help="write the memory to FILE as a raw image")
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.order:
-        return _order(args)
+    if args.action:
+        return _manage(args)
     if args.replay:
         return _replay(args)
     unusable = [f"--{name}" for name in ("until", "compare", "out") if getattr(args, name) is not None]
     if unusable:
-        raise UsageError(f"{', '.join(unusable)} only goes with --replay")
+        raise UsageError(f"{', '.join(unusable)} requires --replay.")
     return _run(args)
 
 
-def _order(args: argparse.Namespace) -> int:
+def _manage(args: argparse.Namespace) -> int:
     from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
+    guest = args.guest or (None if args.domid is None else str(args.domid))
     found = [
         (namespace, info)
         for namespace, info in domain_dir.read_all(args.run_dir)
-        if args.namespace in (None, namespace) and args.domid in (None, info.domid)
+        if args.namespace in (None, namespace) and (guest is None or selector.matches(guest, info))
     ]
-    if args.order == "list":
+    if args.action == "list":
         if not found:
-            print("no embedded guest runs here", file=sys.stderr)
+            print("No embedded guest is running.", file=sys.stderr)
         for namespace, info in found:
-            print(_described(namespace, info))
+            print(_describe(namespace, info))
         return 0
-    if args.domid is None:
-        raise UsageError(f"{args.order} needs --domid: see `checkpointd guest list`")
-    if not found:
-        raise NoSuchDomainError(f"no embedded guest has domid {args.domid}: see `checkpointd guest list`")
-    if len(found) > 1:
-        where = " or ".join(namespace for namespace, _ in found)
-        raise UsageError(f"there are {len(found)} guests with domid {args.domid}: add --namespace, {where}")
-    ((namespace, info),) = found
-    if args.order == "destroy":
-        toolstack.destroy(info)
+    if guest is None:
+        raise UsageError(f"Specify the guest to {args.action}. See `checkpointd guest list`.")
+    if len(namespaces := dict(found)) > 1:
+        raise UsageError(
+            f"{guest} is ambiguous: it exists in several namespaces. Add --namespace {' or '.join(namespaces)}."
+        )
+    selected = selector.select(guest, (info for _, info in found))
+    if selected is None:
+        raise NoSuchDomainError(f"No embedded guest matches {guest}. See `checkpointd guest list`.")
+    if args.action == "destroy":
+        toolstack.destroy(selected)
     else:
-        _require_alone(info, args.run_dir)
-        toolstack.unpause(info)
-    done = "destroyed" if args.order == "destroy" else "goes on"
-    print(f"domain {info.domid} ({info.name}) in {namespace}: {done}")
+        _require_only_copy(selected, args.run_dir)
+        toolstack.unpause(selected)
+    done = "destroyed" if args.action == "destroy" else "resumed"
+    print(f"domain {selected.domid} ({selected.name}) in {found[0][0]}: {done}")
     return 0
 
 
-def _require_alone(info: DomainInfo, run_dir: Path | None) -> None:
+def _require_only_copy(info: DomainInfo, run_dir: Path | None) -> None:
     """Raise DomainBusyError if another copy of the guest runs on this machine."""
     from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
     for namespace, other in domain_dir.read_all(run_dir):
         if other.uuid == info.uuid and other.host != info.host and not toolstack.look(other).paused:
             raise DomainBusyError(
-                f"domain {other.domid} in {namespace} is the same guest, and runs: destroy domain {info.domid} if "
-                "that one took over from it"
+                f"The same guest is running as domain {other.domid} in {namespace}. If the guest has failed over to "
+                f"that domain, destroy domain {info.domid}."
             )
 
 
-def _described(namespace: str, info: DomainInfo) -> str:
-    """Describe a guest for people: its state, and what can be done with it."""
+def _describe(namespace: str, info: DomainInfo) -> str:
+    """Describe the state of a guest, with the commands that apply to it."""
     from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
-    began = f"by an activation, in term {info.promoted_term}" if info.promoted_term else "by hand"
+    began = f"by a failover in term {info.promoted_term}" if info.promoted_term else "manually"
     head = f"domain {info.domid} ({info.name}) in {namespace}, started {began}, UUID {info.uuid}"
     try:
         view = toolstack.look(info)
@@ -190,15 +190,15 @@ def _described(namespace: str, info: DomainInfo) -> str:
         return f"{head}\n  {error}"
     state = "paused" if view.paused else "running"
     if view.engine:
-        return f"{head}\n  {state}, an engine is attached: see `checkpointd status`"
+        return f"{head}\n  {state}, a primary is attached. See `checkpointd status`"
     if view.shut:
-        state += ", its output shut until an engine protects it again"
+        state += ", output blocked until a primary protects it again"
     this = domain_dir.options_for(namespace, info)
     if view.paused:
-        advice = f"""if the other side has taken it over: checkpointd guest destroy {this}
-  else: checkpointd guest resume {this}"""
+        advice = f"""if it has failed over: checkpointd guest destroy {this}
+  otherwise: checkpointd guest resume {this}"""
     else:
-        advice = f"protect it: checkpointd primary {this}"
+        advice = f"to protect it: checkpointd primary {this}"
     return f"{head}\n  {state}, not protected\n  {advice}"
 
 
@@ -220,7 +220,7 @@ def _run(args: argparse.Namespace) -> int:
             state_dir=str(args.state_dir.absolute()),
         )
     )
-    print(f"guest ended: {reason}", flush=True)
+    print(f"guest stopped: {reason}", flush=True)
     return 1 if reason is EndReason.CRASH else 0
 
 
@@ -263,7 +263,7 @@ def _compare_stream(memory: Memory, path: Path) -> Difference:
         if page is None:
             return
         if pfn >= memory.nr_pfns:
-            raise UsageError(f"--compare {path}: it has a pfn {pfn}, and the guest {memory.nr_pfns} pages")
+            raise UsageError(f"--compare {path}: pfn {pfn} is beyond the guest's {memory.nr_pfns} pages.")
         image[pfn * PAGE_SIZE : (pfn + 1) * PAGE_SIZE] = page
         populated[pfn // 8] |= 1 << pfn % 8
 

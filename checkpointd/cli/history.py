@@ -1,4 +1,4 @@
-"""checkpointd history: show what happened to the guests of this machine."""
+"""checkpointd history: show the state changes of the guests on this host."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from checkpointd.cli import arguments
 from checkpointd.cli.status import printable
 from checkpointd.daemon import history
+from checkpointd.util import selector
 from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
@@ -17,8 +18,8 @@ if TYPE_CHECKING:
 SCHEMA = 1
 
 DESCRIPTION = f"""\
-Show each change of state of this machine's guests, with its reason, the oldest first. This covers guests that were
-protected from here and those that this machine stood by for. Times are UTC. The last {history.KEPT} events are kept."""
+Show the state changes of the guests that this host is or was the primary or secondary of, with their reasons, oldest
+first. Times are UTC. The last {history.KEPT} events are kept."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -32,10 +33,10 @@ def run(args: argparse.Namespace) -> int:
         events = history.read(args.state_dir)
     except OSError as error:
         raise StateError(
-            f"the history in {args.state_dir} cannot be read ({error.strerror}): ask as the user that the daemons run "
-            "as, or as root"
+            f"Cannot read the history in {args.state_dir}: {error.strerror}. Run this command as the daemons' user or "
+            "as root."
         ) from error
-    events = [event for event in events if args.guest in (None, event.guest, event.uuid)]
+    events = [event for event in events if args.guest is None or selector.matches(args.guest, event)]
     if args.json:
         shown = [{name: value for name, value in asdict(event).items() if name != "news"} for event in events]
         print(json.dumps({"schema": SCHEMA, "events": shown}))

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 ROLES = ("primary", "secondary")
 
 DESCRIPTION = """\
-Each side of a pair has a key for each role, and accepts only peers whose public key it was told to trust.
+Each host has one key per role, and accepts only peers whose public key it trusts.
 
 Daemons on one machine trust each other from their first start. For two machines, exchange the
 public keys once:
@@ -27,20 +27,20 @@ public keys once:
   on A                         checkpointd keys trust --role primary B 'KEY OF B'     (B: as in --secondary B)
   on B                         checkpointd keys trust --role secondary A 'KEY OF A'
 
-Keys may hold characters that a shell takes for its own: put them in single quotes.
+Keys may contain shell metacharacters. Put them in single quotes.
 """
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     commands = parser.add_subparsers(dest="keys_command", metavar="COMMAND", required=True)
-    show = _command(commands, "show", "print this side's public key; it is made on first use")
-    show.add_argument("--quiet", action="store_true", help="print the key and nothing else")
-    trust = _command(commands, "trust", "allow a peer")
-    trust.add_argument("name", metavar="NAME", help="name of the peer; on a primary, the address that --secondary has")
-    trust.add_argument("key", metavar="PUBLICKEY", help="its public key, or a file that has it")
-    _command(commands, "list", "print the peers that are allowed")
-    remove = _command(commands, "remove", "allow a peer no longer")
-    remove.add_argument("name", metavar="NAME", help="the peer, as `keys list` calls it")
+    show = _command(commands, "show", "print this host's public key, which is generated on first use")
+    show.add_argument("--quiet", action="store_true", help="print only the key")
+    trust = _command(commands, "trust", "trust a peer's public key")
+    trust.add_argument("name", metavar="NAME", help="name of the peer; on a primary, the host given to --secondary")
+    trust.add_argument("key", metavar="PUBLICKEY", help="the peer's public key, or a file that contains it")
+    _command(commands, "list", "list the trusted peers")
+    remove = _command(commands, "remove", "stop trusting a peer")
+    remove.add_argument("name", metavar="NAME", help="the peer, as shown by `keys list`")
 
 
 def _command(
@@ -48,7 +48,7 @@ def _command(
 ) -> argparse.ArgumentParser:
     parser = commands.add_parser(name, help=text, description=f"{text[0].upper()}{text[1:]}.")
     parser.add_argument(
-        "--role", choices=ROLES, default="primary", help="the daemon whose keys are meant (default: primary)"
+        "--role", choices=ROLES, default="primary", help="the role whose keys to use (default: primary)"
     )
     arguments.add_state_dir(parser)
     return parser
@@ -62,15 +62,12 @@ def run(args: argparse.Namespace) -> int:
             _show(store, args.role, quiet=args.quiet)
         case "trust":
             store.trust(args.name, _public_key(args.key))
-            print(f"{args.name} is trusted by this host's {args.role}")
+            print(f"{args.name} is now trusted by this host's {args.role}.")
         case "list":
             _print_table([(name, key.decode("ascii")) for name, key in store.trusted().items()])
         case "remove":
             store.remove(args.name)
-            print(
-                f"{args.name} is refused from its next connection on; restart the {args.role} to"
-                " end one that it has now"
-            )
+            print(f"{args.name} is no longer trusted. Restart the {args.role} to close its existing connections.")
     return 0
 
 
@@ -80,13 +77,13 @@ def _show(store: KeyStore, role: str, *, quiet: bool) -> None:
         print(public)
         return
     other = ROLES[1 - ROLES.index(role)]
-    print(f"public key of this host's {role}:\n\n  {public}\n")
-    print(f"to let it connect, on the {other}'s host:\n")
+    print(f"Public key of this host's {role}:\n\n  {public}\n")
+    print(f"To trust it, run on the {other}'s host:\n")
     print(f"  checkpointd keys trust --role {other} NAME {shlex.quote(public)}")
 
 
 def _public_key(argument: str) -> bytes:
-    """Return the public key that `argument` is, or that is in the file of that name."""
+    """Parse `argument` as a public key, or else read the key from the file of that name."""
     try:
         return parse_public(argument)
     except KeyFileError:

@@ -1,4 +1,4 @@
-"""Runs the command line `checkpointd`: finds the module of a command, runs it, and turns errors into exit codes.
+"""The entry point of `checkpointd`: imports a command's module, runs it, and maps errors to exit codes.
 
 A command NAME is the module checkpointd.cli.NAME with ``DESCRIPTION``, ``add_arguments(parser)`` and ``run(args) ->
 int``. Only the module named on the command line is imported.
@@ -24,37 +24,37 @@ if TYPE_CHECKING:
 
 COMMANDS = {
     "primary": "protect a guest: send its checkpoints to a secondary",
-    "secondary": "stand by: keep replicas of guests, and go on with them when their host is lost",
-    "save": "save a running guest to a file",
-    "recover": "resume a guest that a dead engine left suspended",
-    "failover": "start a guest from its replica here, without a fence",
-    "standalone": "let a guest continue or boot here without its peer",
-    "discard": "resolve a split brain: let this host's copy of a guest be overwritten",
+    "secondary": "keep replicas of guests, and fail over when their host is lost",
+    "check": "check whether a guest can be protected and would fail over",
+    "status": "show the daemons and guests on this host",
+    "history": "show the state changes of the guests on this host",
+    "runbook": "show what to do about a state, an alert or an exit code",
+    "failover": "start a guest from its replica on this host, without fencing",
+    "standalone": "let a guest continue or boot on this host without its peer",
+    "discard": "resolve a split brain: discard this host's copy of a guest",
+    "recover": "resume a guest that a crashed primary left suspended",
     "disk": "list, assign and manage the volumes of guests",
-    "guest": "run an embedded guest, where there is no Xen",
-    "check": "look whether a guest can be protected, and what is in the way",
-    "status": "show the daemons of this machine and the guests they protect",
-    "exporter": "serve the metrics of all daemons of this host at one address",
-    "runbook": "say what to do about a state, an alert or an exit code",
-    "history": "show what happened to the guests of this machine",
-    "diagnose": "pack what a bug report needs into one archive, without secrets",
-    "keys": "show, trust and forget the keys by which the two sides know each other",
+    "keys": "manage the keys with which hosts authenticate each other",
+    "exporter": "serve the metrics of all daemons on this host at one address",
+    "diagnose": "collect the data for a bug report, with secrets redacted",
+    "save": "save a running guest to a file",
     "stream": "show, verify and copy files in Xen's migration stream format",
-    "demo": "protect a guest, kill its host, and prove that nothing was lost",
-    "bench": "measure what protection costs, as ratios",
+    "guest": "run an embedded guest, which does not need Xen",
+    "demo": "protect a guest, kill its host, and verify that nothing was lost",
+    "bench": "measure the overhead of protection",
 }
 
 INTERRUPTED = 128 + signal.SIGINT
 PIPE_CLOSED = 128 + signal.SIGPIPE
 
-# The error of a failed write does not name the file. These errors say enough without a name. Any other error without a
-# name is a bug of checkpointd, and is shown with its traceback.
-DISK_TROUBLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
+# A failed write has no file name. These errors are clear without one. Any other OSError without a file name is a bug,
+# and is shown with its traceback.
+STORAGE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
 
 
 class Parser(argparse.ArgumentParser):
-    """An argument parser that takes no abbreviated options and keeps the line breaks of help texts. An abbreviation
-    that is clear today may be ambiguous once there are more options.
+    """An argument parser that keeps the line breaks of help texts, and rejects abbreviated options, which a new option
+    could make ambiguous.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -64,7 +64,7 @@ class Parser(argparse.ArgumentParser):
 
 def exit_codes() -> dict[int, str]:
     """Return the meaning of each exit code: the first paragraph of its error class's docstring."""
-    codes = {0: "All well.", 1: "Ended degraded, as the message says."}
+    codes = {0: "Success.", 1: "Degraded. See the message."}
     for error in vars(errors).values():
         if inspect.isclass(error) and issubclass(error, errors.CheckpointdError):
             text = inspect.getdoc(error) or ""
@@ -73,15 +73,13 @@ def exit_codes() -> dict[int, str]:
 
 
 def build_parser(command: str | None) -> Parser:
-    """Make the parser for the command line. It has only `command`, with its options; if that is None or unknown, all
-    commands without options.
-    """
+    """Build the parser with only `command` and its options; or, if `command` is unknown, with all command names."""
     parser = Parser(
         prog="checkpointd", description="Continuous checkpointing (Remus): a guest survives the loss of its host."
     )
     if command is None:
         table = "\n".join(f"  {code:3}  {text}" for code, text in exit_codes().items())
-        parser.epilog = f"`checkpointd COMMAND --help` tells more.\n\nexit codes:\n{table}\n  128+n  Ended by signal n."
+        parser.epilog = f"See `checkpointd COMMAND --help`.\n\nexit codes:\n{table}\n  128+n  Terminated by signal n."
     parser.add_argument("--version", action="version", version=f"checkpointd {__version__}")
     subparsers = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     if command in COMMANDS:
@@ -100,22 +98,22 @@ def main(argv: Sequence[str] | None = None) -> int:
         try:
             return _run(list(sys.argv[1:] if argv is None else argv))
         finally:
-            sys.stdout.flush()  # here, where a failure can still be told
+            sys.stdout.flush()  # here, where a failure can still be reported
     except errors.CheckpointdError as error:
-        stdio.complain(str(error))
+        stdio.print_error(str(error))
         return error.exit_code
     except KeyboardInterrupt:
         return INTERRUPTED
-    except BrokenPipeError:  # whoever read our output has gone
-        stdio.silence()
+    except BrokenPipeError:  # the reader of our output has exited
+        stdio.discard()
         return PIPE_CLOSED
     except OSError as error:
-        if error.filename is None and error.errno not in DISK_TROUBLE:
+        if error.filename is None and error.errno not in STORAGE_ERRORS:
             raise
-        stdio.silence()
-        what = error.filename or "a file (in the state or run directory, or one that was named)"
-        remedy = ": run this as the user to whom it belongs" if isinstance(error, PermissionError) else ""
-        stdio.complain(f"{what} cannot be used: {error.strerror}{remedy}")
+        stdio.discard()
+        what = error.filename or "a file in the state directory, in the run directory, or on the command line"
+        hint = " Run this command as its owner or as root." if isinstance(error, PermissionError) else ""
+        stdio.print_error(f"Cannot access {what}: {error.strerror}.{hint}")
         return errors.StateError.exit_code
 
 
@@ -123,7 +121,7 @@ def _run(arguments: list[str]) -> int:
     command = next((text for text in arguments if not text.startswith("-")), None)
     parser = build_parser(command)
     args, unknown = parser.parse_known_args(arguments)
-    if not hasattr(args, "reports_unknown"):  # otherwise the command reads all its options with settings.load()
+    if not hasattr(args, "reports_unknown"):  # otherwise the command parses all its options with options.load()
         if unknown:
             parser.error(f"unknown arguments: {' '.join(unknown)}")
         apply_configuration(args)

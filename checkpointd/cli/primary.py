@@ -13,27 +13,27 @@ if TYPE_CHECKING:
     import argparse
 
 DESCRIPTION = """\
-Protect a guest of this host: stop it for a moment at a fixed interval, copy what it has changed since
-the last time (an epoch), let it run on, and send the epoch to a secondary. Packets of the guest leave
-only once the secondary has the epoch in which they were sent.
+Protect a guest on this host. At a fixed interval, the primary briefly suspends the guest, copies its changes since the
+last checkpoint (an epoch), resumes it, and sends the epoch to the secondary. The guest's network output is buffered
+until the secondary acknowledges the epoch that produced it.
 
-  checkpointd primary --domid 4                          a secondary on this machine
-  checkpointd primary --domid 4 --secondary standby.lan  on another (first: checkpointd keys --help)
+  checkpointd primary web --secondary beta.lan     exchange keys first: checkpointd keys --help
+  checkpointd primary --domid 4 --interval 100ms   with a secondary on this host
 
-SIGTERM or Ctrl-C ends protection in order, and the guest goes on unprotected. SIGHUP, which a closed
-terminal sends, changes nothing. Changed options need a restart."""
+SIGTERM or Ctrl-C stops protection cleanly, and the guest continues unprotected. SIGHUP is ignored. Restart the primary
+to apply changed options."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s --domid DOMID [--secondary HOST] [--interval TIME] [option ...]"
+    parser.usage = "%(prog)s GUEST [--secondary HOST] [--interval TIME] [option ...]"
     settings.add_arguments(parser, PrimaryOptions)
 
 
 def run(args: argparse.Namespace) -> int:
     options = settings.load(PrimaryOptions, args)
-    from checkpointd.primary import main  # only now: wrong options are reported without loading the engine
+    from checkpointd.primary import main  # imported late, so that invalid options are reported quickly
 
     if not sys.stderr.isatty() or options.log_format != "text":
         return main.run_primary(options)
-    with Progress("first copy") as progress:
+    with Progress("initial sync") as progress:
         return main.run_primary(options, progress.update)

@@ -1,4 +1,4 @@
-"""Draws a progress bar on a thread of its own, so that a terminal that blocks delays nobody."""
+"""Draws a progress bar from a dedicated thread, so that a blocked terminal cannot delay replication."""
 
 from __future__ import annotations
 
@@ -12,16 +12,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from types import TracebackType
 
-DRAW_EVERY = 0.2  # s; as often as an eye follows
+DRAW_EVERY = 0.2  # s
 WIDTH = 30  # characters of bar
-CLOSE_TIMEOUT = 0.5  # s; what a blocked terminal may cost at the end
+CLOSE_TIMEOUT = 0.5  # s; how long a blocked terminal may delay the exit
 
 
 @contextmanager
-def shown(what: str) -> Iterator[Callable[[int, int], None]]:
-    """Show a progress bar for a `with` block, if stderr is a terminal. The block gets a function to call with what is
-    done and the total.
-    """
+def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
+    """Show a progress bar during a `with` block if stderr is a terminal. Yields the function update(done, total)."""
     if not sys.stderr.isatty():
         yield lambda done, total: None
         return
@@ -30,7 +28,7 @@ def shown(what: str) -> Iterator[Callable[[int, int], None]]:
 
 
 class Progress:
-    """Shows ``first copy [#######       ]  23%`` until update() says that all is done, or the context ends."""
+    """Shows ``initial sync [#######       ]  23%`` until update() reports completion, or the context exits."""
 
     def __init__(self, what: str, descriptor: int = 2) -> None:
         self._what = what
@@ -40,20 +38,20 @@ class Progress:
         self._thread = threading.Thread(target=self._draw, name="progress", daemon=True)
 
     def update(self, done: int, total: int) -> None:
-        """Note how much is done. This costs nothing, and any thread may call it."""
+        """Record the progress. Thread-safe and non-blocking."""
         self._share = min(1.0, done / total) if total else 1.0
         if done >= total:
             self._ended.set()
 
     def _draw(self) -> None:
-        """Draw until all is done, or until the terminal is closed. The daemon goes on without it."""
+        """Draw until completion, or until the terminal is closed."""
         with suppress(OSError):
             self._draw_all()
 
     def _draw_all(self) -> None:
         while not self._ended.wait(DRAW_EVERY):
             self._show()
-        if self._share:  # else there never was anything to show
+        if self._share:  # otherwise no bar was ever drawn
             self._show()
             os.write(self._descriptor, b"\n")
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-import argparse
+from typing import TYPE_CHECKING
 
 from checkpointd.cli import arguments
-from checkpointd.daemon.options import uuid_value
-from checkpointd.daemon.units import BadValueError
+from checkpointd.hypervisor.base import UnsafeOptions
+from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.hypervisor.lookup import locate
 from checkpointd.hypervisor.xen import versions
 from checkpointd.util.errors import UsageError
+
+if TYPE_CHECKING:
+    import argparse
 
 DESCRIPTION = """\
 Let a guest go on that a dead engine has left suspended.
@@ -26,17 +30,8 @@ The watcher beside each engine does the same within a second of the engine's dea
 more. You need the command only if both were killed as well."""
 
 
-def _uuid(text: str) -> str:
-    try:
-        return str(uuid_value().parse(text))
-    except BadValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-
-
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    which = parser.add_mutually_exclusive_group(required=True)
-    which.add_argument("--domid", type=int, help="domain id of the guest")
-    which.add_argument("--uuid", type=_uuid, help="UUID of the guest")
+    arguments.add_guest(parser)
     parser.add_argument(
         "--force",
         action="store_true",
@@ -58,12 +53,14 @@ def run(args: argparse.Namespace) -> int:
 
     for freed in mirror_detach.free_all(args.run_dir):
         print(freed)
-    which = {"uuid": args.uuid, "domid": args.domid}
+    allow = UnsafeOptions(disk=False, output=False, untested=True)
+    key = locate(arguments.guest_of(args), lambda: choose_hypervisor("xen", args.run_dir, "", allow).domains())
+    which = key._asdict()
     domids = sorted({*states.find(args.run_dir, **which), *unplug.find(args.run_dir, **which)})
     if args.force and not domids:
-        if args.domid is None:
+        if key.domid is None:
             raise UsageError("--force needs --domid: no engine has left word where that guest is")
-        domids = [args.domid]
+        domids = [key.domid]
     if not domids:
         print("nothing to release: no engine has left anything behind")
         return 0

@@ -1,4 +1,4 @@
-"""checkpointd runbook: say what to do about a state, an alert or an exit code."""
+"""checkpointd runbook: print the runbook section for a state, an alert or an exit code."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ if TYPE_CHECKING:
 WIDTH = 100  # columns
 
 DESCRIPTION = """\
-Say what to do about something that is wrong: is the guest running, what has happened, what to do, what never to do.
+Print the runbook section for a problem: whether the guest is running, what happened, what to do, and what to avoid.
 
-  checkpointd runbook holding                   a state that `checkpointd status` shows
+  checkpointd runbook disconnected              a state from `checkpointd status`
   checkpointd runbook CheckpointdOutputWaits    an alert
   checkpointd runbook 14                        the exit code of a primary or secondary
-  checkpointd runbook "no answers"              any words: each section that has them"""
+  checkpointd runbook "split brain"             any text: prints each section that contains it"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "name", nargs="*", help="a state, an alert, the number of an exit code, or any words; none: list the sections"
+        "name", nargs="*", help="a state, an alert, an exit code, or any text (default: list the sections)"
     )
 
 
@@ -39,13 +39,13 @@ def run(args: argparse.Namespace) -> int:
     found = [text for text in sections.values() if wanted.lower() in map(str.lower, runbook.names(text))]
     found = found or [text for text in sections.values() if wanted.lower() in text.lower()]
     if not found:
-        raise UsageError(f"the runbook has nothing about {wanted!r}: `checkpointd runbook` lists what it has")
+        raise UsageError(f"The runbook has no section about {wanted!r}. `checkpointd runbook` lists the sections.")
     print("\n\n".join(map(plain, found)))
     return 0
 
 
 def plain(section: str) -> str:
-    """Format a section for a terminal: without links and bold letters, and wrapped."""
+    """Format a section for a terminal: wrapped, without links or emphasis."""
     title, _, text = section.partition("\n")
     text = re.sub(r"\[([^]]*)\]\(([^)]*)\)", r"\1", text).replace("**", "")
     lines = [title.upper()]

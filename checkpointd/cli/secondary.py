@@ -1,4 +1,4 @@
-"""checkpointd secondary: keep replicas of guests, and go on with them when their host is lost."""
+"""checkpointd secondary: keep replicas of guests, and fail over when their host is lost."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ if TYPE_CHECKING:
     import argparse
 
 DESCRIPTION = """\
-Keep replicas of any number of guests. When a primary falls silent, make sure that its guest is
-stopped, and run the guest here from its last acknowledged epoch. Nothing is started without that proof.
+Keep replicas of any number of guests. When a primary's heartbeats stop, fence it, and resume its guest here from the
+last acknowledged epoch. No guest is started unless fencing succeeds.
 
-  checkpointd secondary                      for primaries on this machine
-  checkpointd secondary --listen 192.0.2.7   for others (first: checkpointd keys --help)
+  checkpointd secondary                      for primaries on this host
+  checkpointd secondary --listen 192.0.2.7   for remote primaries; exchange keys first: checkpointd keys --help
 
-SIGTERM or Ctrl-C ends the secondary and drops its replicas; guests that it has taken over run on. If a
-guest is stopped on the other side and does not run here yet, the secondary first starts it. SIGHUP, which
-a closed terminal sends, changes nothing. Changed options need a restart."""
+SIGTERM or Ctrl-C stops the secondary and discards its replicas. Guests that have failed over continue to run. If a
+guest has stopped on its primary and is not running here yet, the secondary completes the failover first. SIGHUP is
+ignored. Restart the secondary to apply changed options."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -29,6 +29,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     options = settings.load(SecondaryOptions, args)
-    from checkpointd.secondary import main  # only now: wrong options are reported without loading the standby
+    from checkpointd.secondary import main  # imported late, so that invalid options are reported quickly
 
     return main.run_secondary(options)

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.admin import overrides
+from checkpointd.admin import daemons, overrides
 from checkpointd.cli import arguments
-from checkpointd.daemon import client
 from checkpointd.daemon.units import SECOND
 from checkpointd.util.errors import OwnershipError
 
 if TYPE_CHECKING:
     import argparse
 
-    from checkpointd.daemon.client import Daemon, Guest
+    from checkpointd.admin.daemons import Daemon, Guest
 
 DESCRIPTION = """\
 Let a guest continue or boot on this host without its peer. Run it on the guest's own host.
@@ -32,12 +31,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     arguments.require_force(args)
-    if primary := client.serving(args.run_dir, "primary", args.guest):
+    if primary := daemons.serving(args.run_dir, "primary", args.guest):
         print(_continue(*primary))
         return 0
     guest = overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: not guest.is_standby)
-    standby = client.serving(args.run_dir, "secondary", guest.record.uuid)
-    if guest.is_standby and standby and standby[1]["state"] not in client.OVER:
+    standby = daemons.serving(args.run_dir, "secondary", guest.record.uuid)
+    if guest.is_standby and standby and standby[1]["state"] not in daemons.OVER:
         raise OwnershipError(
             f"This host is the standby of {guest.quoted}, so nothing is changed. To start the guest from the replica, "
             f"run `checkpointd failover {guest.quoted} --force`"
@@ -53,7 +52,7 @@ def _continue(daemon: Daemon, guest: Guest) -> overrides.OverrideReport:
             f"The primary of {guest['domain']} does not wait for a lost secondary (state {guest['state']}), so nothing "
             "is changed. To end the protection, stop the primary"
         )
-    idle_ns = client.order(daemon, "standalone", guest=guest["uuid"])
+    idle_ns = daemons.order(daemon, "standalone", guest=guest["uuid"])
     period = f"for {idle_ns // SECOND} s" if idle_ns else "since this primary was started"
     return overrides.OverrideReport(
         f"{guest['domain']} continues here, unprotected until a secondary is reachable again",

@@ -13,8 +13,8 @@ import textwrap
 import time
 from typing import TYPE_CHECKING, Any
 
+from checkpointd.admin import daemons as fleet
 from checkpointd.cli import arguments
-from checkpointd.daemon import client as fleet
 from checkpointd.daemon import runbook
 from checkpointd.daemon.units import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND, format_size, parse_duration
 from checkpointd.ha.arbiter import RefusalCode
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator
 
-    from checkpointd.daemon.client import Daemon, Guest
+    from checkpointd.admin.daemons import Daemon, Guest
 
 SCHEMA = 2
 WIDTH = 100  # columns

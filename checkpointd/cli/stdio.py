@@ -1,4 +1,4 @@
-"""Prepares the standard streams: no other file takes the place of a closed one, and errors name standard output."""
+"""Prepares the standard streams: reserves closed descriptors, and names standard output in write errors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class _Output(io.FileIO):
-    """Standard output, with write errors that say so: their file name is "standard output"."""
+    """Standard output whose write errors have the file name "standard output"."""
 
     def write(self, data: Buffer, /) -> int:
         try:
@@ -23,41 +23,39 @@ class _Output(io.FileIO):
 
 
 def prepare() -> None:
-    """Open /dev/null in place of each standard stream that our caller has closed (`>&-`). Otherwise the next file that
-    is opened would get its number, and a log might be written into that file.
+    """Open /dev/null for each standard stream that the caller has closed (`>&-`). Otherwise the next file opened would
+    get that descriptor, and logs could be written into it.
 
-    Reading from a closed standard input then finds nothing, and what is written to a closed standard error vanishes.
-    Writing to a closed standard output fails.
+    A closed standard input then reads as empty, and a closed standard error discards its data. Writing to a closed
+    standard output fails.
     """
     for descriptor in range(3):
         try:
             os.fstat(descriptor)
-        except OSError:  # so this is the lowest number that is free
+        except OSError:  # so this is the lowest free descriptor
             os.open(os.devnull, os.O_RDONLY if descriptor == 1 else os.O_RDWR)
             os.set_inheritable(descriptor, True)
     sys.stdin = sys.stdin or io.TextIOWrapper(io.FileIO(0, closefd=False))
     sys.stderr = sys.stderr or io.TextIOWrapper(io.FileIO(2, "w", closefd=False))
     before = sys.stdout or sys.stderr
-    if isinstance(before, io.TextIOWrapper) and sys.stdout is sys.__stdout__:  # else somebody catches it, as tests do
+    if isinstance(before, io.TextIOWrapper) and sys.stdout is sys.__stdout__:  # otherwise it is captured, as in tests
         sys.stdout = io.TextIOWrapper(
             io.BufferedWriter(_Output(1, "w", closefd=False)),
             before.encoding,
-            # A guest's name may have letters that the terminal has not.
+            # A guest's name may contain characters that the terminal's encoding cannot represent.
             "backslashreplace" if before.errors == "strict" else before.errors,
             line_buffering=before.line_buffering or before.write_through,  # a terminal, or PYTHONUNBUFFERED
         )
 
 
-def silence(descriptor: int = 1) -> None:
-    """Send the rest of standard output (1) or standard error (2) to /dev/null, because Python would try to write it
-    once more at exit.
-    """
+def discard(descriptor: int = 1) -> None:
+    """Redirect standard output (1) or standard error (2) to /dev/null, so that Python's flush at exit cannot fail."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
 
 
-def complain(text: str) -> None:
-    """Write a message to standard error, if anybody still reads it."""
+def print_error(text: str) -> None:
+    """Write a message to standard error, ignoring write errors."""
     try:
         print(f"checkpointd: {text}", file=sys.stderr)
     except OSError:
-        silence(2)
+        discard(2)

@@ -25,18 +25,18 @@ if TYPE_CHECKING:
 
 SCHEMA = 1
 RUNS_SHOWN = 8  # runs of pfns shown of one record; scattered pages make hundreds
-KINDS_COUNTED = 64  # kinds of records; twice as many as there are, but a hostile stream may make up 4 billion
+KINDS_COUNTED = 64  # record types; twice the number that exist, but a hostile stream may contain 4 billion
 
 DESCRIPTION = """\
 Show, verify and copy files in Xen's migration stream format: libxc streams of version 2 and 3,
-alone, in libxl's framing, or in a file of `xl save`. The file's first bytes say which it is.
+alone, in libxl's framing, or in a file of `xl save`. The format is detected automatically.
 
 FILE may be - for standard input, and is decompressed if its name ends in .zst.
 """
-FILE = "- is standard input; one in .zst is decompressed"
+FILE = "- is standard input; *.zst is decompressed"
 COPY = """\
-Read a whole stream, and write it again. A faultless stream comes back byte for byte, unless its
-version is changed. OUT gets its new content only once all of it is written and IN had no fault.
+Decode a stream and encode it again. A valid stream is reproduced byte for byte, unless its
+version is changed. OUT is replaced only after IN has been verified and completely written.
 OUT may be - for standard output, and is compressed if its name ends in .zst.
 """
 
@@ -47,28 +47,27 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     show = actions.add_parser(
         "show",
         help="list the records of a stream",
-        description="List the records of a stream. Pages are summed up, never printed.",
+        description="List the records of a stream. Pages are summarized, never printed.",
     )
     show.add_argument("file", metavar="FILE", help=FILE)
-    show.add_argument("--json", action="store_true", help="JSON lines, one a record; the last is a summary")
+    show.add_argument("--json", action="store_true", help="JSON lines, one per record; the last is a summary")
 
     check = actions.add_parser(
         "verify",
-        help="tell whether Xen would restore a stream",
-        description="Tell whether Xen would restore a stream. All that is wrong goes to standard"
-        " error, and the exit code is then 10.",
+        help="check whether Xen would restore a stream",
+        description="Check whether Xen would restore a stream. If not, print the errors and exit with code 10.",
     )
     check.add_argument("file", metavar="FILE", help=FILE)
     check.add_argument("--json", action="store_true", help="print the report as one JSON object")
 
     copy = actions.add_parser("copy", help="decode a stream and encode it", description=COPY)
     copy.add_argument("source", metavar="IN", help=FILE)
-    copy.add_argument("target", metavar="OUT", help="- is standard output; one in .zst is compressed")
+    copy.add_argument("target", metavar="OUT", help="- is standard output; *.zst is compressed")
     copy.add_argument(
         "--to-version",
         type=int,
         choices=(2, 3),
-        help="write this version of the libxc stream (default: as it is); 2 cannot carry the CPUID and MSR policies",
+        help="write this version of the libxc stream (default: unchanged); 2 cannot carry the CPUID and MSR policies",
     )
 
 
@@ -120,7 +119,7 @@ def summary(report: Report) -> dict[str, object]:
         "domain": domain_name(report.domain_type),
         "shape": report.shape,
         "closed": report.closed,
-        "whole_epochs": report.whole_epochs,
+        "complete_epochs": report.whole_epochs,
         "records": report.records,
         "nbytes": report.nbytes,
         "errors": report.errors,
@@ -134,7 +133,7 @@ def sentence(report: Report) -> str:
     formats = " in ".join(reversed(report.formats))
     end = "closed by END" if report.closed else "not closed by END"
     if report.shape is Shape.CHECKPOINTED:
-        end = f"{report.whole_epochs} whole epochs, {end}"
+        end = f"{report.whole_epochs} complete epochs, {end}"
         if not report.closed and report.ok:
             end += " (the usual end of a checkpointed stream)"
     return (
@@ -222,7 +221,7 @@ def describe(content: Content) -> dict[str, object]:
 
 
 def describe_body(record: Record) -> dict[str, object]:
-    """Return details of a record's content, for those types of records where they help a person."""
+    """Return details of a record's content, for the record types where they are useful."""
     try:
         if record.layer is Layer.LIBXL:
             return describe_libxl(record)
@@ -317,12 +316,12 @@ def run_copy(source: str, target: str, version: int | None) -> int:
             verifier.broken(error)
         report = verifier.finish(reader)
         print_findings(source, report)
-        if not report.ok:  # leaving the block by an error keeps the old OUT
-            raise StreamError(f"{source} is faulty, so {target} is left as it was")
+        if not report.ok:  # an exception keeps the old OUT
+            raise StreamError(f"{source} is invalid. {target} was not changed.")
     if converter.dropped:
         print(
-            f"{target}: {converter.dropped} policy records left out, version 2 has none:"
-            " the receiver derives the policies from the domain's configuration",
+            f"{target}: omitted {converter.dropped} policy records, which version 2 does not support."
+            " The receiver derives the policies from the domain's configuration.",
             file=sys.stderr,
         )
     return 0

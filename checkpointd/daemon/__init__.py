@@ -1,1 +1,1 @@
-"""The parts that make a process a daemon: configuration, logs, metrics, health, orders."""
+"""Daemon infrastructure: options, logging, metrics, health probes, status and the control socket."""

@@ -1,6 +1,4 @@
-"""Makes calls that may hang, each on a thread of its own: a file system or a program that does not answer must not hold
-up the protection of a guest.
-"""
+"""Runs calls that may hang in a separate thread, so that a blocked file system or program cannot stall replication."""
 
 from __future__ import annotations
 
@@ -15,10 +13,8 @@ log = logging.getLogger(__name__)
 
 
 class BackgroundCall:
-    """Makes one call at a time, each on a thread of its own.
-
-    A call that hangs is never repeated: start() does nothing while one is under way. wait() leaves it alone after its
-    timeout, and the end of the process does not wait for it at all.
+    """Runs one call at a time in a daemon thread. A call that hangs is never repeated and does not delay process
+    exit.
     """
 
     def __init__(self, name: str) -> None:
@@ -30,10 +26,9 @@ class BackgroundCall:
         return self._thread is not None and self._thread.is_alive()
 
     def start(self, call: Callable[[], object]) -> bool:
-        """Begin `call` on a new thread. Return whether it has begun: it does not while an earlier one is under way, nor
-        if the system has no thread left.
+        """Start `call` in a new thread. Return False if the previous call is still running or no thread can be created.
 
-        An exception that the call raises is logged.
+        An exception from the call is logged.
         """
         if self.running:
             return False
@@ -41,18 +36,18 @@ class BackgroundCall:
         try:
             thread.start()
         except RuntimeError as error:
-            log.warning("%s: put off: %s", self._name, error)
+            log.warning("%s: deferred, because no thread can be started: %s", self._name, error)
             return False
         self._thread = thread
         return True
 
     def wait(self, timeout: float | None = None) -> None:
-        """Wait until no call is under way, `timeout` seconds at most."""
+        """Wait for the running call, for at most `timeout` seconds."""
         if self._thread is not None:
             self._thread.join(timeout)
 
     def _run(self, call: Callable[[], object]) -> None:
         try:
             call()
-        except Exception:  # a mistake of ours, and no reason to end what else runs here
+        except Exception:  # a bug, which must not terminate the daemon
             log.exception("%s", self._name)

@@ -1,9 +1,9 @@
-"""The options of each daemon: one table for each role, which checkpointd.daemon.options reads.
+"""The options of each daemon: one dataclass per role, parsed by checkpointd.daemon.options.
 
-Durations are integer nanoseconds, sizes integer bytes. Bounds keep a typing error (``5s`` for ``5ms``) from becoming an
-outage; not every value between them is wise.
+Durations are integer nanoseconds, sizes integer bytes. The bounds catch typing errors (``5s`` for ``5ms``); not every
+value within them is sensible.
 """
-# setting() makes a dataclasses.field, which ruff cannot see:
+# setting() returns a dataclasses.field, which ruff cannot infer:
 # ruff: noqa: RUF009
 
 from __future__ import annotations
@@ -42,37 +42,31 @@ CONTROL_PORT = 10946
 BULK_PORT = 10947
 EXPORTER_PORT = 10948
 SECONDARY_METRICS_PORT = 10949
-PRIMARY_METRICS_BASE = 11000  # + domid: a port that stays, so that a scrape's instance label stays
+PRIMARY_METRICS_BASE = 11000  # + domid: a stable port keeps Prometheus's instance label stable
 LAST_DOMID = 0x7FEF  # DOMID_FIRST_RESERVED - 1 (xen/include/public/xen.h)
 
-# A peer counts as lost when so many heartbeats in a row are missing. A single one may only be late.
+# The peer timeout must cover at least this many heartbeats, because a single one may merely be late.
 HEARTBEATS_MISSED = 3
-# A peer does not count as lost before it was silent for so many round trips. To send a lost packet again takes one,
-# and two more if it is lost twice.
+# The peer timeout is at least this many round trips: one to retransmit a lost packet, two more if it is lost again.
 ROUND_TRIPS_LOST = 3
 
 NAMESPACE = text_value(
     "NAME", r"[A-Za-z0-9][A-Za-z0-9._-]{0,31}", "a name of at most 32 letters, digits, '.', '_' or '-'"
 )
-_HERE = "127.0.0.1"  # the host of the secondary if no option names one
+GUEST = text_value("GUEST", r"[^\0]+", "the name, domain ID or UUID of a guest")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DaemonOptions:
-    """Options that every daemon has."""
+    """Options of every daemon."""
 
-    run_dir: Path = setting(
-        directory(), paths.default_run_dir, "directory of sockets, and of the list of running daemons"
-    )
-    log_level: str = setting(
-        choice("debug", "info", "warning", "error"), "info", "least severe messages that are logged to stderr"
-    )
-    log_format: str = setting(choice("text", "json"), "text", "log lines for people (text) or for programs (json)")
+    run_dir: Path = setting(directory(), paths.default_run_dir, "directory for sockets and the list of running daemons")
+    log_level: str = setting(choice("debug", "info", "warning", "error"), "info", "minimum level logged to stderr")
+    log_format: str = setting(choice("text", "json"), "text", "format of log lines")
     config: Path | None = setting(
         directory(),
         "",
-        "TOML file with options, in the tables [primary], [secondary] and [exporter]; by default "
-        "/etc/checkpointd.toml, if it exists",
+        "TOML file with the tables [primary], [secondary] and [exporter]; by default /etc/checkpointd.toml, if present",
     )
 
     @classmethod
@@ -83,7 +77,7 @@ class DaemonOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExporterOptions(DaemonOptions):
-    """Options of the process that serves the metrics of a whole host."""
+    """Options of the exporter, which serves the metrics of all daemons on a host."""
 
     role: ClassVar[str] = "exporter"
     first: ClassVar[tuple[str, ...]] = ("metrics", "config")
@@ -99,29 +93,28 @@ class CommonOptions(DaemonOptions):
     """Options that the primary and the secondary share."""
 
     hypervisor: str = setting(
-        choice("auto", "embedded", "xen"), "auto", "whose guests; auto: Xen's on a Xen host, embedded ones elsewhere"
+        choice("auto", "embedded", "xen"), "auto", "hypervisor backend; auto: xen on a Xen host, otherwise embedded"
     )
-    unsafe_untested_xen: bool = setting(switch(), "no", "run on a version of Xen on which this release was not tested")
-    no_metrics: bool = setting(switch(), "no", "serve neither metrics nor health probes by HTTP")
+    unsafe_untested_xen: bool = setting(switch(), "no", "allow a Xen version that this release was not tested with")
+    no_metrics: bool = setting(switch(), "no", "disable the HTTP server for metrics and health probes")
     state_dir: Path = setting(
-        directory(),
-        paths.default_state_dir,
-        "directory of keys, and of records who may run each guest; must survive a reboot",
+        directory(), paths.default_state_dir, "directory for keys and ownership records; must survive a reboot"
     )
 
     @property
     def unsafe(self) -> list[str]:
-        """The flags of all unsafe options that are on; status shows them as long as the daemon lives."""
+        """The unsafe options that are enabled, as flags. Status reports them."""
         names = (name for name in self.__dataclass_fields__ if name.startswith("unsafe_"))
         return [f"--{name_of(name)}" for name in names if getattr(self, name)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrimaryOptions(CommonOptions):
-    """The engine's options: one process protects one domain."""
+    """Options of the primary. One process protects one guest."""
 
     role: ClassVar[str] = "primary"
     first: ClassVar[tuple[str, ...]] = (
+        "guest",
         "domid",
         "uuid",
         "secondary",
@@ -135,177 +128,166 @@ class PrimaryOptions(CommonOptions):
         "config",
     )
 
-    domid: int | None = setting(integer(0, LAST_DOMID, "DOMID"), "", "protect the guest with this domain id")
-    uuid: str | None = setting(
-        uuid_value(), "", "protect the guest with this UUID, which a reboot of the guest or its host does not change"
-    )
-    namespace: str = setting(
-        NAMESPACE, "primary", "group of embedded guests to look in, as `checkpointd guest --namespace` names it"
-    )
-    secondary: SecondaryAddress = setting(
-        endpoint(CONTROL_PORT, BULK_PORT), _HERE, "host of the secondary, with the replica"
-    )
+    guest: str | None = setting(GUEST, "", "the guest to protect: its name, domain ID or UUID")
+    domid: int | None = setting(integer(0, LAST_DOMID, "DOMID"), "", "select the guest by domain ID")
+    uuid: str | None = setting(uuid_value(), "", "select the guest by UUID, which is stable across reboots")
+    namespace: str = setting(NAMESPACE, "primary", "namespace of an embedded guest (`checkpointd guest --namespace`)")
+    secondary: SecondaryAddress = setting(endpoint(CONTROL_PORT, BULK_PORT), "127.0.0.1", "address of the secondary")
     interval: int | None = setting(
         duration_or_auto("5ms", "10s"),
         "100ms",
-        "time from the start of an epoch to the next; auto: chosen to meet --max-overhead or --added-latency",
+        "time between two checkpoints; auto: adapt it to meet --max-overhead or --added-latency",
     )
     on_demand: bool = setting(
         switch(),
         "no",
-        "start an epoch as soon as the guest has sent something, so that its answers leave within milliseconds: on "
-        "average at most one epoch in --interval, and at least one in --max-interval",
+        "take a checkpoint as soon as the guest sends a packet, so that replies leave within milliseconds: on average "
+        "at most one per --interval, and at least one per --max-interval",
     )
-    max_interval: int = setting(
-        duration("5ms", "10s"), "1s", "with --on-demand: longest time from the start of an epoch to the next"
-    )
+    max_interval: int = setting(duration("5ms", "10s"), "1s", "with --on-demand: maximum time between two checkpoints")
     max_overhead: float | None = setting(
         percentage(0.1, 50),
         "",
-        "with --interval auto or --on-demand: most of the guest's time that epochs may stop it for",
+        "with --interval auto or --on-demand: maximum share of time that the guest is suspended for checkpoints",
     )
     added_latency: int | None = setting(
-        duration("5ms", "10s"), "", "with --interval auto: how long the guest's answers may be held, on average"
+        duration("5ms", "10s"), "", "with --interval auto: target for the average delay of the guest's network output"
     )
-    heartbeat: int = setting(
-        duration("5ms", "10s"), "50ms", "how often the primary tells the secondary that it lives", advanced=True
-    )
+    heartbeat: int = setting(duration("5ms", "10s"), "50ms", "time between two heartbeats", advanced=True)
     ack_timeout: int = setting(
         duration("100ms", "1h"),
         "10s",
-        "an epoch that is not acknowledged for so long raises an alarm, and the secondary counts as lost",
+        "raise an alarm and consider the secondary lost if an epoch is not acknowledged within this time",
         advanced=True,
     )
-    peer_timeout: int = setting(duration("100ms", "1h"), "1s", "a secondary that is silent for so long counts as lost")
+    peer_timeout: int = setting(
+        duration("100ms", "1h"), "1s", "consider the secondary lost after this long without a message from it"
+    )
     on_peer_loss: str = setting(
         choice("block", "continue"),
         "block",
-        "while the secondary is lost: hold the guest's output until one is back, or let the guest run unprotected "
-        "once the lost secondary can certainly not start it",
+        "what to do when the secondary is lost: block network output until a secondary returns, or continue "
+        "unprotected once it is certain that the lost secondary cannot fail over",
     )
     max_output_delay: int = setting(
         duration("0s", "1h"),
         "5s",
-        "how long the guest's answers may wait while the secondary is heard. After that it drops its replica, the "
-        "answers leave, and the guest is unprotected until it is copied again. At least 3 intervals; 0s: no limit",
+        "maximum delay of network output while the secondary is reachable. Beyond it the replica is invalidated, the "
+        "output is released, and the guest is unprotected until the resync completes. At least 3 intervals; 0s: no "
+        "limit",
     )
     peer_fence_command: tuple[str, ...] | None = setting(
         command(),
         "",
-        "with --on-peer-loss continue: command that switches off the host of a silent secondary, so that users "
-        "get answers again. Exit code 0 counts as proof. Environment and time limit are those of the secondary's "
+        "with --on-peer-loss continue: command that powers off the host of an unresponsive secondary, so that network "
+        "output can resume. Exit code 0 means fenced. Environment and timeout are as for the secondary's "
         "--fence-command",
     )
     suspend_timeout: int = setting(
-        duration("10ms", "10m"), "5s", "how long the guest may take to stop for an epoch", advanced=True
+        duration("10ms", "10m"), "5s", "how long the guest may take to suspend for a checkpoint", advanced=True
     )
     stall_timeout: int = setting(
-        duration("1s", "24h"), "60s", "after so long without progress, end with an error; the guest runs on unprotected"
+        duration("1s", "24h"),
+        "60s",
+        "exit with an error after this long without progress; the guest continues unprotected",
     )
     checkpoint_buffer: int = setting(
-        size("1MiB", "64GiB"), "32MiB", "buffer for the pages of an epoch; larger for a guest that writes much"
+        size("1MiB", "64GiB"), "32MiB", "buffer for the dirty pages of one epoch; increase it for write-heavy guests"
     )
     checkpoint_buffers: int = setting(
-        integer(2, 16), "2", "number of such buffers: one is filled while others are sent", advanced=True
+        integer(2, 16), "2", "number of checkpoint buffers; one is filled while the others are sent", advanced=True
     )
     mapping_budget: int | None = setting(
         size("2MiB", "1TiB"),
         "",
-        "guest memory that stays mapped between epochs; by default all of it, and 1GiB in a PVH dom0, where mapped "
-        "pages take as much of dom0's memory",
+        "guest memory that stays mapped between epochs; by default all of it, or 1GiB in a PVH dom0, where each "
+        "mapped page uses a page of dom0's memory",
         advanced=True,
     )
     audit_pages: int = setting(
         integer(0, 1024),
         "16",
-        "unchanged pages that each epoch compares with the replica, to find a change that was missed",
+        "number of clean pages compared with the replica in each epoch, to detect writes that the dirty log missed",
         advanced=True,
     )
     max_precopy_iterations: int = setting(
         integer(1, 10_000),
         "30",
-        "how many times over a guest's memory is copied while it runs; protection of one that writes faster ends then",
+        "limit of pre-copy, in multiples of the guest's memory; protection stops if pre-copy has not converged by then",
         advanced=True,
     )
     compression: str = setting(
         choice("auto", "always", "off"),
         "auto",
-        "send only what changed in a page, and compressed; auto: where that is faster than sending the page",
+        "delta-encode and compress pages; auto: only when that is faster than sending them uncompressed",
     )
     delta_cache: int = setting(
         size("1MiB", "1TiB"),
         "64MiB",
-        "memory for pages as the secondary has them, against which changes are found; taken as it is needed",
+        "cache of previously sent pages for delta encoding; allocated on demand",
         advanced=True,
     )
     output_buffer: int = setting(
         size("1MiB", "64GiB"),
         "64MiB",
-        "memory for what a Xen guest sends, until its epoch is acknowledged; what does not fit is dropped. At 1 Gb/s "
-        "and an interval of 100 ms 32 MiB are enough",
+        "buffer for a Xen guest's network output until its epoch is acknowledged; excess packets are dropped. 32MiB "
+        "is enough for 1 Gb/s at an interval of 100ms",
         advanced=True,
     )
     resync_rate: int | None = setting(
         size("1MiB", "64GiB"),
         "",
-        "most that a copy of the guest's disks reads and sends in a second; by default as much as disks and link take. "
-        "While the guest's users wait for the copy it does not count",
+        "maximum bytes per second that a disk resync reads and sends; unlimited by default, and not applied while "
+        "network output waits for the resync",
         advanced=True,
     )
     unsafe_disk: bool = setting(
         switch(),
         "no",
-        "protect a guest with writable disks, which are not replicated: after a failover its FILE SYSTEMS AND "
-        "DATABASES MAY BE LOST at the next boot",
+        "allow writable disks that are not replicated. After a failover, the guest's FILE SYSTEMS AND DATABASES MAY "
+        "BE LOST at its next boot",
     )
     unsafe_output: bool = setting(
         switch(),
         "no",
-        "protect a Xen guest although what it sends by some of its network interfaces cannot be held: a failover TAKES "
-        "BACK what others have seen there. The other interfaces are still held",
+        "allow network interfaces of a Xen guest whose output cannot be buffered. A failover ROLLS BACK state that "
+        "clients have seen through them. The other interfaces are still buffered",
     )
     metrics: ListenAddress = setting(
         address(auto=True),
         "127.0.0.1:auto",
-        f"address and port of /metrics, /livez and /readyz; auto: {PRIMARY_METRICS_BASE} + domain id",
+        f"address and port of /metrics, /livez and /readyz; auto: {PRIMARY_METRICS_BASE} + domain ID",
     )
 
     def contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
-        if self.domid is None and self.uuid is None:
-            yield ("domid",), "which guest? give its domid (or --uuid)"
-        if self.domid is not None and self.uuid is not None:
-            yield ("domid", "uuid"), "give one of the two"
+        selectors = ("guest", "domid", "uuid")
+        given = tuple(name for name in selectors if getattr(self, name) is not None)
+        if not given:
+            yield selectors, "no guest was specified. Give its name, domain ID or UUID"
+        if len(given) > 1:
+            yield given, "specify the guest only once"
         if self.peer_timeout < HEARTBEATS_MISSED * self.heartbeat:
-            yield (
-                ("peer_timeout", "heartbeat"),
-                f"one late heartbeat is no loss: wait for the time of {HEARTBEATS_MISSED}",
-            )
-        goals = (self.max_overhead is not None) + (self.added_latency is not None)
-        if self.interval is None and goals != 1:
-            yield (
-                ("interval", "max_overhead", "added_latency"),
-                "auto needs one goal: give --max-overhead or --added-latency",
-            )
+            yield ("peer_timeout", "heartbeat"), f"the timeout must cover at least {HEARTBEATS_MISSED} heartbeats"
+        targets = (self.max_overhead is not None) + (self.added_latency is not None)
+        if self.interval is None and targets != 1:
+            yield ("interval", "max_overhead", "added_latency"), "--interval auto requires exactly one of these targets"
         if self.interval is not None and self.added_latency is not None:
-            yield ("interval", "added_latency"), "this goal goes with --interval auto only"
+            yield ("interval", "added_latency"), "--added-latency requires --interval auto"
         if self.interval is not None and self.max_overhead is not None and not self.on_demand:
-            yield ("interval", "max_overhead"), "this goal goes with --interval auto or --on-demand"
+            yield ("interval", "max_overhead"), "--max-overhead requires --interval auto or --on-demand"
         if self.on_demand and self.interval is None:
-            yield ("on_demand", "interval"), "give the least time between two epochs, not auto"
+            yield ("on_demand", "interval"), "--on-demand requires a fixed --interval, not auto"
         if self.on_demand and self.interval is not None and self.max_interval < self.interval:
-            yield ("max_interval", "interval"), "the longest time between two epochs is less than the shortest"
+            yield ("max_interval", "interval"), "--max-interval must not be less than --interval"
         if self.interval is not None and self.ack_timeout < self.interval:
             yield ("ack_timeout", "interval"), "the timeout must be at least one interval"
         if self.peer_fence_command is not None and self.on_peer_loss != "continue":
-            yield (
-                ("peer_fence_command", "on_peer_loss"),
-                "the guest goes on without its secondary only with --on-peer-loss continue: give that as well",
-            )
+            yield ("peer_fence_command", "on_peer_loss"), "--peer-fence-command requires --on-peer-loss continue"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SecondaryOptions(CommonOptions):
-    """The standby's options: one process keeps the replicas of any number of domains."""
+    """Options of the secondary. One process keeps the replicas of any number of guests."""
 
     role: ClassVar[str] = "secondary"
     first: ClassVar[tuple[str, ...]] = (
@@ -321,72 +303,70 @@ class SecondaryOptions(CommonOptions):
         "config",
     )
 
-    listen: str = setting(host(), "127.0.0.1", "address at which primaries reach this secondary")
+    listen: str = setting(host(), "127.0.0.1", "address on which to accept connections from primaries")
     control_port: int = setting(
         integer(1, 65535, "PORT"), str(CONTROL_PORT), "TCP port for heartbeats and acknowledgements"
     )
-    bulk_port: int = setting(integer(1, 65535, "PORT"), str(BULK_PORT), "TCP port for the pages of epochs")
-    namespace: str = setting(NAMESPACE, "secondary", "group that embedded guests belong to once they run here")
+    bulk_port: int = setting(integer(1, 65535, "PORT"), str(BULK_PORT), "TCP port for checkpoint data")
+    namespace: str = setting(NAMESPACE, "secondary", "namespace in which embedded guests start after a failover")
     peer_timeout: int = setting(
         duration("100ms", "1h"),
         "1s",
-        "take a guest over after so long without a word from its primary; on a slow link at least three round trips",
+        "start failover after this long without a heartbeat from the primary; on a slow link, at least 3 round trips",
     )
     engine_restart_timeout: int = setting(
         duration("0s", "1h"),
-        "15s",  # a stuck engine is ended by its watcher after 10 s, and then the guest goes on
-        "where only the primary's process is lost and its guest stands still: wait so long for a new primary",
+        "15s",  # the supervisor kills a hung engine after 10 s, and then resumes the guest
+        "if only the primary's process has died and its guest is suspended: how long to wait for a new primary",
     )
     fence_timeout: int = setting(
-        duration("100ms", "10m"), "5s", "how long stopping the old guest may take; if it fails, nothing is started here"
+        duration("100ms", "10m"), "5s", "timeout for fencing the primary; the guest is not started if fencing fails"
     )
     fence_command: tuple[str, ...] | None = setting(
         command(),
         "",
-        "command that stops a guest on another host for certain, such as by switching that host off; exit code 0 is "
-        "taken as proof. Its environment names the guest and the host: CHECKPOINTD_FENCE_UUID, _HOST, ...",
+        "command that fences the primary, for example by powering off its host; exit code 0 means fenced. The "
+        "environment identifies the guest and the host: CHECKPOINTD_FENCE_UUID, _HOST, ...",
     )
     fence_check: tuple[str, ...] | None = setting(
         command(),
         "",
-        "command that tries each minute whether the fence command would work, and stops nothing; an exit code other "
-        "than 0 makes the guest `not ready`. Without one, a fence that is broken shows only when it is needed",
+        "command that tests the fencing device once a minute without fencing; a non-zero exit code marks the guest "
+        "as not ready. Without it, broken fencing is detected only during a failover",
     )
     unsafe_no_fencing: bool = setting(
-        switch(), "no", "take guests over without proof that the old ones are stopped: BOTH MAY RUN"
+        switch(), "no", "fail over without fencing the primary. The guest MAY RUN ON BOTH HOSTS (split brain)"
     )
     allow_guest_settings: tuple[str, ...] | None = setting(
         replace(command(), metavar="PATTERNS"),
         "",
-        "settings of a Xen guest that make this host execute or write something as root, and that a primary may use: "
-        "shell patterns separated by spaces, such as 'script=/opt/xen/* serial=file:/var/log/xen/*'",
+        "allow Xen guest settings that make this host execute or write files as root: shell patterns separated by "
+        "spaces, such as 'script=/opt/xen/* serial=file:/var/log/xen/*'",
     )
     promote_paused: bool = setting(
-        switch(), "no", "leave a guest that was taken over paused, for an operator to start", advanced=True
+        switch(), "no", "leave the guest paused after a failover, for an operator to unpause", advanced=True
     )
-    replica_storage: str = setting(choice("memory", "disk"), "memory", "where replicas are kept")
-    replica_dir: Path | None = setting(directory(), "", "with --replica-storage disk: the directory for replicas")
+    replica_storage: str = setting(choice("memory", "disk"), "memory", "where memory replicas are stored")
+    replica_dir: Path | None = setting(directory(), "", "with --replica-storage disk: directory for memory replicas")
     keep_images: Path | None = setting(
         directory(),
         "",
-        "directory that also gets each committed replica as a file, for `checkpointd stream`",
+        "also export each committed replica to a file in this directory, for `checkpointd stream`",
         advanced=True,
     )
-    receive_buffer: int = setting(
-        size("4MiB", "1TiB"), "512MiB", "memory for epochs that are arriving, for all guests together"
-    )
+    receive_buffer: int = setting(size("4MiB", "1TiB"), "512MiB", "memory for incoming epochs, shared by all guests")
     disk_journal: int = setting(
         size("1MiB", "64GiB"),
         "256MiB",
-        "how much a guest may have written to its disks that is still not on its volumes here. Each guest with disks "
-        "takes twice as much room in the state directory",
+        "maximum size of a guest's disk writes that are not yet on its replica volumes. Each guest with disks needs "
+        "twice this much space in the state directory",
         advanced=True,
     )
     disk_undo_log: int = setting(
         size("1MiB", "1TiB"),
         "4GiB",
-        "the largest size of a guest's undo log, which keeps the last consistent disks bootable during a resync. The "
-        "log takes space in the state directory only during a resync, and only for sectors that change",
+        "maximum size of a guest's undo log, which keeps the last consistent disks bootable during a resync. The log "
+        "uses space in the state directory only during a resync, and only for sectors that change",
         advanced=True,
     )
     metrics: ListenAddress = setting(
@@ -397,6 +377,6 @@ class SecondaryOptions(CommonOptions):
         if self.control_port == self.bulk_port:
             yield ("control_port", "bulk_port"), "the two ports must differ"
         if self.fence_check is not None and self.fence_command is None:
-            yield ("fence_check", "fence_command"), "the check tries a fence command: give that as well"
+            yield ("fence_check", "fence_command"), "--fence-check requires --fence-command"
         if (self.replica_storage == "disk") != (self.replica_dir is not None):
-            yield ("replica_storage", "replica_dir"), "--replica-storage disk and --replica-dir DIR go together"
+            yield ("replica_storage", "replica_dir"), "--replica-storage disk and --replica-dir require each other"

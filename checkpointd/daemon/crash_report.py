@@ -1,4 +1,4 @@
-"""Writes a report when a daemon ends by an error in checkpointd: the traceback, its status, and the events before."""
+"""Writes a crash report when a daemon fails with an internal error: traceback, status and recent events."""
 
 from __future__ import annotations
 
@@ -25,9 +25,7 @@ EVENT_LIMIT = 400  # characters of an event or an instruction in the report
 
 
 class EventTrace:
-    """Keeps the last events of a state machine, each with the instructions that followed. Events that change nothing
-    are left out.
-    """
+    """Records the recent events of a state machine with their instructions. Events without effect are omitted."""
 
     def __init__(self) -> None:
         self._kept: deque[tuple[float, object, tuple[object, ...], str]] = deque(maxlen=EVENTS_KEPT)
@@ -39,7 +37,7 @@ class EventTrace:
             self._state = state
 
     def lines(self) -> list[str]:
-        """Return the events as text, the oldest first. Any thread may call this."""
+        """Return the events as text, oldest first. Thread-safe."""
         return [
             f"{utc(at)[:-1]}.{int(at % 1 * 1000):03d}Z {state}: {repr(event)[:EVENT_LIMIT]}"
             + "".join(f"\n    {repr(step)[:EVENT_LIMIT]}" for step in instructions)
@@ -48,16 +46,14 @@ class EventTrace:
 
 
 class CrashReport:
-    """A context manager that writes a failure report if its block ends by an unexpected error. A CheckpointdError is
-    expected: its message says enough.
-
-    The new report replaces that of an earlier failure.
+    """A context manager that writes a crash report, replacing any earlier one, if its block raises an unexpected
+    exception. A CheckpointdError is expected.
     """
 
     def __init__(
-        self, path: Path, status: Callable[[], Mapping[str, Any]], trails: Callable[[], Mapping[str, EventTrace]]
+        self, path: Path, status: Callable[[], Mapping[str, Any]], traces: Callable[[], Mapping[str, EventTrace]]
     ) -> None:
-        self._path, self._status, self._trails = path, status, trails
+        self._path, self._status, self._traces = path, status, traces
 
     def __enter__(self) -> Self:
         return self
@@ -66,19 +62,19 @@ class CrashReport:
         if isinstance(error, Exception) and not isinstance(error, CheckpointdError):
             self.write("".join(traceback.format_exception(error)))
 
-    def write(self, why: str) -> None:
-        """Write the report. This never fails, because the error itself matters more. Any thread may call it."""
+    def write(self, cause: str) -> None:
+        """Write the report. Thread-safe, and never raises, so that it cannot mask the original error."""
         try:
-            lines = [f"checkpointd {__version__}, {utc(time.time())}", why]
+            lines = [f"checkpointd {__version__}, {utc(time.time())}", cause]
             lines.append(f"status: {json.dumps(self._status(), default=str, indent=1)}")
-            for name, trail in self._trails().items():
-                lines += [f"\nlast events of {name}:", *trail.lines()]
+            for name, trace in self._traces().items():
+                lines += [f"\nlast events of {name}:", *trace.lines()]
             with self._path.open("w", encoding="utf-8") as file:
                 self._path.chmod(0o600)
                 file.write("\n".join(lines) + "\n\n")
                 file.flush()
-                faulthandler.dump_traceback(file)  # where every thread is
+                faulthandler.dump_traceback(file)  # the stacks of all threads
         except Exception:
-            log.exception("no failure report could be written to %s", self._path)
+            log.exception("Cannot write the crash report %s.", self._path)
         else:
-            log.critical("ending by an error of checkpointd's own: please send its developers %s", self._path)
+            log.critical("Exiting after an internal error. Please attach %s to a bug report.", self._path)

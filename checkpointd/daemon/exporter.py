@@ -1,7 +1,7 @@
-"""Serves the metrics of a whole host at one address: asks each daemon for its own, and joins the answers.
+"""Serves the combined metrics of all daemons on a host at one address.
 
-Each guest has a primary, whose port changes when the guest reboots. Prometheus would have to learn each port. The
-exporter finds the daemons in the run directory. It keeps no state, and no daemon waits for it.
+Each guest has a primary whose port changes when the guest reboots, which makes static scrape targets impractical. The
+exporter finds the daemons through the run directory. It is stateless, and no daemon depends on it.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-ASKED_AT_ONCE = 8  # daemons; an answer takes milliseconds, and a daemon that hangs must not hide the others
+PARALLEL_QUERIES = 8  # daemons queried in parallel, so that one that hangs does not delay the others
 
 
-def run(options: ExporterOptions, blocked_guests: Callable[[], list[dict[str, str]]]) -> int:
-    """Serve until SIGTERM or SIGINT, and return the exit code. `blocked_guests` names the guests whose engine has ended
-    and left their output shut.
+def run(options: ExporterOptions, blocked_guests: Callable[[], list[tuple[str, str]]]) -> int:
+    """Serve until SIGTERM or SIGINT, and return the exit code. `blocked_guests` lists the guests whose primary has
+    exited and left their output blocked.
     """
     ended = threading.Event()
     with ExitStack() as stack:
@@ -39,7 +39,7 @@ def run(options: ExporterOptions, blocked_guests: Callable[[], list[dict[str, st
         own = ExporterMetrics()
         own.blocked_guests = blocked_guests
         own.follow_logs(lambda: writer.lost)
-        stack.enter_context(signals.shutdown_on_signal(ended.set, "the guests stay protected"))
+        stack.enter_context(signals.shutdown_on_signal(ended.set, "guests remain protected"))
         server = HealthServer(
             options.metrics.host,
             options.metrics.port or 0,
@@ -47,7 +47,7 @@ def run(options: ExporterOptions, blocked_guests: Callable[[], list[dict[str, st
             live=list,
             ready=list,
         )
-        log.info("metrics of this host at %s/metrics", stack.enter_context(server).url)
+        log.info("Serving the metrics of this host at %s/metrics", stack.enter_context(server).url)
         systemd.notify(systemd.READY)
         ended.wait()
         systemd.notify(systemd.STOPPING)
@@ -55,9 +55,9 @@ def run(options: ExporterOptions, blocked_guests: Callable[[], list[dict[str, st
 
 
 def metrics_of_host(run_dir: Path, own: ExporterMetrics) -> str:
-    """Return the metrics of all daemons that run, and `own`, which tells which of them did not answer."""
+    """Return the metrics of all running daemons, and `own`, which records the daemons that did not respond."""
     entries = registry.running(run_dir)
-    with ThreadPoolExecutor(ASKED_AT_ONCE) as pool:
+    with ThreadPoolExecutor(PARALLEL_QUERIES) as pool:
         texts = list(pool.map(_metrics_of, entries))
     own.answered({(entry.role, entry.id): text is not None for entry, text in zip(entries, texts, strict=True)})
     return joined([own.text(), *(text for text in texts if text is not None)])
@@ -72,16 +72,14 @@ def _metrics_of(entry: registry.DaemonEntry) -> str | None:
 
 
 def joined(texts: Iterable[str]) -> str:
-    """Join several texts of metrics into one. Each family is described once. Of two samples with the same name and
-    labels, the first is kept.
-    """
+    """Merge Prometheus texts. Each family is described once; of duplicate samples, the first is kept."""
     families: dict[str, dict[str, str]] = {}
     family: dict[str, str] = {}
     for text in texts:
-        for line in text.split("\n"):  # not splitlines(): a guest's name may have other breaks
+        for line in text.split("\n"):  # not splitlines(): a guest's name may contain other line separators
             if line.startswith("# HELP "):
                 family = families.setdefault(line.split(" ", 3)[2], {})
-            # A comment is known by "# HELP" and "# TYPE", a sample by all but its value.
+            # The key of a comment is "# HELP" or "# TYPE"; that of a sample is everything but its value.
             name = line[:6] if line.startswith("#") else line.rpartition(" ")[0]
             if line:
                 family.setdefault(name, line)

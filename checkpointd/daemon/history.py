@@ -1,8 +1,8 @@
-"""Records each change of a guest's state on disk, for `checkpointd history`.
+"""Records the state changes of guests on disk, for `checkpointd history`.
 
-All daemons that share a state directory write one file, a line of JSON for each event. Nothing here may hold up a guest
-or end a daemon: a thread of its own writes, a full disk costs only the events that find no room, and readers skip a
-line that was only half written.
+All daemons that share a state directory append to one file, one JSON line per event. The history must never stall a
+guest or terminate a daemon: a dedicated thread writes it, a full disk only loses events, and readers skip partial
+lines.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 KEPT = 1000  # events that are shown
-# Bytes after which a file becomes the old one and a new one begins. A thousand of the longest events fit.
+# Size in bytes at which the file is rotated. A thousand events of maximum length fit.
 FILE_LIMIT = 1 << 20
 TEXT_LIMIT = 600  # characters of a reason, and of a name
-QUEUE_LIMIT = 1000  # events that wait for a disk that hangs; what does not fit is lost
-CLOSE_TIMEOUT = 2.0  # s; how long a disk that hangs may delay the end of a daemon
+QUEUE_LIMIT = 1000  # events queued while the disk is blocked; further events are dropped
+CLOSE_TIMEOUT = 2.0  # s; how long a blocked disk may delay a daemon's exit
 
 
 @dataclass(frozen=True, slots=True)
 class StateChange:
-    """An event of the history: one side of a guest's protection has gone from the state `before` to `state`."""
+    """A history event: a guest's primary or secondary changed from the state `before` to `state`."""
 
     role: str  # "primary" or "secondary"
     guest: str  # its name; "": not known
@@ -45,7 +45,11 @@ class StateChange:
     state: str
     reason: str
     time: float = field(default_factory=time.time)  # s since 1970
-    news: bool = True  # False: not recorded, because people know it already, such as a fence that fails each second
+    news: bool = True  # False: a repetition that is not recorded, such as fencing that fails every second
+
+    @property
+    def name(self) -> str:
+        return self.guest
 
 
 def utc(seconds: float) -> str:
@@ -57,7 +61,7 @@ _TEXTS = ("role", "guest", "uuid", "before", "state", "reason")
 
 
 class HistoryWriter(Closing):
-    """Writes the changes that one daemon reports to the history file, on a thread of its own, until close()."""
+    """Appends a daemon's state changes to the history file from a dedicated thread, until close()."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = _current(state_dir)
@@ -66,20 +70,20 @@ class HistoryWriter(Closing):
         self._thread.start()
 
     def add(self, change: StateChange) -> None:
-        """Record a change, if it is news. Any thread may call this; it never waits."""
+        """Record a change unless it is a repetition. Thread-safe and non-blocking."""
         if change.news:
             with suppress(queue.Full):
                 self._queue.put_nowait(change)
 
     def close(self) -> None:
-        """Write what is queued, within CLOSE_TIMEOUT, and end the thread."""
+        """Flush the queue within CLOSE_TIMEOUT, and stop the thread."""
         with suppress(queue.Full):
             self._queue.put_nowait(None)
         self._thread.join(CLOSE_TIMEOUT)
 
     def _write_all(self) -> None:
         failing = False
-        with suppress(OSError):  # then the first event logs why
+        with suppress(OSError):  # the first write will log the error
             make_private_directory(self._path.parent)
         while (change := self._queue.get()) is not None:
             try:
@@ -87,12 +91,12 @@ class HistoryWriter(Closing):
                 failing = False
             except OSError as error:
                 if not failing:
-                    log.warning("%s cannot be written, so events are lost: %s", self._path, error.strerror)
+                    log.warning("Cannot write %s: %s. History events are being lost.", self._path, error.strerror)
                 failing = True
 
 
 def read(state_dir: Path) -> list[StateChange]:
-    """Return the last events of all daemons, the oldest first. Raises OSError if a file cannot be read."""
+    """Return the most recent events of all daemons, oldest first. Raises OSError if a file cannot be read."""
     found: list[StateChange] = []
     for path in (_old(state_dir), _current(state_dir)):
         with suppress(FileNotFoundError), path.open("rb") as file:
@@ -101,11 +105,11 @@ def read(state_dir: Path) -> list[StateChange]:
 
 
 def last_of(role: str, state_dir: Path) -> dict[str, StateChange]:
-    """Return the last event of each guest, by UUID, from daemons of this role; nothing if a file cannot be read."""
+    """Return this role's last event for each guest, by UUID. Empty if the history cannot be read."""
     try:
         return {change.uuid: change for change in read(state_dir) if change.role == role}
     except OSError as error:
-        log.warning("earlier events are not known: %s", error)
+        log.warning("Cannot read the history: %s", error)
         return {}
 
 
@@ -118,20 +122,21 @@ def _old(state_dir: Path) -> Path:
 
 
 def _append(path: Path, change: StateChange) -> None:
-    """Append one event as a line, and begin a new file if this one is full. The line is written in one call, so that
-    the lines of other daemons stay whole. It begins with a line end, too, so that a line that a full disk has cut off
-    before spoils only itself. Raises OSError.
+    """Append one event, and rotate the file if it is full. Raises OSError.
+
+    A single write keeps the lines of different daemons from interleaving. The leading newline separates the event from
+    a line that a full disk has truncated.
     """
     event = {name: getattr(change, name) for name in (*_TEXTS, "time")}
     event |= {"guest": change.guest[:TEXT_LIMIT], "reason": change.reason[:TEXT_LIMIT]}
     file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         os.write(file, b"\n" + json.dumps(event).encode() + b"\n")
-        os.fdatasync(file)  # a power cut must not take the memory of a failover
+        os.fdatasync(file)  # the record of a failover must survive a power failure
         if os.fstat(file).st_size > FILE_LIMIT:
             fcntl.flock(file, fcntl.LOCK_EX)
-            with suppress(FileNotFoundError):  # another daemon was faster, and nobody has written since
-                if path.stat().st_ino == os.fstat(file).st_ino:  # else a new file has its place already
+            with suppress(FileNotFoundError):  # another daemon has just rotated the file
+                if path.stat().st_ino == os.fstat(file).st_ino:  # otherwise it has been rotated already
                     path.rename(_old(path.parent))
     finally:
         os.close(file)

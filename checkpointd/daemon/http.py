@@ -1,8 +1,8 @@
-"""Serves a daemon's HTTP: /metrics for Prometheus, /livez and /readyz for supervisors.
+"""A daemon's HTTP server: /metrics for Prometheus, /livez and /readyz for health probes.
 
-The server answers GET and HEAD, one request a connection. Nobody has to authenticate, because it changes nothing, shows
-no secret, and listens on loopback by default. Slow, many or hostile clients are bounded: in how many connections are
-open at once (the oldest gives way), in the time of each, and in the length of a request.
+It serves GET and HEAD, one request per connection. There is no authentication, because it is read-only, exposes no
+secrets, and listens on loopback by default. To withstand slow or hostile clients, it limits the number of connections
+(the oldest is evicted), their duration, and the length of a request.
 """
 
 from __future__ import annotations
@@ -29,23 +29,21 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-CONNECTIONS = 16  # at once; Prometheus, a supervisor and a few people need less
-REQUEST_TIME = 5.0  # s from accept to close; an answer takes milliseconds
-SWEEP = 0.1  # s between two looks for connections that took too long; also what close() waits
+CONNECTIONS = 16  # concurrent; enough for Prometheus, health probes and a few operators
+REQUEST_TIME = 5.0  # s from accept to close
+SWEEP = 0.1  # s between checks for expired connections; also the delay of close()
 HEAD_LIMIT = 8192  # bytes of request line and header fields
 
 
 class ListenError(DaemonError):
-    """The HTTP address is in use, or is not an address of this host. Both may be temporary, so the exit code is one
-    after which systemd restarts the process.
-    """
+    """The HTTP address is in use or not local. Both may be temporary, so systemd restarts on this exit code."""
 
 
 class HealthServer(Closing):
-    """Serves /metrics, /livez and /readyz by HTTP, on threads of its own, from start() to close().
+    """Serves /metrics, /livez and /readyz in background threads, from start() to close().
 
-    `metrics` returns the text for Prometheus. `live` and `ready` return the reasons why the daemon is not live, or not
-    ready (empty: it is). The server's threads call them at any time.
+    `metrics` returns the Prometheus text. `live` and `ready` return the reasons why the probe fails; empty: it passes.
+    The server's threads may call them at any time.
     """
 
     def __init__(
@@ -62,8 +60,8 @@ class HealthServer(Closing):
             self._server = _Server(self, host, port)
         except (OSError, UnicodeError) as error:  # UnicodeError: not a valid host name
             raise ListenError(
-                f"--metrics {host}:{port}: cannot listen there: {getattr(error, 'strerror', error)}; "
-                "choose another address, or --no-metrics"
+                f"Cannot listen on --metrics {host}:{port}: {getattr(error, 'strerror', error)}. "
+                "Choose another address, or use --no-metrics."
             ) from error
         self._thread = threading.Thread(target=self._server.serve_forever, args=(SWEEP,), name="http", daemon=True)
 
@@ -78,7 +76,7 @@ class HealthServer(Closing):
         self._thread.start()
 
     def close(self) -> None:
-        """Stop listening and end every connection."""
+        """Stop listening and close all connections."""
         if self._thread.is_alive():
             self._server.shutdown()
             self._thread.join()
@@ -98,7 +96,7 @@ class HealthServer(Closing):
             case "/readyz":
                 return _verdict(self.ready())
             case _:
-                return _text(HTTPStatus.NOT_FOUND, "there are /metrics, /livez, /readyz")
+                return _text(HTTPStatus.NOT_FOUND, "Not found. Available: /metrics, /livez, /readyz")
 
 
 def _text(code: HTTPStatus, text: str) -> tuple[HTTPStatus, str, bytes]:
@@ -112,15 +110,14 @@ def _verdict(reasons: list[str]) -> tuple[HTTPStatus, str, bytes]:
 
 
 class _Server(http.server.ThreadingHTTPServer):
-    """An HTTP server that bounds what clients may take: at most CONNECTIONS connections are open, and at most as many
-    more are ending.
+    """An HTTP server with at most CONNECTIONS open connections, and at most as many more that are closing.
 
-    A new connection takes the place of the oldest, and waits while too many are still ending.
+    A new connection evicts the oldest, and waits while too many are still closing.
     """
 
     daemon_threads = True
-    allow_reuse_address = True  # a restart finds its port again
-    request_queue_size = 128  # clients that may wait in the kernel; any more have to send their SYN again
+    allow_reuse_address = True  # so that a restarted daemon can bind its port
+    request_queue_size = 128  # listen backlog; further clients must retransmit their SYN
 
     def __init__(self, health: HealthServer, host: str, port: int) -> None:
         self.health = health
@@ -136,15 +133,15 @@ class _Server(http.server.ThreadingHTTPServer):
             if len(self._since) >= CONNECTIONS:
                 self._evict(next(iter(self._since)))
             self._since[request] = time.monotonic()
-            # Threads whose connection was shut down end at once, except on a machine that is too busy to run them.
-            room = self._changed.wait_for(lambda: len(self._ending) <= CONNECTIONS, REQUEST_TIME)
-        if room:
+            # The thread of an evicted connection exits immediately, unless the host is too busy to schedule it.
+            has_capacity = self._changed.wait_for(lambda: len(self._ending) <= CONNECTIONS, REQUEST_TIME)
+        if has_capacity:
             super().process_request(request, client_address)
         else:
             self.shutdown_request(request)
 
     def service_actions(self) -> None:
-        """End connections that took too long. The base class calls this between requests."""
+        """Evict expired connections. The base class calls this between requests."""
         limit = time.monotonic() - REQUEST_TIME
         with self._changed:
             for late in [connection for connection, since in self._since.items() if since < limit]:
@@ -167,11 +164,11 @@ class _Server(http.server.ThreadingHTTPServer):
         """Wake the thread that serves this connection, so that it closes it. The caller holds `_changed`."""
         del self._since[connection]
         self._ending.add(connection)
-        with suppress(OSError):  # it has hung up itself
+        with suppress(OSError):  # the client has already disconnected
             connection.shutdown(socket.SHUT_RDWR)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Log a request that failed, at level debug only: a client that hangs up is no news."""
+        """Log a failed request at debug level only, because clients disconnect routinely."""
         log.debug("HTTP request from %s failed", client_address, exc_info=True)
 
 
@@ -182,13 +179,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     timeout = REQUEST_TIME
 
     def handle(self) -> None:
-        """Answer one request. Its head is read here, up to HEAD_LIMIT, because the base class accepts megabytes of
-        fields.
-        """
+        """Serve one request. The header is read here, up to HEAD_LIMIT, because the base class accepts megabytes."""
         head = b""
         while b"\r\n\r\n" not in head:
             piece = self.connection.recv(HEAD_LIMIT - len(head))
-            if not piece:  # hung up, or too long
+            if not piece:  # disconnected, or too long
                 return
             head += piece
         self.rfile.close()
@@ -200,9 +195,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         try:
             code, kind, body = self.server.health.answer(urlsplit(self.path).path)
         except Exception as error:
-            trace = not isinstance(error, CheckpointdError)  # else the message says enough
+            trace = not isinstance(error, CheckpointdError)  # an expected error needs no traceback
             log.error("HTTP %s failed: %s", self.path, error, exc_info=trace)
-            code, kind, body = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "failed; see the log")
+            code, kind, body = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error. See the log.")
         self.send_response(code)
         self.send_header("Content-Type", kind)
         self.send_header("Content-Length", str(len(body)))
@@ -211,7 +206,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
-    do_HEAD = do_GET  # noqa: N815 - http.server looks for this name
+    do_HEAD = do_GET  # noqa: N815 - the name that http.server requires
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - its name in the base class
         log.debug(format, *args)

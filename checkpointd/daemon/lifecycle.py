@@ -20,11 +20,11 @@ log = logging.getLogger(__name__)
 
 
 class StopRequest:
-    """The operator's wish that this process ends. It stops the engine that runs now, and any that begins after it."""
+    """A shutdown request. It stops the current engine and any that starts later."""
 
     def __init__(self) -> None:
-        self.requested = False  # set once the operator has asked for the end
-        self._serving: Callable[[], None] | None = None  # stop() of the engine that runs now
+        self.requested = False
+        self._serving: Callable[[], None] | None = None  # stop() of the current engine
 
     def request(self) -> None:
         self.requested = True
@@ -39,12 +39,10 @@ class StopRequest:
 
 @contextmanager
 def stop_on_signal(consequence: str) -> Iterator[StopRequest]:
-    """Give a StopRequest to a `with` block, and tell it when a signal asks this daemon to end. The log then says what
-    follows: `consequence`.
-    """
-    wish = StopRequest()
-    with signals.shutdown_on_signal(wish.request, consequence):
-        yield wish
+    """Yield a StopRequest that SIGTERM or SIGINT triggers. `consequence` is logged with the signal."""
+    stop = StopRequest()
+    with signals.shutdown_on_signal(stop.request, consequence):
+        yield stop
 
 
 def serve(
@@ -69,10 +67,10 @@ def serve(
         try:
             server = HealthServer(address[0], port, metrics=metrics, live=list, ready=ready)
         except ListenError as error:
-            log.error("%s. Continuing %s", error, "on a free port" if port else "without HTTP")
+            log.error("%s Continuing %s.", error, "on a free port" if port else "without HTTP")
             continue
         url = stack.enter_context(server).url
-        log.info("metrics at %s", url)
+        log.info("Serving metrics at %s", url)
         break
     commands = {**commands, "metrics": metrics}
     socket = stack.enter_context(ControlServer(options.run_dir, f"{role}-{ident}", commands)).path

@@ -1,8 +1,7 @@
-"""Writes the log without making the daemon wait: a bounded queue takes the records, and one thread writes them to
-stderr.
+"""Non-blocking logging: records go into a bounded queue, and one thread writes them to stderr.
 
-A blocked stderr (a stopped terminal, a full pipe) fills the queue. Records that find no room are counted, and the log
-says how many were lost as soon as there is room.
+A blocked stderr (a stopped terminal, a full pipe) fills the queue. Further records are dropped, and their number is
+logged once stderr accepts data again.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 QUEUE_LIMIT = 10_000  # records; at 200 bytes a record some 2 MB, minutes of a busy daemon's log
-CLOSE_TIMEOUT = 2.0  # s; how long a stderr that nobody reads may delay an exit
+CLOSE_TIMEOUT = 2.0  # s; how long a blocked stderr may delay an exit
 
-# Characters that could end a line or steer a terminal are escaped, so that a record is one line whatever a peer sent.
+# Control characters are escaped, so that text from a peer can neither break a line nor control a terminal.
 _CONTROLS = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160), 0x2028, 0x2029)}
 _CONTROLS[ord("\n")] = "\\n"
 _CONTROLS[ord("\t")] = "\\t"
@@ -35,9 +34,7 @@ def _utc(record: logging.LogRecord) -> str:
 
 
 class TextFormatter(logging.Formatter):
-    """Formats records for people: ``2026-01-31T12:00:00.000Z WARNING checkpointd.primary: text``. A traceback follows
-    in lines of its own.
-    """
+    """Formats records as ``2026-01-31T12:00:00.000Z WARNING checkpointd.primary: text``, followed by any traceback."""
 
     def format(self, record: logging.LogRecord) -> str:
         text = record.getMessage().translate(_CONTROLS)
@@ -64,7 +61,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class LogWriter(QueueHandler):
-    """Queues log records, and writes them to `descriptor` from a thread of its own.
+    """Queues log records, and writes them to `descriptor` from a dedicated thread.
 
     The thread uses os.write, which holds none of Python's locks: a process can exit while a write is stuck.
     """
@@ -92,15 +89,15 @@ class LogWriter(QueueHandler):
             self.lost += 1  # under the handler's lock
 
     def _write_all(self) -> None:
-        told = 0
+        reported = 0
         while (record := self._queue.get()) is not None:
             try:
                 self._write(record.msg)
-                if (lost := self.lost) > told:
-                    self._write(f"checkpointd: {lost - told} log records lost: stderr was blocked")
-                    told = lost
+                if (lost := self.lost) > reported:
+                    self._write(f"checkpointd: {lost - reported} log records lost: stderr was blocked")
+                    reported = lost
             except OSError:
-                self.lost += 1  # nobody is left to tell
+                self.lost += 1  # stderr is unusable, so the loss cannot be reported
             if self._closing.is_set() and self._queue.empty():
                 return
 
@@ -110,7 +107,7 @@ class LogWriter(QueueHandler):
             data = data[os.write(self._descriptor, data) :]
 
     def close(self) -> None:
-        """Write what is queued, within CLOSE_TIMEOUT, and end the thread. Idempotent."""
+        """Flush the queue within CLOSE_TIMEOUT, and stop the thread. Idempotent."""
         if not self._closing.is_set():
             self._closing.set()
             with suppress(queue.Full):  # a full queue: the thread is awake, or stuck

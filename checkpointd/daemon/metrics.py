@@ -1,9 +1,9 @@
-"""The metrics of each daemon. Every series is in a scrape from the start.
+"""The Prometheus metrics of each daemon. Every series is exported from startup.
 
-Names have the prefix checkpointd_, base units, and _total for counters. Every series has the label `role`, and one
-about a guest has `domain`, its name, and `uuid`: both sides agree on them, and neither a reboot nor a failover changes
-them. Epoch numbers and pfns are never labels, because there is no end of them. With ten epochs a second and a scrape
-every 15 s a gauge shows one epoch of 150; counters and histograms miss none.
+Names have the prefix checkpointd_, base units, and _total for counters. Every series has the label `role`. A guest's
+series also have `domain` (its name) and `uuid`, which are the same on both hosts and survive reboots and failovers.
+Epoch numbers and pfns are never labels, because they are unbounded. At ten epochs per second and a scrape every 15 s, a
+gauge samples one epoch in 150; counters and histograms cover all.
 """
 
 from __future__ import annotations
@@ -36,24 +36,19 @@ if TYPE_CHECKING:
     from checkpointd.net.base import OutputStats
 
 
-# -------------------------------------------------------------------- collector
-# What the metrics of all daemons are built from: a registry that labels each sample, and series that daemons share.
-
-
-# Buckets in seconds. The parts of a pause take tens of microseconds, a whole pause 0.5 ms to 1 s. Steps of 2 to 2.5
-# keep the error of a quantile below that factor. (The buckets of prometheus_client begin at 5 ms.)
+# Buckets in seconds. The phases of a pause take tens of microseconds, the pause itself 0.5 ms to 1 s. Steps of 2 to 2.5
+# keep the error of a quantile below that factor. (The default buckets of prometheus_client start at 5 ms.)
 SECONDS = (
     *(1e-5, 2.5e-5, 5e-5, 1e-4, 2.5e-4),
     *(5e-4, 1e-3, 2.5e-3, 5e-3, 1e-2, 2.5e-2, 5e-2, 0.1, 0.25, 0.5, 1.0, 2.5),
 )
 
-# States of an engine or a standby. In those of PROTECTED the guest is protected. In those of NOT_EXPECTED nobody means
-# to protect it. In every other state it ought to be protected and is not.
+# States in which a guest is protected, and states in which it is not expected to be. Any other state is degraded.
 PROTECTED = frozenset({"protected", "standby"})
 NOT_EXPECTED = frozenset({"retiring", "over", "waiting", "ended", "invalidated"})
 
 NS = 1e9  # nanoseconds in a second
-NEVER = math.nan  # the value of a gauge for a moment that has not come: a scrape leaves such a gauge out
+NEVER = math.nan  # value of a timestamp gauge whose event has not occurred; omitted from scrapes
 
 MetricT = TypeVar("MetricT", Counter, Gauge, Histogram, Summary)
 
@@ -61,8 +56,8 @@ MetricT = TypeVar("MetricT", Counter, Gauge, Histogram, Summary)
 class LabelledRegistry(CollectorRegistry):
     """Adds to every sample the labels that `labelled` returns.
 
-    Gauges of moments that have not come (NEVER) are left out, because 0 would read as 1970. So are the `_created`
-    samples of counters, which Prometheus does not use.
+    Gauges with the value NEVER are omitted, because 0 would read as 1970. So are the `_created` samples of counters,
+    which Prometheus does not use.
     """
 
     def __init__(self, labelled: Callable[[Mapping[str, str]], dict[str, str]]) -> None:
@@ -80,7 +75,7 @@ class LabelledRegistry(CollectorRegistry):
 
 
 class CounterMirror:
-    """Makes a counter follow a total that is kept elsewhere. If the total has fallen, it was counted anew from 0."""
+    """Mirrors an external total in a counter. A decrease means that the total was reset to 0."""
 
     def __init__(self, counter: Counter) -> None:
         self._counter = counter
@@ -92,40 +87,36 @@ class CounterMirror:
 
 
 class StateTimestamps:
-    """Sets two gauges: since when a guest is protected, and since when it is not although it ought to be. At most one
-    of them has a value at a time.
-    """
+    """Maintains the gauges "protected since" and "unprotected since". At most one of them has a value."""
 
     def __init__(self, protected: Gauge, unprotected: Gauge, clock: Callable[[], float]) -> None:
         self._protected, self._unprotected, self._clock = protected, unprotected, clock
-        self._told: Gauge | None = None
+        self._current: Gauge | None = None
         for gauge in (protected, unprotected):
             gauge.set(NEVER)
 
     def state(self, state: str) -> None:
-        tells: Gauge | None = self._unprotected
+        current: Gauge | None = self._unprotected
         if state in PROTECTED:
-            tells = self._protected
+            current = self._protected
         elif state in NOT_EXPECTED:
-            tells = None
-        if tells is self._told:
+            current = None
+        if current is self._current:
             return
         for gauge in (self._protected, self._unprotected):
-            gauge.set(self._clock() if gauge is tells else NEVER)
-        self._told = tells
+            gauge.set(self._clock() if gauge is current else NEVER)
+        self._current = current
 
 
 class Metrics:
-    """The base class of all metrics: has a registry, and makes series in it. A subclass adds in labelled() the labels
-    that say whose they are.
-    """
+    """Base class of all metric sets. A subclass adds its identifying labels in labelled()."""
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
         self.registry = LabelledRegistry(self.labelled)
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
-        """Return all labels that a sample is shown with. `labels`: those that its series has."""
+        """Return all labels of a sample, given the `labels` of its series."""
         return dict(labels)
 
     def describe_process(self) -> None:
@@ -138,7 +129,7 @@ class Metrics:
         )
 
     def follow_logs(self, lost: Callable[[], int]) -> None:
-        """Have each scrape call `lost` to show how many log records were lost so far."""
+        """Call `lost` at each scrape for the number of dropped log records."""
         self._logs_lost.set_function(lost)
 
     def text(self) -> str:
@@ -156,35 +147,34 @@ class Metrics:
 
 
 class GuestMetrics(Metrics):
-    """The metrics about one guest's protection that its engine and its standby both have."""
+    """The per-guest metrics that the primary and the secondary share."""
 
     def __init__(self, states: Sequence[str], clock: Callable[[], float] = time.time) -> None:
         super().__init__(clock)
-        self._commit = self._seconds("epoch_commit", "Committing an epoch to the replica.")
+        self._commit = self._seconds("epoch_commit", "Time to commit an epoch to the replica.")
         self._committed_at = self._gauge(
-            "last_committed_timestamp_seconds", "When the last epoch was committed; no sample before the first."
+            "last_committed_timestamp_seconds", "Time of the last commit; absent before the first."
         )
         self._committed_at.set(NEVER)
         self._lag = self._gauge("lag_epochs", "Epochs that are not in the replica yet.")
-        self._peer = self._gauge("peer_connected", "1: the other side is heard.")
-        self._alarms = self._counter("alarms", "Alarms raised; the log says which.")
+        self._peer = self._gauge("peer_connected", "1 if the peer is reachable.")
+        self._alarms = self._counter("alarms", "Alarms raised. See the log for details.")
         self._storage_stalled = self._gauge(
-            "storage_stalled_seconds", "How long I/O to a volume of the guest on this host has hung; 0: it does not."
+            "storage_stalled_seconds", "How long I/O to one of the guest's local volumes has been stalled."
         )
         self._states = Enum(
-            "checkpointd_state", "State of the domain's protection.", states=list(states), registry=self.registry
+            "checkpointd_state", "Replication state of the guest.", states=list(states), registry=self.registry
         )
         self._since = StateTimestamps(
-            self._gauge("protected_timestamp_seconds", "Since when the guest is protected; no sample while it is not."),
+            self._gauge("protected_timestamp_seconds", "When the guest became protected; absent while it is not."),
             self._gauge(
-                "unprotected_timestamp_seconds",
-                "Since when the guest is not protected and ought to be; no sample otherwise.",
+                "unprotected_timestamp_seconds", "When the guest unexpectedly became unprotected; absent otherwise."
             ),
             clock,
         )
 
     def committed(self, nanoseconds: int) -> None:
-        """Count an epoch that has become the replica. Its commit took `nanoseconds`."""
+        """Count a committed epoch, and the duration of its commit."""
         self._commit.observe(nanoseconds / NS)
         self._committed_at.set(self._clock())
 
@@ -195,7 +185,6 @@ class GuestMetrics(Metrics):
         self._peer.set(connected)
 
     def storage_stalled(self, seconds: float) -> None:
-        """Set for how long I/O to this host's storage of the guest has hung; 0: it does not."""
         self._storage_stalled.set(seconds)
 
     def alarm(self) -> None:
@@ -207,13 +196,13 @@ class GuestMetrics(Metrics):
 
 
 def each(metric: MetricT, values: Sequence[str]) -> dict[str, MetricT]:
-    """Make a child of `metric` for every value of its label at once, so that none is missing in a scrape."""
+    """Create the child of `metric` for every label value in advance, so that no scrape misses one."""
     return {value: metric.labels(value) for value in values}
 
 
-# Buckets in seconds for how long output is held: a fraction of the interval, or much longer once the standby is lost.
-HELD = (*SECONDS[6:], 5.0, 10.0, 30.0, 60.0, 300.0)
-PAGES = tuple(4.0**power for power in range(11))  # buckets in pages: from a single one to those of 4 GiB
+# Buckets in seconds for output delay: a fraction of the interval, or much longer if the secondary is lost.
+DELAY_SECONDS = (*SECONDS[6:], 5.0, 10.0, 30.0, 60.0, 300.0)
+PAGES = tuple(4.0**power for power in range(11))  # buckets in pages: from one page to 4 GiB
 
 PHASES = ("suspend", "harvest", "stage", "context", "audit", "devices", "output", "resume")
 EPOCH_RESULTS = ("acked", "failed", "too-large", "abandoned")
@@ -224,140 +213,141 @@ PAGE_KINDS = ("data", "zero", "unpopulated", "unchanged")
 
 
 class ExporterMetrics(Metrics):
-    """The exporter's own metrics, and what no other daemon can say: which daemons do not answer, and which guests'
-    users get no answers, because the engine has ended and left the guest's output shut.
-    """
+    """The exporter's own metrics: unresponsive daemons, and guests whose primary has left their output blocked."""
 
     def __init__(self) -> None:
         super().__init__()
         self.describe_process()
-        self._answers: dict[tuple[str, str], bool] = {}
-        self.blocked_guests: Callable[[], list[dict[str, str]]] = (
-            list  # names and UUIDs of guests, asked at each scrape
-        )
+        self._up: dict[tuple[str, str], bool] = {}
+        self.blocked_guests: Callable[[], list[tuple[str, str]]] = list  # name and UUID; called at each scrape
         self.registry.register(self)
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
         return {"role": "exporter", **labels}
 
     def answered(self, daemons: dict[tuple[str, str], bool]) -> None:
-        """Note which daemons, by role and id, answered when they were asked last."""
-        self._answers = daemons
+        """Record which daemons, by role and id, responded to the last query."""
+        self._up = daemons
 
     def collect(self) -> Iterator[Metric]:
         family = GaugeMetricFamily(
             "checkpointd_daemon_up",
-            "1: this daemon of the host told its metrics. 0: it runs and did not answer.",
+            "1 if the daemon returned its metrics, 0 if it is running but unresponsive.",
             labels=["role", "id"],
         )
-        for daemon, answers in self._answers.items():
-            family.add_metric(daemon, answers)
+        for daemon, up in self._up.items():
+            family.add_metric(daemon, up)
         yield family
         family = GaugeMetricFamily(
             "checkpointd_output_blocked",
-            "1: the guest's engine has ended and left its output shut: its users get no answers.",
+            "1 if the guest's primary has exited and left its network output blocked.",
             labels=["domain", "uuid"],
         )
         for guest in self.blocked_guests():
-            family.add_metric((guest["domain"], guest["uuid"]), 1)
+            family.add_metric(guest, 1)
         yield family
 
 
 class PrimaryMetrics(GuestMetrics):
-    """Counts what an engine does for its guest. Methods may be called from any thread; none is called in the pause."""
+    """The metrics of a primary. Thread-safe. No method is called while the guest is suspended."""
 
     def __init__(self, domain: str, uuid: str, states: Sequence[str], clock: Callable[[], float] = time.time) -> None:
         super().__init__(states, clock)
         self.describe_process()
-        self._whose = {"role": "primary", "domain": domain, "uuid": uuid}
+        self._identity = {"role": "primary", "domain": domain, "uuid": uuid}
         self._phases = each(
-            Summary("checkpointd_epoch_phase_seconds", "Parts of a pause.", ["phase"], registry=self.registry), PHASES
+            Summary(
+                "checkpointd_epoch_phase_seconds",
+                "Duration of each phase of a pause.",
+                ["phase"],
+                registry=self.registry,
+            ),
+            PHASES,
         )
-        self._pause = self._seconds("epoch_pause", "From the guest stopped to the guest running.")
-        self._ship = self._seconds("epoch_send", "Sending an epoch's frames.")
-        self._ack = self._seconds("epoch_ack", "From an epoch staged to its ack.")
-        self._heartbeat_rtt = self._seconds("heartbeat_rtt", "Round trip of a heartbeat.")
-        self._interval = self._gauge("interval_seconds", "From one pause to the next, as wanted.")
+        self._pause = self._seconds("epoch_pause", "Time that the guest is suspended for a checkpoint.")
+        self._send_time = self._seconds("epoch_send", "Time to send an epoch.")
+        self._ack = self._seconds("epoch_ack", "Time from staging an epoch to its acknowledgement.")
+        self._heartbeat_rtt = self._seconds("heartbeat_rtt", "Round-trip time of a heartbeat.")
+        self._interval = self._gauge("interval_seconds", "Target time between two checkpoints.")
         self._dirty = Histogram(
-            "checkpointd_epoch_dirty_pages", "Dirty pages found in an epoch.", buckets=PAGES, registry=self.registry
+            "checkpointd_epoch_dirty_pages", "Dirty pages per epoch.", buckets=PAGES, registry=self.registry
         )
         self._dirty_total = self._counter("dirty_pages", "Dirty pages found.")
         self._pages = each(
             self._counter(
                 "staged_pages",
-                "Pages staged, by what is sent of them: data, only that it is zero or gone, "
-                "or nothing since the secondary has it (known).",
+                "Pages staged, by kind. Only `data` pages are sent in full; `unchanged` pages are not sent.",
                 "kind",
             ),
             PAGE_KINDS,
         )
         self._sent = self._counter("sent_bytes", "Bytes of epochs sent.")
-        self._unreduced = self._counter(
-            "uncompressed_bytes", "Bytes that those sent stand for: before they were reduced."
-        )
-        self._rounds = self._counter("precopy_iterations", "Copies with the guest running.")
-        self._epochs = each(self._counter("epochs", "Epochs, by how they ended.", "result"), EPOCH_RESULTS)
+        self._uncompressed = self._counter("uncompressed_bytes", "Bytes of epochs before compression.")
+        self._iterations = self._counter("precopy_iterations", "Pre-copy iterations.")
+        self._epochs = each(self._counter("epochs", "Epochs, by result.", "result"), EPOCH_RESULTS)
         self._mappings = {
             event: CounterMirror(counter)
             for event, counter in each(
-                self._counter("mappings", "Uses of the mapping cache.", "event"), MAPPING_EVENTS
+                self._counter("mappings", "Mapping cache events.", "event"), MAPPING_EVENTS
             ).items()
         }
         self._mapped = self._gauge("mapped_bytes", "Guest memory kept mapped.")
-        self._to_copy = self._gauge("disk_out_of_sync_bytes", "Bytes of the guest's disks that are still to be copied.")
+        self._out_of_sync = self._gauge("disk_out_of_sync_bytes", "Bytes of the guest's disks that await resync.")
         self._differences = CounterMirror(
-            self._counter("disk_scrub_mismatches", "MiB of the standby's disks that differed, and were sent again.")
+            self._counter("disk_scrub_mismatches", "MiB of replica disks that scrubbing found to differ and resent.")
         )
         self._damaged = self._gauge(
-            "disk_damaged_regions", "MiB of the disks that differed once more after that, or that a host cannot read."
+            "disk_damaged_regions", "MiB of the disks that differ again after repair, or are unreadable on one host."
         )
-        self._hold = self._seconds("output_delay", "From the close of an epoch's output to its release.", buckets=HELD)
-        self._waiting = self._gauge(
-            "output_waiting_seconds", "How long the oldest packet that is held may have waited."
+        self._delay = self._seconds(
+            "output_delay", "Time from the end of an epoch to its output release.", buckets=DELAY_SECONDS
         )
-        self._hold_limit = self._gauge(
-            "output_max_delay_seconds", "How long output may wait for its epoch if the standby is heard; 0: for ever."
+        self._waiting = self._gauge("output_waiting_seconds", "Upper bound for the age of the oldest buffered packet.")
+        self._max_delay = self._gauge("output_max_delay_seconds", "The value of --max-output-delay; 0 means unlimited.")
+        self._buffered_packets = self._gauge(
+            "output_buffered_packets", "Packets that await the acknowledgement of their epoch."
         )
-        self._held_packets = self._gauge("output_buffered_packets", "Packets held until their epoch is acked.")
-        self._held_bytes = self._gauge("output_buffered_bytes", "Bytes of the packets held.")
-        self._held_limit = self._gauge("output_limit_bytes", "Bytes that may be held; what comes beyond is dropped.")
-        self._shut = self._gauge("output_buffering", "1: output is held until acked.")
+        self._buffered_bytes = self._gauge("output_buffered_bytes", "Bytes of buffered packets.")
+        self._buffer_limit = self._gauge("output_limit_bytes", "Size of the output buffer. Excess packets are dropped.")
+        self._buffering = self._gauge(
+            "output_buffering", "1 if network output is buffered until its epoch is acknowledged."
+        )
         self._dropped = self._counter(
             "output_dropped_packets", "Packets that were dropped because the output buffer was full.", "interface"
         )
-        self._dropped_of: dict[str, CounterMirror] = {}  # by the guest's interface; made once an interface is known
-        self._released = CounterMirror(self._counter("output_released_packets", "Packets let out."))
+        self._dropped_of: dict[str, CounterMirror] = {}  # by interface; created on first use
+        self._released = CounterMirror(self._counter("output_released_packets", "Packets released."))
         self.state(states[0])
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
-        return {**self._whose, **labels}
+        return {**self._identity, **labels}
 
-    def paused(self, outcome: CaptureResult) -> None:
-        """Count a pause that is over, also one that failed."""
-        times = {phase: getattr(outcome, f"{phase}_ns") for phase in PHASES}
+    def paused(self, result: CaptureResult) -> None:
+        """Count a finished pause, whether or not it succeeded."""
+        times = {phase: getattr(result, f"{phase}_ns") for phase in PHASES}
         for phase, nanoseconds in times.items():
             if nanoseconds:  # 0: it was not reached
                 self._phases[phase].observe(nanoseconds / NS)
-        if outcome.pause_ns:
-            self._pause.observe(outcome.pause_ns / NS)
-            self._dirty.observe(outcome.dirty)
-        if outcome.status > 0:  # the dirty set does not fit an arena
+        if result.pause_ns:
+            self._pause.observe(result.pause_ns / NS)
+            self._dirty.observe(result.dirty)
+        if result.status > 0:  # the dirty set does not fit an arena
             self._epochs["too-large"].inc()
-        self._staged(outcome)
+        self._staged(result)
 
-    def precopy_iteration(self, outcome: CaptureResult) -> None:
-        self._rounds.inc()
-        self._staged(outcome)
+    def precopy_iteration(self, result: CaptureResult) -> None:
+        self._iterations.inc()
+        self._staged(result)
 
-    def _staged(self, outcome: CaptureResult) -> None:
-        self._dirty_total.inc(outcome.dirty)
-        self._pages["data"].inc(outcome.pages)
-        self._pages["zero"].inc(outcome.zeros)
-        self._pages["unpopulated"].inc(outcome.gone)
-        self._pages["unchanged"].inc(outcome.known)
+    def _staged(self, result: CaptureResult) -> None:
+        self._dirty_total.inc(result.dirty)
+        self._pages["data"].inc(result.pages)
+        self._pages["zero"].inc(result.zeros)
+        self._pages["unpopulated"].inc(result.gone)
+        self._pages["unchanged"].inc(result.known)
 
     def failed(self) -> None:
-        """Count a pause or live round that failed. Its pages stay dirty."""
+        """Count a pause or pre-copy iteration that failed. Its pages stay dirty."""
         self._epochs["failed"].inc()
 
     def abandoned(self) -> None:
@@ -365,15 +355,15 @@ class PrimaryMetrics(GuestMetrics):
         self._epochs["abandoned"].inc()
 
     def sent_bytes(self, staged: int, sent: int) -> None:
-        """Count the bytes of an epoch: `staged` before it was reduced, `sent` after."""
-        self._unreduced.inc(staged)
+        """Count the bytes of an epoch before (`staged`) and after (`sent`) compression."""
+        self._uncompressed.inc(staged)
         self._sent.inc(sent)
 
     def sent(self, nanoseconds: int) -> None:
-        self._ship.observe(nanoseconds / NS)
+        self._send_time.observe(nanoseconds / NS)
 
     def disks_out_of_sync(self, nbytes: int) -> None:
-        self._to_copy.set(nbytes)
+        self._out_of_sync.set(nbytes)
 
     def scrubbed(self, found: Mapping[str, int]) -> None:
         """Note what a comparison of the guest's disks with the standby's has found, in MiB."""
@@ -398,22 +388,21 @@ class PrimaryMetrics(GuestMetrics):
 
     def released(self, nanoseconds: int) -> None:
         """Count an epoch's output that was released `nanoseconds` after it was closed."""
-        self._hold.observe(nanoseconds / NS)
+        self._delay.observe(nanoseconds / NS)
 
     def follow_waiting(self, nanoseconds: Callable[[], int]) -> None:
-        """Have each scrape call `nanoseconds` to show for how long output has waited."""
+        """Call `nanoseconds` at each scrape for the age of the oldest buffered output."""
         self._waiting.set_function(lambda: nanoseconds() / NS)
 
     def max_output_delay(self, nanoseconds: int) -> None:
-        """Note the user's --max-output-delay."""
-        self._hold_limit.set(nanoseconds / NS)
+        self._max_delay.set(nanoseconds / NS)
 
     def output(self, stats: OutputStats, dropped: Mapping[str, int]) -> None:
-        """Note what the output buffer holds, and how many packets of each interface it has dropped ever."""
-        self._held_packets.set(stats.buffered_packets)
-        self._held_bytes.set(stats.buffered_bytes)
-        self._held_limit.set(stats.limit_bytes)
-        self._shut.set(stats.buffering)
+        """Record the content of the output buffer, and the total of dropped packets for each interface."""
+        self._buffered_packets.set(stats.buffered_packets)
+        self._buffered_bytes.set(stats.buffered_bytes)
+        self._buffer_limit.set(stats.limit_bytes)
+        self._buffering.set(stats.buffering)
         for interface, packets in dropped.items():
             if interface not in self._dropped_of:
                 self._dropped_of[interface] = CounterMirror(self._dropped.labels(interface))
@@ -422,26 +411,26 @@ class PrimaryMetrics(GuestMetrics):
 
 
 class SecondaryMetrics(Metrics):
-    """Counts what a secondary does for all its guests. domain() makes the metrics of one guest."""
+    """The metrics of a secondary. domain() creates the metrics of one guest."""
 
     def __init__(self, states: Sequence[str], clock: Callable[[], float] = time.time) -> None:
         super().__init__(clock)
         self.describe_process()
         self._names: dict[str, str] = {}  # of the guests, by UUID
-        self._standbys: dict[str, ReplicaMetrics] = {}  # by UUID
+        self._replicas: dict[str, ReplicaMetrics] = {}  # by UUID
         self._states = states
-        self._strangers = CounterMirror(
-            self._counter("auth_failures", "Connections refused: no key we trust, or no open session.")
+        self._auth_failures = CounterMirror(
+            self._counter("auth_failures", "Connections rejected for an untrusted key or an unknown session.")
         )
-        self._bad_frames = self._counter("bad_frames", "Frames that broke the protocol.")
-        self._epoch_memory = self._gauge("receive_buffer_bytes", "Bytes of epochs arriving.")
+        self._bad_frames = self._counter("bad_frames", "Frames that violated the protocol.")
+        self._receive_buffer = self._gauge("receive_buffer_bytes", "Memory used by incoming epochs.")
         self.registry.register(self)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the series of all guests, each family once."""
         families: dict[str, Metric] = {}
-        for standby in list(self._standbys.values()):
-            for family in standby.registry.collect():
+        for replica in list(self._replicas.values()):
+            for family in replica.registry.collect():
                 families.setdefault(family.name, family)
                 if families[family.name] is not family:
                     families[family.name].samples += family.samples
@@ -453,51 +442,53 @@ class SecondaryMetrics(Metrics):
         return {"role": "secondary", **labels}
 
     def auth_failures(self, total: int) -> None:
-        """Note how many connections were refused since the start, at both ports."""
-        self._strangers.set(total)
+        """Record the total of rejected connections on both ports."""
+        self._auth_failures.set(total)
 
     def bad_frame(self) -> None:
         self._bad_frames.inc()
 
     def receive_buffer(self, size: int) -> None:
-        self._epoch_memory.set(size)
+        self._receive_buffer.set(size)
 
     def name(self, uuid: str, name: str) -> None:
-        """Note the guest's name, once it is known or has changed."""
+        """Set the `domain` label of a guest."""
         self._names[uuid] = name
 
     def domain(self, uuid: str) -> ReplicaMetrics:
-        """Make and return the metrics of one guest. From now on each scrape has them all."""
-        self._standbys[uuid] = ReplicaMetrics(uuid, self._states, self._clock)
-        return self._standbys[uuid]
+        """Create the metrics of one guest, and include them in every later scrape."""
+        self._replicas[uuid] = ReplicaMetrics(uuid, self._states, self._clock)
+        return self._replicas[uuid]
 
 
 class ReplicaMetrics(GuestMetrics):
-    """Counts what a standby does for one guest."""
+    """The metrics of a secondary for one guest."""
 
     def __init__(self, uuid: str, states: Sequence[str], clock: Callable[[], float]) -> None:
         super().__init__(states, clock)
         self._uuid = uuid
         self._received = self._counter("received_bytes", "Bytes of epochs received.")
-        self._epochs = each(self._counter("epochs", "Epochs, by how they ended.", "result"), ("committed", "discarded"))
-        self._replica = self._gauge("replica_bytes", "Bytes that the replica takes.")
+        self._epochs = each(self._counter("epochs", "Epochs, by result.", "result"), ("committed", "discarded"))
+        self._replica = self._gauge("replica_bytes", "Size of the memory replica.")
         self._audited = self._counter("audit_pages", "Pages compared after a commit.")
-        self._mismatches = self._counter("audit_mismatches", "Pages that differed: missed dirt.")
+        self._mismatches = self._counter(
+            "audit_mismatches", "Audited pages that differed: writes missed by the dirty log."
+        )
         self._ready = self._gauge(
-            "ready", "0: a failover of the guest to this standby would fail now; status says why."
+            "ready", "0 if a failover to this secondary would fail now. See `checkpointd status`."
         )
-        self._split_brain = self._gauge("split_brain", "1: a primary was refused, because both copies have changed.")
-        self._failovers = each(self._counter("failovers", "Guests activated.", "reason"), FAILOVER_REASONS)
-        self._fences = each(self._counter("fence_attempts", "Attempts to fence.", "result"), FENCE_RESULTS)
-        self._not_held = self._counter(
-            "delta_parts_rejected", "Parts whose changes did not fit what is held, and were asked for as they are."
+        self._split_brain = self._gauge("split_brain", "1 if a primary was rejected because both copies have changed.")
+        self._failovers = each(self._counter("failovers", "Failovers, by cause.", "reason"), FAILOVER_REASONS)
+        self._fences = each(self._counter("fence_attempts", "Fencing attempts, by result.", "result"), FENCE_RESULTS)
+        self._delta_rejected = self._counter(
+            "delta_parts_rejected", "Parts whose delta base did not match, and that were requested uncompressed."
         )
-        self._disks_synced = self._gauge("disks_synced_epoch", "The last epoch that is on the volumes of its disks.")
-        self._disks_copied = self._gauge("disks_resynced_bytes", "Bytes that a copy of its disks has brought here.")
-        self._disks_journal = self._gauge("disks_journal_ratio", "How full the journal of its disks is.")
-        self._undo_bytes = self._gauge("disks_undo_log_bytes", "Size of the undo log of a resync of its disks.")
+        self._disks_synced = self._gauge("disks_synced_epoch", "The last epoch written to the replica volumes.")
+        self._disks_copied = self._gauge("disks_resynced_bytes", "Bytes received by the current disk resync.")
+        self._disks_journal = self._gauge("disks_journal_ratio", "Used fraction of the disk journal.")
+        self._undo_bytes = self._gauge("disks_undo_log_bytes", "Size of the undo log of the current disk resync.")
         self._undo_overflowed = self._gauge(
-            "disks_undo_log_overflowed", "1: its disks here are inconsistent, and the resync cannot be rolled back."
+            "disks_undo_log_overflowed", "1 if the replica disks are inconsistent and the resync cannot be rolled back."
         )
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
@@ -511,12 +502,12 @@ class ReplicaMetrics(GuestMetrics):
         super().committed(nanoseconds)
 
     def discarded(self) -> None:
-        """Count an epoch that was dropped before all of it had arrived."""
+        """Count an epoch that was discarded incomplete."""
         self._epochs["discarded"].inc()
 
     def delta_rejected(self) -> None:
-        """Count a part that was refused, because its changes do not fit the pages held here."""
-        self._not_held.inc()
+        """Count a part that was rejected because its delta base did not match."""
+        self._delta_rejected.inc()
 
     def disks(self, status: Mapping[str, Any] | None) -> None:
         """Show how far the guest's disks are, by GuestDisks.status()."""
@@ -535,15 +526,15 @@ class ReplicaMetrics(GuestMetrics):
         self._mismatches.inc(mismatches)
 
     def follow_ready(self, ready: Callable[[], bool]) -> None:
-        """Have each scrape call `ready`, which tells whether the guest could be run here now, or need not be."""
+        """Call `ready` at each scrape. It returns whether a failover would succeed or is not expected."""
         self._ready.set_function(ready)
 
     def follow_split_brain(self, unresolved: Callable[[], bool]) -> None:
-        """Have each scrape call `unresolved`, which returns whether the guest's record has a split brain."""
+        """Call `unresolved` at each scrape. It returns whether the guest's record has a split brain."""
         self._split_brain.set_function(unresolved)
 
     def failover(self, reason: str) -> None:
-        """Count an activation of the guest. `reason` is one of FAILOVER_REASONS."""
+        """Count a failover. `reason` is one of FAILOVER_REASONS."""
         self._failovers[reason].inc()
 
     def fence_attempt(self, fenced: bool) -> None:

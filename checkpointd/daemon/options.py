@@ -1,9 +1,9 @@
-"""Reads options from the command line, the environment, a TOML file and their defaults.
+"""Parses options from the command line, the environment and a TOML file.
 
-A role's options are a frozen dataclass whose fields setting() makes (checkpointd.daemon.config). That one table gives
-the flags (``--stall-timeout``), the keys of the file (``stall-timeout`` in the role's table), the environment
-(``CHECKPOINTD_STALL_TIMEOUT``), the help and the checks. A flag wins over the environment, and the environment over the
-file. Values that do not win are checked, too.
+A role's options are a frozen dataclass of setting() fields (checkpointd.daemon.config). That one table defines the
+flags (``--stall-timeout``), the keys of the file (``stall-timeout`` in the role's table), the environment variables
+(``CHECKPOINTD_STALL_TIMEOUT``), the help and the validation. A flag overrides the environment, which overrides the
+file. Overridden values are validated too.
 """
 
 from __future__ import annotations
@@ -28,25 +28,25 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
 ENVIRONMENT_PREFIX = "CHECKPOINTD_"
-# Variables with that prefix that are no options: for fault points and invariants, for the choice of a kernel, and for
-# what a fence command starts. OF_TESTS: how the names of variables begin that the project's own tests use.
-NO_OPTIONS = ("FAULTS", "STRICT", "KERNEL", "FENCE_UUID", "FENCE_NAME", "FENCE_DOMID", "FENCE_HOST", "FENCE_BOOT_ID")
-OF_TESTS = ("LAB_", "CAMPAIGN_")
-TABLES = ("primary", "secondary", "exporter")  # of a file: one for each role; a role reads its own
+# Variables with that prefix that are not options: failpoints, invariants, the SIMD implementation, and the environment
+# of fence commands. TEST_PREFIXES: variables of the test suite.
+NON_OPTIONS = ("FAULTS", "STRICT", "SIMD", "FENCE_UUID", "FENCE_NAME", "FENCE_DOMID", "FENCE_HOST", "FENCE_BOOT_ID")
+TEST_PREFIXES = ("LAB_", "CAMPAIGN_")
+TABLES = ("primary", "secondary", "exporter")  # of the file; each role reads its own table
 PORT_LIMIT = 65535
 # A paragraph in each daemon's --help.
 SOURCES = """\
-Each option may also stand in /etc/checkpointd.toml or the file of --config, as `log-level = "debug"`
-under [{role}], and in the environment, as CHECKPOINTD_LOG_LEVEL=debug. A flag wins over the environment,
-and the environment over the file. Some that few people need stand only there: see docs/guide/operations.md.
-Times need a unit (500us, 100ms, 1m30s), and so do sizes (64KiB, 256MiB)."""
+Each option can also be set in /etc/checkpointd.toml or the --config file (`log-level = "debug"` under
+[{role}]), or in the environment (CHECKPOINTD_LOG_LEVEL=debug). A flag overrides the environment, which
+overrides the file. Advanced options are listed only in the reference manual.
+Durations and sizes require a unit: 500us, 100ms, 1m30s; 64KiB, 256MiB."""
 
 
 @dataclass(frozen=True, slots=True)
 class ValueType:
-    """A kind of option value, such as a duration or a port, and how its text is read."""
+    """The type of an option's value, such as a duration or a port, with its parser."""
 
-    metavar: str  # stands for the value in --help
+    metavar: str  # placeholder for the value in --help
     parse: Callable[[str], Any]  # raises BadValueError
     toml: type = str  # of the value in a TOML file
     bounds: str = ""  # for --help
@@ -54,11 +54,11 @@ class ValueType:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """Describes one option: a row of its role's table. setting() keeps it in the metadata of the dataclass field."""
+    """The description of one option, stored in the metadata of its dataclass field."""
 
     kind: ValueType
     help: str
-    default: str  # as a person writes it; empty: there is none
+    default: str  # as an operator would type it; empty: no default
     advanced: bool  # listed in the reference, but not in --help
 
 
@@ -102,7 +102,7 @@ class Options(Protocol):
         ...
 
     def contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
-        """Yield the names of options that do not go together, and why."""
+        """Yield the field names of conflicting options, with the explanation."""
         ...
 
 
@@ -128,7 +128,7 @@ def _bounded(low: Number, high: Number, show: Callable[[Number], str], value: Nu
 
 
 def duration(low: str, high: str) -> ValueType:
-    """Return the Kind of a duration from `low` to `high`, such as 100ms. Its value is integer nanoseconds."""
+    """A duration from `low` to `high`, such as 100ms. Parses to integer nanoseconds."""
     least, most = parse_duration(low), parse_duration(high)
     return ValueType(
         "TIME", lambda text: _bounded(least, most, format_duration, parse_duration(text)), bounds=f"{low} to {high}"
@@ -136,13 +136,13 @@ def duration(low: str, high: str) -> ValueType:
 
 
 def duration_or_auto(low: str, high: str) -> ValueType:
-    """Return the Kind of a duration, as duration() does, that may also be `auto`. Then its value is None."""
+    """A duration, or `auto`, which parses to None."""
     kind = duration(low, high)
     return ValueType("TIME|auto", lambda text: None if text == "auto" else kind.parse(text), bounds=kind.bounds)
 
 
 def percentage(low: float, high: float) -> ValueType:
-    """Return the Kind of a percentage from `low` to `high`, such as 5%. Its value is a share: 0.05."""
+    """A percentage from `low` to `high`, such as 5%. Parses to a fraction: 0.05."""
 
     def parse(text: str) -> float:
         if not re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,6})?%", text):
@@ -153,7 +153,7 @@ def percentage(low: float, high: float) -> ValueType:
 
 
 def size(low: str, high: str) -> ValueType:
-    """Return the Kind of a size from `low` to `high`, such as 64KiB. Its value is integer bytes."""
+    """A size from `low` to `high`, such as 64KiB. Parses to integer bytes."""
     least, most = parse_size(low), parse_size(high)
     return ValueType(
         "SIZE", lambda text: _bounded(least, most, format_size, parse_size(text)), bounds=f"{low} to {high}"
@@ -163,7 +163,7 @@ def size(low: str, high: str) -> ValueType:
 def integer(low: int, high: int, metavar: str = "N") -> ValueType:
     def parse(text: str) -> int:
         if not re.fullmatch(r"-?[0-9]{1,18}", text):
-            raise BadValueError(f"{text!r} is not a whole number")
+            raise BadValueError(f"{text!r} is not an integer")
         return _bounded(low, high, str, int(text))
 
     return ValueType(metavar, parse, toml=int, bounds=f"{low} to {high}")
@@ -179,7 +179,7 @@ def choice(*names: str) -> ValueType:
 
 
 def switch() -> ValueType:
-    """Return the Kind of an option that is on or off: ``--option`` or ``--option=no``, in a file true or false."""
+    """A boolean: ``--option`` or ``--option=no``; in a file, true or false."""
     words = {"yes": True, "true": True, "1": True, "no": False, "false": False, "0": False}
 
     def parse(text: str) -> bool:
@@ -200,9 +200,7 @@ def text_value(metavar: str, pattern: str, meaning: str) -> ValueType:
 
 
 def command() -> ValueType:
-    """Return the Kind of a command line. Its value is a tuple of words, split as a shell splits them. Variables
-    and patterns are not expanded.
-    """
+    """A command line, split into a tuple as by a shell. Variables and patterns are not expanded."""
 
     def parse(text: str) -> tuple[str, ...]:
         try:
@@ -236,13 +234,11 @@ def directory() -> ValueType:
     return ValueType("PATH", parse)
 
 
-_IPV6 = r"[0-9A-Fa-f:.]+(?:%[\w.-]+)?"  # what may stand in brackets, with the interface of a link-local address
+_IPV6 = r"[0-9A-Fa-f:.]+(?:%[\w.-]+)?"  # an address in brackets, with the interface of a link-local address
 
 
 def host() -> ValueType:
-    """Return the Kind of a host name or address without a port. An IPv6 address may be in brackets, which it needs
-    before a port.
-    """
+    """A host name or address without a port. Brackets around an IPv6 address are optional."""
 
     def parse(text: str) -> str:
         if match := re.fullmatch(rf"\[({_IPV6})\]|([^\s\[\]/]{{1,253}})", text):
@@ -261,15 +257,13 @@ def _is_ipv6(text: str) -> bool:
 
 
 def _split_address(text: str) -> tuple[str, list[str]]:
-    """Return the host, and what follows it, split at colons. An IPv6 address must be in brackets if a port follows.
-    Raises BadValueError.
-    """
+    """Split `text` into the host and the colon-separated fields after it. Raises BadValueError."""
     if _is_ipv6(text):
         return text, []
     pattern = rf"(?:\[(?P<six>{_IPV6})\]|(?P<host>[^\s:\[\]]+))(?P<rest>(?::[^:]*)*)"
     match = re.fullmatch(pattern, text)
     if match is None or (match["host"] and "::" in text):
-        raise BadValueError(f"{text!r} is not an address (an IPv6 host before a port is written in brackets)")
+        raise BadValueError(f"{text!r} is not an address (an IPv6 host before a port must be in brackets)")
     return match["six"] or match["host"], match["rest"].split(":")[1:]
 
 
@@ -292,9 +286,7 @@ def endpoint(control_port: int, bulk_port: int) -> ValueType:
 
 
 def address(*, auto: bool) -> ValueType:
-    """Return the Kind of an address to listen on, HOST:PORT. With port 0 the kernel chooses a free one. If `auto` is
-    True, HOST:auto is allowed, too, and the daemon chooses the port.
-    """
+    """A listen address, HOST:PORT. Port 0 lets the kernel choose. `auto`: also accept HOST:auto."""
 
     def parse(text: str) -> ListenAddress:
         host, ports = _split_address(text)
@@ -308,7 +300,7 @@ def address(*, auto: bool) -> ValueType:
 
 
 def name_of(field_name: str) -> str:
-    """Return the name of a field's option as people write it: ``ack-timeout`` for ``ack_timeout``."""
+    """Return the option name of a field: ``ack-timeout`` for ``ack_timeout``."""
     return field_name.replace("_", "-")
 
 
@@ -319,30 +311,32 @@ def rows(cls: type[Options]) -> dict[str, Setting]:
 
 
 def add_arguments(parser: argparse.ArgumentParser, cls: type[Options]) -> None:
-    """Give `parser` the flags of a role. Their values stay text: load() reads them, and names all faults at once."""
+    """Add the flags of a role to `parser`. Values stay strings, so that load() can report all errors together."""
     table = rows(cls)
-    alone: dict[str, Any] = {"nargs": "?", "const": "yes"}  # the flag may stand without a value
-    first = parser.add_argument_group("the options that matter first")
-    others = parser.add_argument_group("more options", SOURCES.format(role=cls.role))
+    optional_value: dict[str, Any] = {"nargs": "?", "const": "yes"}  # the value is optional
+    first = parser.add_argument_group("main options")
+    others = parser.add_argument_group("other options", SOURCES.format(role=cls.role))
     for name in (*cls.first, *(name for name in table if name not in cls.first)):
         row = table[name]
         default = f"default {row.default}" if row.default not in ("", "no") else ""
         notes = "; ".join(filter(None, (row.kind.bounds, default)))
-        text = (row.help + (f" ({notes})" if notes else "")).replace("%", "%%")  # argparse's sign
+        text = (row.help + (f" ({notes})" if notes else "")).replace("%", "%%")  # argparse interprets %
         (first if name in cls.first else others).add_argument(
             "--" + name_of(name),
             dest=name,
             metavar=row.kind.metavar,
             help=argparse.SUPPRESS if row.advanced else text,
-            **(alone if row.kind.toml is bool else {}),
+            **(optional_value if row.kind.toml is bool else {}),
         )
-    # main() then leaves unknown flags to load(), which names them beside all other faults.
+    if "guest" in table:
+        parser.add_argument("positional_guest", nargs="?", metavar="GUEST", help="same as --guest")
+    # main() leaves unknown flags to load(), which reports them with all other errors.
     parser.set_defaults(reports_unknown=True)
 
 
 @dataclass(frozen=True, slots=True)
 class OptionValue:
-    """A value that somebody gave for an option: where it was given, for which field, and its text."""
+    """The unparsed value of an option, with its source (flag, variable, or file and line)."""
 
     where: str
     field: str
@@ -350,7 +344,7 @@ class OptionValue:
 
 
 class OptionErrors:
-    """Collects what is wrong with the given options, so that a person sees all of it at once."""
+    """Collects errors in options, so that they are reported together."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -362,110 +356,110 @@ class OptionErrors:
 
     def raise_if_any(self) -> None:
         if self.lines:
-            raise UsageError("\n  ".join(["wrong arguments or configuration:", *self.lines]))
+            raise UsageError("\n  ".join(["Invalid arguments or configuration:", *self.lines]))
 
 
 def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, str] = os.environ) -> OptionsT:
-    """Read the options of a role from flags, environment, file and defaults. Raises one UsageError that lists all
-    faults, each with its option or its file and line.
-    """
-    table, faults = rows(cls), OptionErrors()
+    """Parse the options of a role. Raises one UsageError that lists all errors, each with its source."""
+    table, errors = rows(cls), OptionErrors()
     for flag in getattr(args, "unknown", ()):
-        faults.add(flag, "no such option" + _meant(flag, ("--" + name_of(name) for name in table)))
+        errors.add(flag, "no such option" + _suggestion(flag, ("--" + name_of(name) for name in table)))
     flags = [
         OptionValue("--" + name_of(name), name, text)
         for name in table
         if (text := getattr(args, name, None)) is not None
     ]
+    if (guest := getattr(args, "positional_guest", None)) is not None:
+        if args.guest is not None:
+            errors.add("GUEST and --guest", "specify the guest only once")
+        flags.append(OptionValue("GUEST", "guest", guest))
     variables = [
         OptionValue(variable, name, text)
         for name in table
         if (text := environ.get(variable := ENVIRONMENT_PREFIX + name.upper()))  # empty is unset
     ]
-    _find_strange_variables(environ, cls.names_of_all_roles(), faults)
+    _check_variables(environ, cls.names_of_all_roles(), errors)
     file = next((given.text for given in flags if given.field == "config"), None) or paths.config_file(environ)
-    in_file = _read_file(Path(file), cls, faults) if file else []
+    in_file = _read_file(Path(file), cls, errors) if file else []
 
     values: dict[str, Any] = {}
-    for given in [*in_file, *variables, *flags]:  # the later wins
+    for given in [*in_file, *variables, *flags]:  # later values override earlier ones
         row = table[given.field]
         try:
             values[given.field] = row.kind.parse(given.text)
         except BadValueError as error:
-            faults.add(given.where, str(error), given.field)
+            errors.add(given.where, str(error), given.field)
     options = cls(**values)
     for fields, why in options.contradictions():
-        if not faults.fields.intersection(fields):
-            faults.add(" and ".join("--" + name_of(name) for name in fields), why)
-    faults.raise_if_any()
+        if not errors.fields.intersection(fields):
+            errors.add(", ".join("--" + name_of(name) for name in fields), why)
+    errors.raise_if_any()
     return options
 
 
-def _find_strange_variables(environ: Mapping[str, str], options: set[str], faults: OptionErrors) -> None:
-    """Add each environment variable that has the prefix and is no option to `faults`. A mistyped one would leave its
-    option at the default, such as a standby without its fence.
+def _check_variables(environ: Mapping[str, str], options: set[str], errors: OptionErrors) -> None:
+    """Report unknown variables that have our prefix. A typing error would otherwise leave an option, such as the fence
+    command, at its default.
     """
-    known = {ENVIRONMENT_PREFIX + name.upper() for name in (*options, *NO_OPTIONS)}
-    of_tests = tuple(ENVIRONMENT_PREFIX + beginning for beginning in OF_TESTS)
+    known = {ENVIRONMENT_PREFIX + name.upper() for name in (*options, *NON_OPTIONS)}
+    test_prefixes = tuple(ENVIRONMENT_PREFIX + prefix for prefix in TEST_PREFIXES)
     for variable, text in environ.items():
-        ours = variable.startswith(ENVIRONMENT_PREFIX) and not variable.startswith(of_tests)
-        if ours and text and variable not in known:
-            faults.add(variable, "no such option" + _meant(variable, known))
+        has_prefix = variable.startswith(ENVIRONMENT_PREFIX) and not variable.startswith(test_prefixes)
+        if has_prefix and text and variable not in known:
+            errors.add(variable, "no such option" + _suggestion(variable, known))
 
 
-def _meant(word: str, known: Iterable[str]) -> str:
+def _suggestion(word: str, known: Iterable[str]) -> str:
     close = difflib.get_close_matches(word.partition("=")[0], list(known), n=1)
     return f"; did you mean {close[0]}?" if close else ""
 
 
-def _read_file(path: Path, cls: type[Options], faults: OptionErrors) -> list[OptionValue]:
-    """Return the values of a role's table in a TOML file, and the host's directories from any table. Add what is wrong
-    with the file to `faults`.
-    """
+def _read_file(path: Path, cls: type[Options], errors: OptionErrors) -> list[OptionValue]:
+    """Return the values of a role's table in a TOML file, and the host's directories from any table."""
     try:
         text = path.read_text(encoding="utf-8")
         document = tomllib.loads(text)
     except OSError as error:
-        faults.add(str(path), f"cannot be read: {error.strerror}")
+        errors.add(str(path), f"cannot be read: {error.strerror}")
         return []
     except UnicodeDecodeError:
-        faults.add(str(path), "is not text in UTF-8")
+        errors.add(str(path), "is not valid UTF-8")
         return []
     except tomllib.TOMLDecodeError as error:
         line = re.search(r"at line (\d+)", str(error))
-        faults.add(f"{path}:{line[1]}" if line else str(path), str(error))
+        errors.add(f"{path}:{line[1]}" if line else str(path), str(error))
         return []
     for name, value in document.items():
         if name not in TABLES or not isinstance(value, dict):
             tables = ", ".join(f"[{table}]" for table in TABLES)
-            faults.add(_place(path, text, name, ""), f"{name!r} is not one of the tables {tables}")
+            errors.add(_location(path, text, name, ""), f"{name!r} is not one of the tables {tables}")
     entries, table = document.get(cls.role, {}), rows(cls)
     given = []
     for key, value in entries.items() if isinstance(entries, dict) else ():
-        where, field = _place(path, text, cls.role, key), key.replace("-", "_")
+        where, field = _location(path, text, cls.role, key), key.replace("-", "_")
         if field not in table or "_" in key or field == "config":
-            faults.add(where, f"no such option: {key}" + _meant(key, map(name_of, table)))
+            errors.add(where, f"no such option: {key}" + _suggestion(key, map(name_of, table)))
             continue
         kind = table[field].kind
         if type(value) is not kind.toml:  # not isinstance: a bool is an int to Python
-            faults.add(where, f"{key} must be {_TOML_NAMES[kind.toml]}, not {value!r}", field)
+            errors.add(where, f"{key} must be {_TOML_NAMES[kind.toml]}, not {value!r}", field)
         else:
             given.append(OptionValue(f"{where}: {key}", field, str(value)))
     for key in paths.HOST_KEYS:
-        if (field := key.replace("-", "_")) in table and field not in faults.fields:
+        if (field := key.replace("-", "_")) in table and field not in errors.fields:
             try:
                 if shared := paths.host_directory(key, paths.values_of(document, key)):
                     given.append(OptionValue(f"{path}: {key}", field, str(shared)))
             except UsageError as error:
-                faults.add(str(path), str(error), field)
+                errors.add(str(path), str(error), field)
     return given
 
 
-_TOML_NAMES = {str: "a string in quotes", int: "a whole number", bool: "true or false"}
+_TOML_NAMES = {str: "a string in quotes", int: "an integer", bool: "true or false"}
 
 
-def _place(path: Path, text: str, table: str, key: str) -> str:
-    """Return FILE:LINE of a key, or of its table's head if `key` is empty. (tomllib keeps no positions.)"""
+def _location(path: Path, text: str, table: str, key: str) -> str:
+    """Return FILE:LINE of a key, or of its table's header if `key` is empty. (tomllib keeps no positions.)"""
     head = re.compile(r"""\s*\[\s*["']?([\w-]+)["']?\s*\]""")
     wanted = re.compile(rf"""\s*["']?{re.escape(key or table)}["']?\s*=""")
     current = ""

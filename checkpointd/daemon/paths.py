@@ -1,5 +1,4 @@
-"""Finds the configuration file and the two directories: one for what must survive a reboot, one for what ends with
-its process.
+"""Locates the configuration file, the state directory (persistent) and the run directory (volatile).
 
 The directories belong to the host, not to a role: the hotplug script and `status` must find the records of both
 daemons. A value in any table of the configuration file therefore applies to every command.
@@ -53,21 +52,21 @@ def configured(key: str, file: Path | None = None) -> dict[str, Any]:
     try:
         return values_of(tomllib.loads(file.read_text(encoding="utf-8")), key)
     except OSError as error:
-        raise UsageError(f"{file} cannot be read: {error.strerror}") from error
+        raise UsageError(f"Cannot read {file}: {error.strerror}.") from error
     except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise UsageError(f"{file} is not valid TOML: {error}. Correct the file") from error
+        raise UsageError(f"{file} is not valid TOML: {error}. Correct the file.") from error
 
 
 def host_directory(key: str, values: Mapping[str, Any]) -> Path | None:
-    """Return the directory that values_of() `key` name; None: there is no value. Raises UsageError if a value is not a
-    path, or if the tables disagree.
+    """Return the directory that the `values` of `key` specify, or None. Raises UsageError if a value is not a path or
+    the tables disagree.
     """
     if not all(isinstance(value, str) and value and "\0" not in value for value in values.values()):
-        raise UsageError(f"{key} in the configuration file is not a path")
+        raise UsageError(f"{key} in the configuration file is not a path.")
     found = {Path(value).absolute() for value in values.values()}
     if len(found) > 1:
         tables = " and ".join(f"[{name}]" for name in values)
-        raise UsageError(f"{key} differs between {tables} in the configuration file. A host has one: set it once")
+        raise UsageError(f"{key} differs between {tables} in the configuration file. Set it only once per host.")
     return next(iter(found), None)
 
 
@@ -116,21 +115,21 @@ def default_run_dir() -> Path:
         return Path("/run/checkpointd")
     if home := os.environ.get("XDG_RUNTIME_DIR"):
         return Path(home) / "checkpointd"
-    # private() below refuses this directory if another user has made it:
+    # private() rejects this directory if another user has created it:
     return Path("/tmp") / f"checkpointd-{os.geteuid()}"  # noqa: S108
 
 
 def private(directory: Path) -> Path:
-    """Make `directory` if it is missing, and return it. Raises StateError if other users could write to it."""
+    """Create `directory` if it is missing, and return it. Raises StateError if other users could write to it."""
     try:
         make_private_directory(directory)
         link, found = directory.lstat(), directory.stat()  # check a link, too: its owner could point it elsewhere
     except OSError as error:
-        raise StateError(f"cannot make {directory}: {error.strerror}") from error
+        raise StateError(f"Cannot create {directory}: {error.strerror}.") from error
     others_write = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
     if {link.st_uid, found.st_uid} != {os.geteuid()} or others_write:
         raise StateError(
-            f"{directory} can be written to by others than this user: "
-            "remove it, or chown and chmod 700 it, or choose another directory"
+            f"{directory} is writable by other users. Remove it, fix it with chown and chmod 700, or choose another "
+            "directory."
         )
     return directory

@@ -1,7 +1,6 @@
-"""Lists the daemons that run on this host, by a small file each, so that `checkpointd status` finds them.
+"""The list of daemons that run on this host: one small file each in the run directory.
 
-A killed daemon leaves its file behind. The file's pid and start time together show that its process has gone, even if
-another process has got the same pid.
+A killed daemon leaves a stale file. The pid and start time in the file identify it as stale even if the pid is reused.
 """
 
 from __future__ import annotations
@@ -21,15 +20,15 @@ from checkpointd.util.fs import is_listening
 from checkpointd.util.proc import is_trusted, start_time
 
 SCHEMA = 1
-_LARGEST = 65536  # bytes; a longer file is no entry
+_LARGEST = 65536  # bytes; a longer file is not an entry
 
 
 @dataclass(frozen=True, slots=True)
 class DaemonEntry:
-    """What the list says about one daemon."""
+    """The registration of one daemon."""
 
     role: str  # "primary" or "secondary"
-    id: str  # tells daemons of one role apart: the guest's UUID, or the control port
+    id: str  # unique within the role: the guest's UUID, or the control port
     pid: int
     start_time: int  # clock ticks since boot: field 22 of /proc/PID/stat
     domid: int | None
@@ -38,20 +37,20 @@ class DaemonEntry:
 
 
 class Registration(Closing):
-    """Keeps the entry of this process in the list, until close()."""
+    """Registers this process until close()."""
 
     def __init__(
         self, run_dir: Path, role: str, ident: str, *, domid: int | None, http: str | None, control_socket: str
     ) -> None:
         pid = os.getpid()
         started = start_time(pid)
-        assert started is not None  # this process lives
+        assert started is not None
         self.entry = DaemonEntry(role, ident, pid, started, domid, http, control_socket)
         directory = paths.private(paths.private(run_dir) / "daemons")
         self.path = directory / f"{role}-{ident}.json"
-        fresh = directory / f".{role}-{ident}.{pid}"
-        fresh.write_text(json.dumps({"schema": SCHEMA, **asdict(self.entry)}) + "\n")
-        fresh.rename(self.path)  # a reader sees the old entry or the new one, whole
+        temporary = directory / f".{role}-{ident}.{pid}"
+        temporary.write_text(json.dumps({"schema": SCHEMA, **asdict(self.entry)}) + "\n")
+        temporary.rename(self.path)  # atomic for readers
 
     def close(self) -> None:
         """Remove the entry, unless a successor has written its own. Idempotent."""
@@ -60,9 +59,7 @@ class Registration(Closing):
 
 
 def running(run_dir: Path) -> list[DaemonEntry]:
-    """Return the entries of all daemons that live, sorted by role and id. Raises DaemonError if the list cannot be
-    read.
-    """
+    """Return the entries of all running daemons, sorted by role and id. Raises DaemonError if they cannot be read."""
     directory = run_dir / "daemons"
     try:
         names = sorted(os.listdir(directory))
@@ -70,27 +67,25 @@ def running(run_dir: Path) -> list[DaemonEntry]:
         return []
     except OSError as error:
         raise DaemonError(
-            f"{directory} cannot be read ({error.strerror}), so it is not known which daemons run: ask as their user, "
-            "or as root"
+            f"Cannot list the running daemons in {directory}: {error.strerror}. Run this command as their user or as "
+            "root."
         ) from error
     entries = []
     for path in (directory / name for name in names if name.endswith(".json") and not name.startswith(".")):
         entry = _read(path)
-        if entry is not None and _lives(entry):
+        if entry is not None and _is_running(entry):
             entries.append(entry)
     return entries
 
 
-def _lives(entry: DaemonEntry) -> bool:
-    """Return whether a daemon lives. That is seen by its socket, also from another container, or by its process if the
-    socket was removed.
-    """
+def _is_running(entry: DaemonEntry) -> bool:
+    """Check whether a daemon is running: by its socket, which works across containers, or else by its process."""
     return is_listening(Path(entry.control_socket)) or start_time(entry.pid) == entry.start_time
 
 
 @dataclass(frozen=True, slots=True)
 class DaemonProcess:
-    """A daemon that elsewhere() has found by its command line, whether it has an entry or not."""
+    """A daemon that elsewhere() has found by its command line, registered or not."""
 
     role: str
     pid: int
@@ -103,7 +98,7 @@ def elsewhere(proc: Path = Path("/proc")) -> list[DaemonProcess]:
     for entry in proc.iterdir():
         if not entry.name.isdecimal():
             continue
-        with suppress(OSError):  # it has just ended
+        with suppress(OSError):  # the process has just exited
             if not is_trusted(entry):
                 continue
             role = _role_of((entry / "cmdline").read_bytes().decode(errors="replace").split("\0"))
@@ -113,15 +108,15 @@ def elsewhere(proc: Path = Path("/proc")) -> list[DaemonProcess]:
 
 
 def _role_of(words: list[str]) -> str | None:
-    """Return the role of a process with this command line: python [-P] [-m] checkpointd[.cli.main] ROLE ... None: it is
-    neither a primary nor a secondary.
+    """Return the role in the command line python [-P] [-m] checkpointd[.cli.main] ROLE ..., or None if it is neither a
+    primary nor a secondary.
     """
     if not Path(words[0]).name.startswith("py"):
         return None
     for word, role in pairwise(words[1:]):
         if not word.startswith("-"):
-            ours = word == "checkpointd.cli.main" or Path(word).name == "checkpointd"
-            return role if ours and role in ("primary", "secondary") else None
+            is_checkpointd = word == "checkpointd.cli.main" or Path(word).name == "checkpointd"
+            return role if is_checkpointd and role in ("primary", "secondary") else None
     return None
 
 

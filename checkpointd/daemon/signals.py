@@ -1,4 +1,4 @@
-"""Handles the signals that ask a process to end, or come from its terminal. Only the main thread may use this."""
+"""Handles termination signals. Only the main thread may use this module."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ log = logging.getLogger(__name__)
 
 @contextmanager
 def handled(*numbers: signal.Signals, by: Callable[[int, object], None]) -> Iterator[None]:
-    """Let `by` handle these signals until the context ends. Under nohup SIGHUP stays ignored."""
+    """Let `by` handle these signals for the duration of the context. Under nohup SIGHUP stays ignored."""
     under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     ours = [number for number in numbers if not (under_nohup and number == signal.SIGHUP)]
     before = {number: signal.signal(number, by) for number in ours}
@@ -29,17 +29,16 @@ def handled(*numbers: signal.Signals, by: Callable[[int, object], None]) -> Iter
 
 @contextmanager
 def shutdown_on_signal(end: Callable[[], None], consequence: str) -> Iterator[None]:
-    """Until the context ends, call `end` at SIGTERM and SIGINT, and log the signal and its `consequence`.
+    """Call `end` on SIGTERM and SIGINT, and log the signal with its `consequence`.
 
-    SIGHUP ends nothing. It comes from a terminal that closes, or from somebody who means "reload", and neither wants a
-    guest to lose its protection.
+    SIGHUP is ignored. It means a closed terminal or a reload request, and neither should cost a guest its protection.
     """
 
     def act(number: signal.Signals) -> None:
         if number == signal.SIGHUP:
-            log.warning("SIGHUP changes nothing: to apply changed options, restart this process; to end it, SIGTERM")
+            log.warning("SIGHUP is ignored. Restart this process to apply changed options, or send SIGTERM to stop it.")
         else:
-            log.info("asked to end by %s: %s", number.name, consequence)
+            log.info("Received %s, shutting down: %s", number.name, consequence)
             end()
 
     def handler(number: int, frame: object) -> None:
@@ -52,8 +51,8 @@ def shutdown_on_signal(end: Callable[[], None], consequence: str) -> Iterator[No
 
 @contextmanager
 def exit_on_signal() -> Iterator[None]:
-    """Until the context ends, let the first SIGTERM or SIGHUP raise SystemExit, so that a command removes what it has
-    half made and lets its guest go. A second signal does not interrupt that: a terminal that closes sends two.
+    """Raise SystemExit on the first SIGTERM or SIGHUP, so that a command removes its partial output and resumes its
+    guest. Further signals do not interrupt that cleanup; a closing terminal sends two.
     """
     ending = False
 

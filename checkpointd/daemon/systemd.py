@@ -1,4 +1,4 @@
-"""Tells systemd the state of the service: ready, stopping, or a text (sd_notify(3)). Nothing here ever raises."""
+"""Reports the service's state to systemd (sd_notify(3)). No function here raises."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def notify(*messages: str) -> bool:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address[:1] not in ("/", "@"):
         return False
-    if address.startswith("@"):  # an abstract socket: its name begins with a NUL
+    if address.startswith("@"):  # an abstract socket: its name starts with a NUL
         address = "\0" + address[1:]
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as out:
             out.connect(address)
             out.send("\n".join(messages).encode())
-    except (OSError, ValueError):  # gone, full, or a name that is none
+    except (OSError, ValueError):  # the socket is missing or full, or its name is invalid
         return False
     return True

@@ -1,7 +1,7 @@
-"""Reads and writes durations and sizes as people do: ``1m30s`` (Go's syntax), ``256MiB``.
+"""Parses and formats durations and sizes: ``1m30s`` (Go's syntax), ``256MiB``.
 
-The unit is mandatory, because a bare ``100`` leaves it to a guess. Values are exact integers (nanoseconds, bytes); a
-value that would have to be rounded is refused.
+The unit is mandatory, because a bare ``100`` is ambiguous. Values are exact integers (nanoseconds, bytes); a value that
+would need rounding is rejected.
 """
 
 from __future__ import annotations
@@ -41,19 +41,18 @@ SIZE_UNITS = {
 }
 
 _TERM = re.compile(r"(?P<whole>\d+)(?:\.(?P<part>\d+))?(?P<unit>[^\d.\s]+)", re.ASCII)
-_LONGEST = 64  # characters; nothing a person writes is longer, and int() of a huge text is slow
+_LONGEST = 64  # characters; int() of a very long string is slow
 
 
 class BadValueError(UsageError, argparse.ArgumentTypeError):
     """The text of an option's value is not valid.
 
-    As an ArgumentTypeError it may leave an argparse ``type=`` function: argparse names the option and keeps the
-    message. checkpointd.daemon.options names the option itself.
+    As an ArgumentTypeError it can be raised from an argparse ``type=`` function, and argparse adds the option's name.
     """
 
 
 def parse_duration(text: str) -> int:
-    """Read a duration such as ``1m30s``, ``100ms`` or ``1.5h``, and return nanoseconds. Raises BadValueError.
+    """Parse a duration such as ``1m30s``, ``100ms`` or ``1.5h``, and return nanoseconds. Raises BadValueError.
 
     Go's syntax (time.ParseDuration) without signs: terms of number and unit, in any order.
     """
@@ -62,7 +61,7 @@ def parse_duration(text: str) -> int:
 
 
 def parse_size(text: str) -> int:
-    """Read a size such as ``256MiB``, ``64kB`` or ``1.5GiB``, and return bytes. Raises BadValueError."""
+    """Parse a size such as ``256MiB``, ``64kB`` or ``1.5GiB``, and return bytes. Raises BadValueError."""
     example = "a size with its unit, such as 64KiB, 256MiB or 1GB"
     terms = _terms(text, SIZE_UNITS, example, "byte")
     if len(terms) > 1:
@@ -91,7 +90,7 @@ def _terms(text: str, units: dict[str, int], example: str, smallest: str) -> lis
 def format_duration(nanoseconds: int) -> str:
     """Format a duration exactly, much as Go does: ``1.5ms``, ``100ms``, ``1m30s``. parse_duration() can read it."""
     if nanoseconds < 0:
-        raise ValueError(f"a duration is not negative: {nanoseconds}")
+        raise ValueError(f"negative duration: {nanoseconds}")
     if nanoseconds == 0:
         return "0s"
     if nanoseconds < SECOND:
@@ -107,15 +106,15 @@ def format_duration(nanoseconds: int) -> str:
 
 
 def _decimal(value: int, unit: int) -> str:
-    whole, part = divmod(value, unit)
+    integer, part = divmod(value, unit)
     digits = f"{part:0{len(str(unit)) - 1}d}".rstrip("0") if part else ""
-    return f"{whole}.{digits}" if digits else str(whole)
+    return f"{integer}.{digits}" if digits else str(integer)
 
 
 def format_size(size: int) -> str:
     """Format a size in the largest binary unit that is exact: ``256MiB``, ``1000B``. parse_size() can read it."""
     if size < 0:
-        raise ValueError(f"a size is not negative: {size}")
+        raise ValueError(f"negative size: {size}")
     for unit in ("TiB", "GiB", "MiB", "KiB"):
         if size and size % SIZE_UNITS[unit] == 0:
             return f"{size // SIZE_UNITS[unit]}{unit}"

@@ -23,6 +23,7 @@ from checkpointd.ha.fencing.command import unusable
 from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.hypervisor.xen import inspection, versions
 from checkpointd.hypervisor.xen.devices import devices_of
 from checkpointd.net import shared_link
@@ -104,7 +105,8 @@ def xen_libraries(maps: Path = Path("/proc/self/maps")) -> tuple[str, ...]:
 
 def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | CheckpointdError:
     try:
-        info = hypervisor.find(domid=options.domid, uuid=options.uuid)
+        domid, uuid = locate_guest(hypervisor, options)
+        info = hypervisor.find(domid=domid, uuid=uuid)
         domain = _xen_domain(info, options.run_dir) if info.hypervisor == "xen" else _embedded_domain(info)
     except CheckpointdError as error:
         return error

@@ -14,6 +14,7 @@ from checkpointd import native
 from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.hypervisor.base import PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.hypervisor.lookup import locate
 from checkpointd.snapshot.writer import CaptureLimits, SnapshotWriter, refuse_disks
 from checkpointd.stream import files
 from checkpointd.util.errors import StateError, UsageError
@@ -85,8 +86,7 @@ class SaveOptions:
     """The options of `checkpointd save`."""
 
     target: str
-    domid: int | None = None
-    uuid: str | None = None
+    guest: str  # name, domain ID or UUID
     after: AfterSave = AfterSave.RUN
     force: bool = False
     arena: int = 64 << 20  # bytes
@@ -108,7 +108,8 @@ def run_save(wanted: SaveOptions, progress: Callable[[int, int], None]) -> SaveR
     # Disk and image fit each other as long as the guest does nothing after the image.
     allow = UnsafeOptions(disk=wanted.unsafe_disk or stays, output=False, untested=wanted.unsafe_untested_xen)
     hypervisor = choose_hypervisor(wanted.hypervisor, wanted.run_dir, wanted.namespace, allow)
-    info = hypervisor.find(domid=wanted.domid, uuid=wanted.uuid)
+    domid, uuid = locate(wanted.guest, hypervisor.domains)
+    info = hypervisor.find(domid=domid, uuid=uuid)
     if not allow.disk:
         refuse_disks(
             info, "Give --pause or --destroy, so that disks and file fit each other; or accept it: --unsafe-disk"

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
+from checkpointd.admin.daemons import held_alone
 from checkpointd.daemon import registry
-from checkpointd.daemon.client import held_alone
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import ExporterMetrics
 from checkpointd.demo.proof import prove_guest, prove_image
@@ -228,7 +228,7 @@ def test_standalone_without_engine_releases_output_only_after_secondary_loss(sit
     secondary.kill()
     assert site.view().shut
     own = ExporterMetrics()
-    own.blocked_guests = lambda: held_alone(site.rig.run_dir, [])
+    own.blocked_guests = lambda: [(g["domain"], g["uuid"]) for g in held_alone(site.rig.run_dir, [])]
     sample = f'checkpointd_output_blocked{{domain="{site.info.name}",role="exporter",uuid="{site.info.uuid}"}} 1.0'
     assert sample in own.text()
     assert "unprotected" in site.checkpointd(*standalone).stdout

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from checkpointd.admin.daemons import gather
 from checkpointd.block import resize
 from checkpointd.cli import disk_online as storage
 from checkpointd.cli.main import main
 from checkpointd.daemon import registry
-from checkpointd.daemon.client import gather
 from checkpointd.daemon.control import send_command
 from checkpointd.demo.rig import Rig
 from checkpointd.util.errors import StateError, VolumeSizeError

@@ -46,7 +46,7 @@ def save(run_dir: Path) -> Callable[..., SaveResult]:
     """Saves into FILE in `run_dir`; options are Save's, and `progress`."""
 
     def run(info: DomainInfo, progress: Callable[[int, int], None] = nothing, **options: Any) -> SaveResult:
-        options = {"target": str(run_dir / "guest.save"), "domid": info.domid, **options}
+        options = {"target": str(run_dir / "guest.save"), "guest": info.name, **options}
         return run_save(SaveOptions(run_dir=run_dir, **options), progress)
 
     return run

@@ -78,4 +78,4 @@ def test_save_detection_with_real_helper_finds_it_also_after_upgrade(program: Pa
 def test_daemon_search_with_forged_arguments_finds_only_root(program: Path, user: int) -> None:
     with running(program, "python3", ("python3", "checkpointd", "secondary"), user) as pid:
         assert (pid in [process.pid for process in registry.elsewhere()]) == (user == 0)
-        assert (str(pid) in diagnose._ours()) == (user == 0)
+        assert (str(pid) in diagnose._related_pids()) == (user == 0)

@@ -1,4 +1,4 @@
-"""`checkpointd diagnose` packs what a bug report needs, and none of this host's secrets."""
+"""`checkpointd diagnose` collects the data for a bug report, and redacts all secrets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from checkpointd.cli.main import main
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.wire.keys import KeyStore
 
-# Each is planted where it may really stand.
+# Each secret is planted where it could really occur.
 PLANTED = {
     "config": "Tr0mbone",
     "comment": "Xyl0phone",
@@ -29,7 +29,7 @@ PLANTED = {
 
 
 def program(directory: Path, name: str, text: str, when: str = "true") -> None:
-    """A program that prints this text, if the condition is true."""
+    """Create a program that prints `text` if the shell condition `when` holds."""
     path = directory / name
     path.write_text(f"#!/bin/sh\n{when} && cat <<'END'\n{text}\nEND\n")
     path.chmod(0o700)
@@ -37,7 +37,7 @@ def program(directory: Path, name: str, text: str, when: str = "true") -> None:
 
 @pytest.fixture
 def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """The parts of a report from a host with secrets everywhere, and with dead daemons."""
+    """The files of a report from a host with planted secrets and killed daemons."""
     state, run, bin_dir = tmp_path / "state", tmp_path / "run", tmp_path / "bin"
     for directory in (state / "disks", run / "daemons", bin_dir):
         directory.mkdir(parents=True)
@@ -65,14 +65,14 @@ def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
         return {Path(name).name: packed.extractfile(name).read().decode() for name in packed.getnames()}  # type: ignore[union-attr]
 
 
-def test_no_secret_is_in_the_archive(report: dict[str, str]) -> None:
+def test_archive_contains_no_secret(report: dict[str, str]) -> None:
     found = [(part, name) for part, text in report.items() for name, secret in PLANTED.items() if secret in text]
     assert found == []
 
 
-def test_what_a_developer_asks_for_is_in_it(report: dict[str, str]) -> None:
+def test_archive_contains_every_part(report: dict[str, str]) -> None:
     assert list(report) == list(PARTS)
-    assert [part for part, text in report.items() if re.match("not known", text)] == []
+    assert [part for part, text in report.items() if re.match("unavailable", text)] == []
     wanted = {
         "config.txt": 'fence-command = "fence_ipmilan ***"',
         "history.txt": '"state": "active"',
@@ -87,14 +87,14 @@ def test_what_a_developer_asks_for_is_in_it(report: dict[str, str]) -> None:
     assert [part for part, text in wanted.items() if text not in report[part]] == []
 
 
-def test_a_part_that_fails_costs_no_other(tmp_path: Path) -> None:
+def test_failing_part_does_not_affect_the_others(tmp_path: Path) -> None:
     nowhere = [f"--{name}={tmp_path / name}" for name in ("run-dir", "state-dir", "config")]
     assert main(["diagnose", *nowhere, f"--output={tmp_path / 'report'}"]) == 0
     with tarfile.open(tmp_path / "report") as packed:
         assert len(packed.getnames()) == len(PARTS)
 
 
-def test_the_first_word_of_a_command_is_all_that_is_told() -> None:
+def test_command_arguments_are_redacted() -> None:
     secrets = Secrets()
     assert secrets.add_command("/usr/local/sbin/fence 'open sesame' -H 192.0.2.9") == "/usr/local/sbin/fence ***"
-    assert secrets.without("fence said: open sesame is wrong at 192.0.2.9") == "fence said: *** is wrong at ***"
+    assert secrets.redact("fence: open sesame is wrong at 192.0.2.9") == "fence: *** is wrong at ***"

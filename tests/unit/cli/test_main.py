@@ -19,7 +19,7 @@ from checkpointd.util.errors import FenceError, UsageError
 
 
 def run(*argv: str) -> int:
-    """main()'s exit code, also where argparse ends the process itself."""
+    """Return the exit code of main(), even if argparse raises SystemExit."""
     try:
         return cli.main(argv)
     except SystemExit as ending:
@@ -35,7 +35,8 @@ def test_help_lists_commands_and_exit_codes(capsys: pytest.CaptureFixture[str]) 
     text = capsys.readouterr().out
     for name in cli.COMMANDS:
         assert f"  {name} " in text or f"  {name}\n" in text
-    assert " 13  The other side could not be fenced" in text
+    assert f" 13  {cli.exit_codes()[FenceError.exit_code]}" in text
+    assert "fenc" in cli.exit_codes()[13].lower()
 
 
 def test_version(capsys: pytest.CaptureFixture[str]) -> None:
@@ -44,7 +45,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("command", cli.COMMANDS)
-def test_each_command_is_what_the_list_says(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_has_run_and_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     module = importlib.import_module(f"checkpointd.cli.{command}")
     assert callable(module.run)
     assert run(command, "--help") == 0
@@ -54,7 +55,7 @@ def test_each_command_is_what_the_list_says(command: str, capsys: pytest.Capture
 
 
 @pytest.mark.parametrize(
-    ("argv", "told"),
+    ("argv", "expected"),
     [
         ([], "required: COMMAND"),
         (["sttus"], "invalid choice: 'sttus'"),
@@ -64,27 +65,25 @@ def test_each_command_is_what_the_list_says(command: str, capsys: pytest.Capture
         (["primary", "--frob", "4"], "--frob: no such option"),
         (["secondary", "--peer-timeout", "1"], "--peer-timeout: '1' is not a duration"),
         (["demo", "--memory", "3"], "--memory: '3' is not a size"),
-        (["guest", "--namespace", "a/b"], "--namespace: 'a/b' is not a name"),  # no engine could look there
+        (["guest", "--namespace", "a/b"], "--namespace: 'a/b' is not a name"),  # a primary could not select it
         (["save", "--domid", "4", "--namespace", "", "x"], "--namespace: '' is not a name"),
-        (["guest", "--replay", "x", "--until", "9" * 20], "--until: '99999999999999999999' is not a whole number"),
+        (["guest", "--replay", "x", "--until", "9" * 20], "--until: '99999999999999999999' is not an integer"),
     ],
 )
-def test_wrong_usage(argv: list[str], told: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_usage_exits_with_code_2(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(*argv) == 2
-    assert told in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
 
 
-def test_a_demo_whose_guest_cannot_start_says_what_the_guest_said(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_demo_with_failing_guest_prints_the_guests_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run("demo", "--memory", "4KiB", "--work-dir", str(tmp_path)) == 1
-    said = capsys.readouterr().err
-    assert said.startswith("checkpointd: guest4 did not start\n")
-    assert "--memory must be a multiple of 4KiB, from 64KiB" in said
+    output = capsys.readouterr().err
+    assert output.startswith("checkpointd: guest4 did not start\n")
+    assert "--memory must be a multiple of 4KiB, from 64KiB" in output
 
 
 @pytest.mark.parametrize(
-    ("failure", "code", "told"),
+    ("failure", "code", "expected"),
     [
         (UsageError("no\n  and no"), 2, "checkpointd: no\n  and no\n"),
         (FenceError("not fenced: ask the operator"), 13, "checkpointd: not fenced: ask the oper"),
@@ -92,31 +91,35 @@ def test_a_demo_whose_guest_cannot_start_says_what_the_guest_said(
         (
             PermissionError(errno.EACCES, "Permission denied", "/run/checkpointd/daemons"),
             12,
-            "checkpointd: /run/checkpointd/daemons cannot be used: Permission denied: run this as the user",
+            "checkpointd: Cannot access /run/checkpointd/daemons: Permission denied. Run this command as its owner",
         ),
         (
             OSError(errno.ENOSPC, "No space left on device"),
             12,
-            "checkpointd: a file (in the state or run directory, or one that was named) cannot be used: No space left",
+            "checkpointd: Cannot access a file in the state directory, in the run directory, or on the command line",
         ),
     ],
 )
-def test_how_a_command_ends(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], failure: BaseException, code: int, told: str
+def test_exception_maps_to_exit_code_and_message(
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    failure: BaseException,
+    code: int,
+    expected: str,
 ) -> None:
     monkeypatch.setattr(status, "run", Mock(side_effect=failure))
     assert run("status") == code
-    assert capsys.readouterr().err.startswith(told)
+    assert capsys.readouterr().err.startswith(expected)
 
 
 @pytest.mark.parametrize("bug", [ZeroDivisionError(), OSError(errno.EBADF, "Bad file descriptor")])
-def test_a_bug_is_not_dressed_up(monkeypatch: pytest.MonkeyPatch, bug: Exception) -> None:
+def test_unexpected_exception_propagates(monkeypatch: pytest.MonkeyPatch, bug: Exception) -> None:
     monkeypatch.setattr(status, "run", Mock(side_effect=bug))
     with pytest.raises(type(bug)):
         run("status")
 
 
-def test_a_reader_that_has_gone_is_no_error() -> None:
+def test_closed_pipe_exits_quietly() -> None:
     ended = python(
         "import os, sys\n"
         "from checkpointd.cli import main, status\n"
@@ -135,8 +138,8 @@ def test_a_reader_that_has_gone_is_no_error() -> None:
         (["primary", "--help"], ("checkpointd.cli.primary",)),
     ],
 )
-def test_a_command_imports_only_what_it_needs(argv: list[str], loaded: tuple[str, ...]) -> None:
-    """Help comes at once, and works where the compiled modules or a dependency are missing."""
+def test_help_imports_only_its_command(argv: list[str], loaded: tuple[str, ...]) -> None:
+    """Help must be fast, and must work without the native modules or dependencies."""
     ended = python(
         "import sys\n"
         "from checkpointd.cli import main\n"
@@ -161,7 +164,7 @@ def drawn(act: Callable[[Progress], None]) -> str:
         return file.read()
 
 
-def test_progress_ends_full() -> None:
+def test_progress_complete_draws_a_full_bar() -> None:
     def act(progress: Progress) -> None:
         progress.update(1, 4)
         progress.update(4, 4)
@@ -169,11 +172,11 @@ def test_progress_ends_full() -> None:
     assert drawn(act).endswith("\rfirst copy [" + "#" * 30 + "] 100%\n")
 
 
-def test_progress_that_was_cut_off_says_how_far_it_came() -> None:
+def test_progress_interrupted_keeps_its_percentage() -> None:
     text = drawn(lambda progress: progress.update(1, 4))
     assert text.endswith("]  25%\n")
     assert "first copy [#######   " in text
 
 
-def test_progress_of_nothing_is_silent() -> None:
+def test_progress_without_update_draws_nothing() -> None:
     assert drawn(lambda progress: None) == ""

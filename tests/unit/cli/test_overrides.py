@@ -102,7 +102,7 @@ def test_override_unresponsive_secondary_changes_nothing(shell: Shell, argv: tup
     before = shell.record
     shell.register("secondary", "/no/socket")
     assert (shell.run(*argv, "web"), shell.record) == (DaemonError.exit_code, before)
-    assert re.search("does not answer.*retry", shell.output)
+    assert re.search("is unreachable.*retry", shell.output)
 
 
 @pytest.mark.parametrize(("domains", "why"), [([], "no ownership record"), ([WAITS, WAITS], "2 guests")])

@@ -1,4 +1,4 @@
-"""A progress bar, and a terminal that goes away below it."""
+"""The progress bar on a terminal that has been closed."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 from checkpointd.cli.progress import Progress
 
 
-def test_a_terminal_that_has_gone_troubles_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The daemon goes on without its terminal. An error in the progress thread would only print a traceback in vain."""
+def test_closed_terminal_raises_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The daemon continues without its terminal, so the progress thread must not print a traceback."""
     raised: list[object] = []
     monkeypatch.setattr(threading, "excepthook", raised.append)
     ours, theirs = os.openpty()

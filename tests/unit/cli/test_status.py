@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from checkpointd.admin import daemons as fleet
 from checkpointd.cli import main, status
-from checkpointd.daemon import client as fleet
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
@@ -212,7 +212,7 @@ def test_daemons_that_cannot_be_asked_are_listed(tmp_path: Path, daemon: Start, 
     with Registration(tmp_path, "primary", "5", domid=5, http=None, control_socket=str(tmp_path / "gone")):
         code, text = run("--exit-code")
     assert code == 1
-    assert "does not answer at" in text
+    assert "is unreachable at" in text
     assert "kv" in text
 
 

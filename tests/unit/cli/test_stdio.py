@@ -1,6 +1,4 @@
-"""Commands whose output cannot be written say so in a sentence, with an exit code. None of our files takes the place
-of a closed stream.
-"""
+"""A command that cannot write its output reports an error. No file gets the descriptor of a closed stream."""
 
 from __future__ import annotations
 
@@ -18,11 +16,11 @@ from checkpointd.util.errors import KeyFileError, StateError
 from checkpointd.util.spawn import module_command
 from checkpointd.wire.keys import loopback_pair
 
-SPEAKING = [["--help"], ["--version"], ["keys", "show"], *([command, "--help"] for command in COMMANDS)]
+PRINTING = [["--help"], ["--version"], ["keys", "show"], *([command, "--help"] for command in COMMANDS)]
 
 
 def started(directory: Path, streams: str, *command: str) -> subprocess.CompletedProcess[str]:
-    """Run the command in a shell, with `streams` behind it."""
+    """Run the command in a shell, with the redirections `streams`."""
     environment = {
         **os.environ,
         "CHECKPOINTD_STATE_DIR": str(directory / "state"),
@@ -37,35 +35,35 @@ def started(directory: Path, streams: str, *command: str) -> subprocess.Complete
     )
 
 
-@pytest.mark.parametrize("argv", SPEAKING, ids=" ".join)
-def test_a_full_disk_behind_standard_output_is_told(tmp_path: Path, argv: list[str]) -> None:
+@pytest.mark.parametrize("argv", PRINTING, ids=" ".join)
+def test_full_standard_output_is_reported(tmp_path: Path, argv: list[str]) -> None:
     done = started(tmp_path, ">/dev/full", *module_command("checkpointd.cli.main", *argv))
-    assert done.stderr == "checkpointd: standard output cannot be used: No space left on device\n"
+    assert done.stderr == "checkpointd: Cannot access standard output: No space left on device.\n"
     assert done.returncode == StateError.exit_code
 
 
-def test_a_closed_standard_output_is_told(tmp_path: Path) -> None:
+def test_closed_standard_output_is_reported(tmp_path: Path) -> None:
     done = started(tmp_path, ">&-", *module_command("checkpointd.cli.main", "keys", "show"))
-    assert done.stderr == "checkpointd: standard output cannot be used: Bad file descriptor\n"
+    assert done.stderr == "checkpointd: Cannot access standard output: Bad file descriptor.\n"
     assert done.returncode == StateError.exit_code
 
 
-def test_a_letter_that_the_terminal_has_not_ends_no_command(tmp_path: Path) -> None:
+def test_unencodable_character_is_escaped(tmp_path: Path) -> None:
     with HistoryWriter(tmp_path / "state") as history:
         history.add(StateChange("primary", "münchen", "uuid", "connecting", "syncing", ""))
     command = ("env", "PYTHONIOENCODING=ascii", *module_command("checkpointd.cli.main", "history"))
     assert "m\\xfcnchen, primary" in started(tmp_path, "", *command).stdout
 
 
-def test_nobody_to_complain_to_does_not_change_the_exit_code(tmp_path: Path) -> None:
+def test_unusable_standard_error_keeps_the_exit_code(tmp_path: Path) -> None:
     for streams in ("2>&-", "2>/dev/full"):
         done = started(tmp_path, streams, *module_command("checkpointd.cli.main", "keys", "trust", "B", "no key"))
         assert (done.stdout, done.stderr, done.returncode) == ("", "", 7)
 
 
 @pytest.mark.parametrize("streams", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
-def test_no_file_takes_the_place_of_a_closed_stream(tmp_path: Path, streams: str) -> None:
-    """A log that goes to descriptor 2 would be written into it."""
+def test_closed_stream_descriptor_is_not_reused(tmp_path: Path, streams: str) -> None:
+    """Otherwise a log on descriptor 2 would be written into that file."""
     code = (
         "import os, sys; from checkpointd.cli import stdio; stdio.prepare(); "
         f"sys.exit(os.open({str(tmp_path / 'record')!r}, os.O_CREAT))"
@@ -78,8 +76,8 @@ FULL = "import os, resource as r, sys; r.setrlimit(r.RLIMIT_FSIZE, (0, 0)); os.e
 
 @pytest.mark.parametrize("used", [False, True], ids=["new", "used before"])
 @pytest.mark.parametrize("command", ["keys", "secondary", "guest"])
-def test_a_full_disk_behind_the_directories_is_told(tmp_path: Path, command: str, used: bool) -> None:
-    """No file may grow, which a process can ask of the system for itself."""
+def test_full_state_or_run_directory_is_reported(tmp_path: Path, command: str, used: bool) -> None:
+    """RLIMIT_FSIZE simulates the full disk."""
     if used:
         loopback_pair(tmp_path / "state" / "keys")
     more = {
@@ -91,4 +89,4 @@ def test_a_full_disk_behind_the_directories_is_told(tmp_path: Path, command: str
     done = started(tmp_path, "", sys.executable, "-c", FULL, *ours)
     assert done.returncode in (KeyFileError.exit_code, StateError.exit_code)
     assert done.stderr.startswith("checkpointd: ")
-    assert done.stderr.endswith(": File too large\n")
+    assert ": File too large" in done.stderr.splitlines()[-1]

@@ -1,4 +1,4 @@
-"""checkpointd stream: what a user sees, and what becomes of files."""
+"""checkpointd stream: its output, and its effect on files."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class StandardInput:
 # -- show ------------------------------------------------------------------------------------------
 
 
-def test_show_lists_records_and_sums_up(hvm: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_lists_records_and_a_summary(hvm: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert stream("show", hvm) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0].split()[:4] == ["0", "libxc", "image", "header"]
@@ -63,7 +63,7 @@ def test_show_lists_records_and_sums_up(hvm: str, capsys: pytest.CaptureFixture[
     assert lines[-1].startswith("plain stream, libxc, version 3, HVM guest, closed by END")
 
 
-def test_show_as_json_is_one_object_a_line(hvm: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_json_prints_one_object_per_line(hvm: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert stream("show", hvm, "--json") == 0
     *records, total = map(json.loads, capsys.readouterr().out.splitlines())
     assert len(records) == len(SAMPLES["hvm"])
@@ -81,7 +81,7 @@ def test_show_prints_no_page(name: str, folder: Path, capsys: pytest.CaptureFixt
         assert len(capsys.readouterr().out) < 200 * (len(SAMPLES[name]) + 20)
 
 
-def test_show_bounds_what_it_says_of_a_record(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_bounds_the_output_per_record(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     scattered = [0xF << 60 | 2 * pfn for pfn in range(1000)]
     path = folder / "scattered"
     path.write_bytes(fuzz.join([*fuzz.hvm_start(), fuzz.pages(*scattered)]))
@@ -91,7 +91,7 @@ def test_show_bounds_what_it_says_of_a_record(folder: Path, capsys: pytest.Captu
     assert pages["runs_omitted"] == 992
 
 
-def test_show_tells_what_it_has_seen_before_the_stream_broke(hvm: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_truncated_stream_prints_the_preceding_records(hvm: str, capsys: pytest.CaptureFixture[str]) -> None:
     Path(hvm).write_bytes(fuzz.join(SAMPLES["hvm"])[:-1])
     assert stream("show", hvm, "--json") == StreamError.exit_code
     out, err = capsys.readouterr()
@@ -121,9 +121,9 @@ def test_verify_accepts(name: str, folder: Path, capsys: pytest.CaptureFixture[s
     assert not err
 
 
-def test_verify_says_that_a_stop_behind_an_epoch_is_usual(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_accepts_a_stream_that_ends_after_an_epoch(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert stream("verify", save(folder / "remus", "libxl remus")) == 0
-    assert "2 whole epochs, not closed by END (the usual end" in capsys.readouterr().out
+    assert "2 complete epochs, not closed by END (the usual end" in capsys.readouterr().out
 
 
 def test_verify_puts_all_findings_on_stderr(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -150,7 +150,7 @@ def test_verify_as_json(folder: Path, capsys: pytest.CaptureFixture[str]) -> Non
     assert (finding["layer"], finding["epoch"], finding["severity"]) == ("libxc", 1, "error")
 
 
-def test_verify_counts_the_findings_it_does_not_keep(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_counts_omitted_findings(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = folder / "broken"
     path.write_bytes(fuzz.join(fuzz.hvm_start()) + record(0x13) * 1500)
     assert stream("verify", path) == 10
@@ -158,7 +158,7 @@ def test_verify_counts_the_findings_it_does_not_keep(folder: Path, capsys: pytes
 
 
 @pytest.mark.parametrize("action", ["show", "verify"])
-def test_standard_input_is_a_file_too(
+def test_dash_reads_standard_input(
     action: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stdin", StandardInput(fuzz.join(SAMPLES["xl"])))
@@ -168,7 +168,7 @@ def test_standard_input_is_a_file_too(
 
 @pytest.mark.parametrize("arguments", [["show", "{}"], ["verify", "{}"], ["copy", "{}", "out"]])
 @pytest.mark.parametrize("what", ["missing", "."])
-def test_a_file_that_cannot_be_opened_is_wrong_usage(
+def test_unreadable_file_is_a_usage_error(
     arguments: list[str], what: str, folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(folder)
@@ -182,7 +182,7 @@ def test_a_file_that_cannot_be_opened_is_wrong_usage(
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_a_copy_is_the_same_octet_for_octet(name: str, folder: Path) -> None:
+def test_copy_is_byte_identical(name: str, folder: Path) -> None:
     source, target = folder / "in", folder / "out"
     save(source, name)
     assert stream("copy", source, target) == 0
@@ -191,7 +191,7 @@ def test_a_copy_is_the_same_octet_for_octet(name: str, folder: Path) -> None:
 
 
 @pytest.mark.parametrize(("source", "target"), [("hvm v2", "hvm"), ("pv v2", "pv"), ("xl", None), ("hvm", None)])
-def test_versions_are_converted_into_valid_streams(
+def test_copy_to_another_version_is_valid(
     source: str, target: str | None, folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, up, down = (str(folder / name) for name in ("in", "up", "down"))
@@ -211,14 +211,14 @@ def test_versions_are_converted_into_valid_streams(
         assert Path(down).read_bytes() == Path(first).read_bytes()
 
 
-def test_what_version_2_cannot_carry_is_told(hvm: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_copy_to_version_2_reports_omitted_records(hvm: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert stream("copy", hvm, folder / "out", "--to-version", 2) == 0
-    assert "2 policy records left out" in capsys.readouterr().err
+    assert "omitted 2 policy records" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("existing", [None, b"the old content"])
 @pytest.mark.parametrize("fault", ["cut", "finding"])
-def test_a_bad_input_loses_nothing(
+def test_copy_of_invalid_input_keeps_the_target(
     existing: bytes | None, fault: str, folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     source, target = folder / "in", folder / "out"
@@ -228,10 +228,10 @@ def test_a_bad_input_loses_nothing(
         target.write_bytes(existing)
     assert stream("copy", source, target) == 10
     assert (target.read_bytes() if target.exists() else None) == existing
-    assert "is left as it was" in capsys.readouterr().err
+    assert "was not changed" in capsys.readouterr().err
 
 
-def test_a_copy_onto_itself_and_through_a_link(hvm: str, folder: Path) -> None:
+def test_copy_onto_itself_through_a_link_keeps_link_and_mode(hvm: str, folder: Path) -> None:
     os.chmod(hvm, 0o640)
     link = folder / "link"
     link.symlink_to(hvm)
@@ -241,7 +241,7 @@ def test_a_copy_onto_itself_and_through_a_link(hvm: str, folder: Path) -> None:
     assert stat.S_IMODE(Path(hvm).stat().st_mode) == 0o640
 
 
-def test_a_device_is_not_replaced_by_a_file(hvm: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_copy_does_not_replace_a_special_file(hvm: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pipe = folder / "pipe"
     os.mkfifo(pipe)
     assert stream("copy", hvm, pipe) == UsageError.exit_code
@@ -249,7 +249,7 @@ def test_a_device_is_not_replaced_by_a_file(hvm: str, folder: Path, capsys: pyte
     assert "not a regular file; use -" in capsys.readouterr().err
 
 
-def test_an_interrupted_copy_leaves_nothing(folder: Path) -> None:
+def test_interrupted_copy_leaves_no_file(folder: Path) -> None:
     def interrupted() -> None:
         with files.replacing(str(folder / "out")) as sink:
             sink.write(b"half")
@@ -260,9 +260,7 @@ def test_an_interrupted_copy_leaves_nothing(folder: Path) -> None:
     assert not list(folder.iterdir())
 
 
-def test_a_copy_can_go_through_pipes(
-    monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]
-) -> None:
+def test_copy_works_through_pipes(monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]) -> None:
     data = fuzz.join(SAMPLES["libxl remus"])
     monkeypatch.setattr("sys.stdin", StandardInput(data))
     assert stream("copy", "-", "-") == 0
@@ -281,7 +279,7 @@ def test_zst_is_read_and_written(hvm: str, folder: Path) -> None:
     assert back.read_bytes() == Path(hvm).read_bytes()
 
 
-def test_frames_in_a_row_are_one_stream(folder: Path) -> None:
+def test_consecutive_zstd_frames_are_one_stream(folder: Path) -> None:
     data = fuzz.join(SAMPLES["hvm"])
     packed = folder / "two.zst"
     halves = (data[:5000], data[5000:])
@@ -298,14 +296,14 @@ def test_frames_in_a_row_are_one_stream(folder: Path) -> None:
         (lambda packed: packed + b"junk", "not zstd, or damaged"),
     ],
 )
-def test_a_spoilt_zst_is_refused(spoil: Any, complaint: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_damaged_zstd_is_rejected(spoil: Any, complaint: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     packed = folder / "spoilt.zst"
     packed.write_bytes(spoil(zstandard.compress(fuzz.join(SAMPLES["hvm remus"]))))
     assert stream("verify", packed) == 10
     assert complaint in capsys.readouterr().err
 
 
-def test_a_bomb_bursts_in_bounded_memory(folder: Path) -> None:
+def test_decompression_bomb_uses_bounded_memory(folder: Path) -> None:
     """24 KiB that unpack to 768 MiB of zeros, of which a stream parser holds 128 MiB at most."""
     megabytes = 768
     block = bytes(1 << 20)
@@ -323,7 +321,7 @@ def test_a_bomb_bursts_in_bounded_memory(folder: Path) -> None:
     assert peak < 96 << 20
 
 
-def test_a_window_beyond_the_limit_is_refused(folder: Path) -> None:
+def test_oversized_zstd_window_is_rejected(folder: Path) -> None:
     parameters = zstandard.ZstdCompressionParameters.from_level(1, window_log=28)
     compressor = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
     bomb = folder / "window.zst"
@@ -332,8 +330,8 @@ def test_a_window_beyond_the_limit_is_refused(folder: Path) -> None:
         list(files.read_chunks(str(bomb)))
 
 
-def test_no_sample_lacks_its_record_types() -> None:
-    """The samples hold every record that a stream may hold, so that show and copy meet them all."""
+def test_samples_cover_every_record_type() -> None:
+    """So that the tests of show and copy exercise them all."""
     labels = {label for parts in SAMPLES.values() for label, _ in parts}
     never_sent = {"TOOLSTACK", "CHECKPOINT_DIRTY_PFN_LIST", "VERIFY"}
     assert {kind.name for kind in RecordType} - labels == never_sent

@@ -1,4 +1,4 @@
-"""Calls that may hang: one at a time, and none of them keeps anybody waiting."""
+"""BackgroundCall runs one call at a time, and never blocks its caller."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PATIENCE = 20.0  # s
 
 
 class Disk:
-    """A disk that answers once the test lets it."""
+    """A disk whose reads block until the test releases them."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -33,7 +33,7 @@ def disk() -> Iterator[Disk]:
     disk.answers.set()
 
 
-def test_a_call_that_hangs_is_not_made_again_nor_waited_for(disk: Disk) -> None:
+def test_start_while_call_hangs_is_refused_without_blocking(disk: Disk) -> None:
     call = BackgroundCall("disk")
     assert call.start(disk.read)
     assert not call.start(disk.read)
@@ -48,7 +48,7 @@ def test_a_call_that_hangs_is_not_made_again_nor_waited_for(disk: Disk) -> None:
     assert disk.calls == 2
 
 
-def test_a_mistake_in_a_call_is_logged_and_the_next_one_is_made(disk: Disk, caplog: pytest.LogCaptureFixture) -> None:
+def test_exception_in_call_is_logged_and_next_call_runs(disk: Disk, caplog: pytest.LogCaptureFixture) -> None:
     call = BackgroundCall("disk")
     assert call.start(lambda: 1 // 0)
     call.wait()
@@ -58,7 +58,7 @@ def test_a_mistake_in_a_call_is_logged_and_the_next_one_is_made(disk: Disk, capl
     call.wait()
 
 
-def test_without_a_thread_the_call_is_put_off(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_without_threads_returns_false(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     call = BackgroundCall("disk")
     with monkeypatch.context() as full:
         full.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("can't start new thread")))

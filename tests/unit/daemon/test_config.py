@@ -38,13 +38,13 @@ def secondary(*argv: str, environ: Mapping[str, str] | None = None) -> Secondary
     return settings.load(SecondaryOptions, namespace(SecondaryOptions, *argv), environ or {})
 
 
-def faults_of(*argv: str, environ: Mapping[str, str] | None = None) -> list[str]:
+def errors_of(*argv: str, environ: Mapping[str, str] | None = None) -> list[str]:
     with pytest.raises(UsageError) as caught:
         primary(*argv, environ=environ)
     return [line.strip() for line in str(caught.value).splitlines()[1:]]
 
 
-def test_defaults_of_the_primary() -> None:
+def test_primary_defaults() -> None:
     options = primary("--domid", "4")
     assert options.domid == 4
     assert options.interval == 100 * MS
@@ -55,7 +55,18 @@ def test_defaults_of_the_primary() -> None:
     assert options == PrimaryOptions(domid=4)  # the dataclass has the same defaults
 
 
-def test_defaults_of_the_secondary() -> None:
+@pytest.mark.parametrize("argv", [("web",), ("--guest", "web"), ("--interval", "100ms", "web")])
+def test_guest_as_positional_or_flag_is_accepted(argv: tuple[str, ...]) -> None:
+    assert primary(*argv) == PrimaryOptions(guest="web")
+
+
+@pytest.mark.parametrize("flag", ["--guest", "--domid"])
+def test_guest_given_twice_is_rejected(flag: str) -> None:
+    (error,) = errors_of("web", flag, "4")
+    assert error.endswith("specify the guest only once")
+
+
+def test_secondary_defaults() -> None:
     options = secondary()
     assert (options.control_port, options.bulk_port) == (10946, 10947)
     assert options.metrics == ListenAddress("127.0.0.1", 10949)
@@ -64,7 +75,7 @@ def test_defaults_of_the_secondary() -> None:
     assert options == SecondaryOptions()
 
 
-def test_flag_before_environment_before_file_before_default(tmp_path: Path) -> None:
+def test_precedence_is_flag_environment_file_default(tmp_path: Path) -> None:
     file = tmp_path / "c.toml"
     file.write_text('[primary]\ndomid = 4\ninterval = "10ms"\nheartbeat = "11ms"\ncheckpoint-buffers = 3\n')
     environ = {"CHECKPOINTD_INTERVAL": "20ms", "CHECKPOINTD_HEARTBEAT": "21ms"}
@@ -75,78 +86,74 @@ def test_flag_before_environment_before_file_before_default(tmp_path: Path) -> N
     assert options.peer_timeout == 1000 * MS
 
 
-def test_an_interval_that_is_chosen() -> None:
+def test_auto_interval_with_one_target_is_accepted() -> None:
     options = primary("--domid", "4", "--interval", "auto", "--max-overhead", "2.5%")
     assert (options.interval, options.max_overhead, options.added_latency) == (None, 0.025, None)
     options = primary("--domid", "4", "--interval", "auto", "--added-latency", "30ms")
     assert (options.interval, options.max_overhead, options.added_latency) == (None, None, 30 * MS)
 
 
+@pytest.mark.parametrize("targets", [[], ["--max-overhead", "1%", "--added-latency", "30ms"]])
+def test_auto_interval_without_exactly_one_target_is_rejected(targets: list[str]) -> None:
+    assert errors_of("--domid", "4", "--interval", "auto", *targets) == [
+        "--interval, --max-overhead, --added-latency: --interval auto requires exactly one of these targets"
+    ]
+
+
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "expected"),
     [
-        (["--interval", "auto"], "auto needs one goal: give --max-overhead or --added-latency"),
         (
-            ["--interval", "auto", "--max-overhead", "1%", "--added-latency", "30ms"],
-            "auto needs one goal: give --max-overhead or --added-latency",
+            ["--max-overhead", "1%"],
+            "--interval, --max-overhead: --max-overhead requires --interval auto or --on-demand",
         ),
-    ],
-)
-def test_an_interval_that_is_chosen_needs_one_target(words: list[str], told: str) -> None:
-    assert faults_of("--domid", "4", *words) == [f"--interval and --max-overhead and --added-latency: {told}"]
-
-
-@pytest.mark.parametrize(
-    ("words", "told"),
-    [
-        (["--max-overhead", "1%"], "--interval and --max-overhead: this goal goes with --interval auto or --on-demand"),
-        (["--added-latency", "30ms"], "--interval and --added-latency: this goal goes with --interval auto only"),
+        (["--added-latency", "30ms"], "--interval, --added-latency: --added-latency requires --interval auto"),
         (
             ["--on-demand", "--interval", "auto", "--max-overhead", "1%"],
-            "--on-demand and --interval: give the least time between two epochs, not auto",
+            "--on-demand, --interval: --on-demand requires a fixed --interval, not auto",
         ),
         (
             ["--on-demand", "--interval", "2s"],
-            "--max-interval and --interval: the longest time between two epochs is less than the shortest",
+            "--max-interval, --interval: --max-interval must not be less than --interval",
         ),
     ],
 )
-def test_options_of_the_interval_that_do_not_go_together(words: list[str], told: str) -> None:
-    assert faults_of("--domid", "4", *words) == [told]
+def test_conflicting_interval_options_are_rejected(words: list[str], expected: str) -> None:
+    assert errors_of("--domid", "4", *words) == [expected]
 
 
 @pytest.mark.parametrize("text", ["5", "0%", "51%", "five%", "1e1%", "5 %"])
-def test_what_is_no_share_is_refused(text: str) -> None:
-    (told,) = faults_of("--domid", "4", "--interval", "auto", "--max-overhead", text)
-    assert told.startswith("--max-overhead: ")
+def test_invalid_percentage_is_rejected(text: str) -> None:
+    (expected,) = errors_of("--domid", "4", "--interval", "auto", "--max-overhead", text)
+    assert expected.startswith("--max-overhead: ")
 
 
-def test_an_empty_variable_is_unset() -> None:
+def test_empty_variable_is_unset() -> None:
     assert primary("--domid", "1", environ={"CHECKPOINTD_INTERVAL": ""}).interval == 100 * MS
 
 
-def test_variables_that_the_project_uses_for_something_else_are_no_mistakes() -> None:
+def test_variables_used_in_the_sources_are_all_known() -> None:
     sources = [path for top in ("checkpointd", "primary", "secondary", "tests") for path in (ROOT / top).rglob("*.py")]
     texts = [path.read_text(encoding="utf-8") for path in sources if path.name != Path(__file__).name]
     used = {name for text in texts for name in re.findall(r"\bCHECKPOINTD_[A-Z_]+[A-Z]\b", text)}
     assert {"CHECKPOINTD_FAULTS", "CHECKPOINTD_FENCE_HOST", "CHECKPOINTD_RUN_DIR"} <= used
     faults = settings.OptionErrors()
-    settings._find_strange_variables(dict.fromkeys(used, "x"), PrimaryOptions.names_of_all_roles(), faults)
-    assert [line for line in faults.lines if "_H:" not in line] == []  # C's guards against a header read twice
+    settings._check_variables(dict.fromkeys(used, "x"), PrimaryOptions.names_of_all_roles(), faults)
+    assert [line for line in faults.lines if "_H:" not in line] == []  # C include guards
 
 
-def test_the_file_may_be_named_by_the_environment(tmp_path: Path) -> None:
+def test_config_variable_selects_the_file(tmp_path: Path) -> None:
     file = tmp_path / "c.toml"
     file.write_text("[primary]\ndomid = 9\n")
     assert primary(environ={"CHECKPOINTD_CONFIG": str(file)}).domid == 9
 
 
-def test_every_fault_of_every_source_is_told_at_once(tmp_path: Path) -> None:
+def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
     file = tmp_path / "c.toml"
     file.write_text(
         '# a comment with interval = "1s" in it\n'
         "[secondary]\n"
-        'interval = "not looked at"\n'
+        'interval = "not parsed"\n'
         "[primary]\n"
         "interval = 100\n"
         'hart-beat = "1s"\n'
@@ -154,7 +161,7 @@ def test_every_fault_of_every_source_is_told_at_once(tmp_path: Path) -> None:
         'no-metrics = "yes"\n'
         "[primry]\n"
     )
-    told = faults_of(
+    expected = errors_of(
         "--config",
         str(file),
         "--on-peer-loss",
@@ -166,7 +173,7 @@ def test_every_fault_of_every_source_is_told_at_once(tmp_path: Path) -> None:
             "CHECKPOINTD_LISTEN": "other role",
         },
     )
-    assert told == [
+    assert expected == [
         "--intreval=3: no such option; did you mean --interval?",
         "CHECKPOINTD_DELTA_CACHEE: no such option; did you mean CHECKPOINTD_DELTA_CACHE?",
         f"{file}:9: 'primry' is not one of the tables [primary], [secondary], [exporter]",
@@ -176,55 +183,55 @@ def test_every_fault_of_every_source_is_told_at_once(tmp_path: Path) -> None:
         f"{file}:7: checkpoint-buffers: 1 is not between 2 and 16",
         "CHECKPOINTD_DELTA_CACHE: '32' is not a size with its unit, such as 64KiB, 256MiB or 1GB",
         "--on-peer-loss: 'pray' is not one of block, continue",
-        "--domid: which guest? give its domid (or --uuid)",
+        "--guest, --domid, --uuid: no guest was specified. Give its name, domain ID or UUID",
     ]
 
 
 @pytest.mark.parametrize(
-    ("content", "told"),
+    ("content", "expected"),
     [
         (b"[primary]\ninterval = \n", ":2: Invalid value"),
-        (b"\xff", ": is not text in UTF-8"),
+        (b"\xff", ": is not valid UTF-8"),
         (b"primary = 3\n", ":1: 'primary' is not one of the tables"),
         (b"[primary]\nconfig = 'x'\n", ":2: no such option: config"),
         (b"[primary]\nack_timeout = '1s'\n", ":2: no such option: ack_timeout; did you mean ack-t"),
-        (b"[primary]\ncheckpoint-buffers = true\n", ":2: checkpoint-buffers must be a whole number, not True"),
+        (b"[primary]\ncheckpoint-buffers = true\n", ":2: checkpoint-buffers must be an integer, not True"),
     ],
 )
-def test_a_faulty_file(tmp_path: Path, content: bytes, told: str) -> None:
+def test_invalid_file_is_reported_with_its_line(tmp_path: Path, content: bytes, expected: str) -> None:
     file = tmp_path / "c.toml"
     file.write_bytes(content)
-    faults = faults_of("--domid", "1", "--config", str(file))
+    faults = errors_of("--domid", "1", "--config", str(file))
     assert len(faults) == 1
-    assert faults[0].startswith(f"{file}{told}")
+    assert faults[0].startswith(f"{file}{expected}")
 
 
-def test_a_missing_file() -> None:
-    assert faults_of("--domid", "1", "--config", "/nonexistent/c.toml") == [
+def test_missing_file_is_reported() -> None:
+    assert errors_of("--domid", "1", "--config", "/nonexistent/c.toml") == [
         "/nonexistent/c.toml: cannot be read: No such file or directory"
     ]
 
 
 @pytest.mark.parametrize(
-    ("argv", "told"),
+    ("argv", "expected"),
     [
-        (["--domid", "1", "--uuid", "0" * 8 + "-0000-0000-0000-" + "0" * 12], "--domid and --uuid"),
-        (["--domid", "1", "--peer-timeout", "149ms"], "--peer-timeout and --heartbeat: one"),
-        (["--domid", "1", "--interval", "10s", "--ack-timeout", "9s"], "--ack-timeout and --inter"),
+        (["--domid", "1", "--uuid", "0" * 8 + "-0000-0000-0000-" + "0" * 12], "--domid, --uuid: specify"),
+        (["--domid", "1", "--peer-timeout", "149ms"], "--peer-timeout, --heartbeat: the timeout must cover"),
+        (["--domid", "1", "--interval", "10s", "--ack-timeout", "9s"], "--ack-timeout, --inter"),
         (["--domid", "1", "--interval", "4ms"], "--interval: 4ms is not between 5ms and 10s"),
         (["--domid", "-1"], "--domid: -1 is not between 0 and 32751"),
         (["--domid", "1", "--uuid", "x"], "--uuid: 'x' is not a UUID"),
     ],
 )
-def test_what_contradicts_or_exceeds(argv: list[str], told: str) -> None:
-    faults = faults_of(*argv)
+def test_conflicting_or_out_of_range_value_is_rejected(argv: list[str], expected: str) -> None:
+    faults = errors_of(*argv)
     assert len(faults) == 1
-    assert faults[0].startswith(told)
+    assert faults[0].startswith(expected)
 
 
-def test_a_faulty_option_contradicts_nothing() -> None:
-    """The default takes the place of a faulty option, and must not be blamed for what nobody wrote."""
-    assert len(faults_of("--domid", "1", "--heartbeat", "x", "--peer-timeout", "100ms")) == 1
+def test_invalid_option_causes_no_conflict_error() -> None:
+    """The default replaces an invalid value, and must not be reported as a conflict."""
+    assert len(errors_of("--domid", "1", "--heartbeat", "x", "--peer-timeout", "100ms")) == 1
 
 
 def test_advanced_option_is_accepted_as_flag_but_omitted_from_help() -> None:
@@ -234,8 +241,8 @@ def test_advanced_option_is_accepted_as_flag_but_omitted_from_help() -> None:
     assert "--heartbeat" not in parser.format_help()
 
 
-def test_the_example_configuration_is_what_a_daemon_does_without_one(tmp_path: Path) -> None:
-    """Each line with a default counts. Those in capitals only say what an option takes."""
+def test_example_configuration_equals_the_defaults(tmp_path: Path) -> None:
+    """Lines with a default are uncommented. Values in capitals are only placeholders."""
     text = (ROOT / "deploy" / "checkpointd.toml").read_text(encoding="utf-8")
     file = tmp_path / "checkpointd.toml"
     file.write_text(re.sub(r"^#([a-z-]+ = (?!\"[A-Z]+\"$))", r"\1", text, flags=re.MULTILINE))
@@ -245,8 +252,7 @@ def test_the_example_configuration_is_what_a_daemon_does_without_one(tmp_path: P
         assert replace(load(*more, "--config", str(file)), config=None) == load(*more)
 
 
-def test_every_choice_can_be_chosen() -> None:
-    """No option offers a choice that is always refused."""
+def test_every_choice_is_accepted() -> None:
     for cls, load, needed in ((PrimaryOptions, primary, ("--domid", "4")), (SecondaryOptions, secondary, ())):
         for name, row in settings.rows(cls).items():
             for choice in row.kind.metavar.split("|") if row.kind.metavar.islower() else ():
@@ -254,15 +260,15 @@ def test_every_choice_can_be_chosen() -> None:
                 load(*needed, f"--{settings.name_of(name)}={choice}", *more)
 
 
-def test_contradictions_of_the_secondary() -> None:
-    with pytest.raises(UsageError, match="--replica-storage and --replica-dir"):
+def test_secondary_conflicting_options_are_rejected() -> None:
+    with pytest.raises(UsageError, match="--replica-storage, --replica-dir"):
         secondary("--replica-storage", "disk")
     with pytest.raises(UsageError, match="the two ports must differ"):
         secondary("--control-port", "1", "--bulk-port", "1")
     assert secondary("--replica-storage", "disk", "--replica-dir", "/x").replica_dir == Path("/x")
 
 
-def test_switches_may_be_turned_off_again() -> None:
+def test_switch_flag_can_override_environment_with_no() -> None:
     environ = {"CHECKPOINTD_UNSAFE_NO_FENCING": "yes"}
     assert secondary(environ=environ).unsafe == ["--unsafe-no-fencing"]
     assert secondary("--unsafe-no-fencing=no", environ=environ).unsafe == []
@@ -280,7 +286,7 @@ def test_switches_may_be_turned_off_again() -> None:
         ("fe80::1%eth0", SecondaryAddress("fe80::1%eth0", 10946, 10947)),
     ],
 )
-def test_addresses_of_a_secondary(text: str, endpoint: SecondaryAddress) -> None:
+def test_secondary_address_round_trips(text: str, endpoint: SecondaryAddress) -> None:
     read = primary("--domid", "1", "--secondary", text).secondary
     assert read == endpoint
     assert primary("--domid", "1", "--secondary", str(read)).secondary == endpoint
@@ -290,28 +296,28 @@ def test_addresses_of_a_secondary(text: str, endpoint: SecondaryAddress) -> None
     "text",
     ["", ":", "h:1", "h:1:2:3", "h:0:1", "h:1:65536", "fd77::2:10946:10947", "[::1", "h:1:x", "h h", "h:\u0661:2"],
 )
-def test_what_is_no_address_of_a_secondary(text: str) -> None:
-    assert len(faults_of("--domid", "1", "--secondary", text)) == 1
+def test_invalid_secondary_address_is_rejected(text: str) -> None:
+    assert len(errors_of("--domid", "1", "--secondary", text)) == 1
 
 
-def test_a_port_behind_an_ipv6_address_without_brackets_is_asked_for_them() -> None:
-    (fault,) = faults_of("--domid", "1", "--secondary", "fd77::2:10946:10947")
+def test_ipv6_address_with_port_requires_brackets() -> None:
+    (fault,) = errors_of("--domid", "1", "--secondary", "fd77::2:10946:10947")
     assert "in brackets" in fault
 
 
 @pytest.mark.parametrize("text", ["::1", "[::1]"])
-def test_an_address_to_listen_on_may_have_brackets(text: str) -> None:
+def test_listen_address_accepts_brackets(text: str) -> None:
     assert secondary("--listen", text).listen == "::1"
 
 
 def test_metrics_addresses() -> None:
     assert primary("--domid", "1", "--metrics", "[::]:0").metrics == ListenAddress("::", 0)
-    assert faults_of("--domid", "1", "--metrics", "h") == ["--metrics: 'h' is not HOST:PORT"]
+    assert errors_of("--domid", "1", "--metrics", "h") == ["--metrics: 'h' is not HOST:PORT"]
     with pytest.raises(UsageError, match="'auto' is not a port"):
         secondary("--metrics", "h:auto")
 
 
-def test_every_row_of_both_tables_reads_its_own_default() -> None:
+def test_every_option_has_help_and_a_valid_default() -> None:
     for cls in (PrimaryOptions, SecondaryOptions):
         for name, row in settings.rows(cls).items():
             assert row.help, name
@@ -320,7 +326,7 @@ def test_every_row_of_both_tables_reads_its_own_default() -> None:
 
 
 @given(st.text(max_size=40))
-def test_no_text_gets_past_a_kind_but_as_a_value(text: str) -> None:
+def test_value_parsers_raise_only_bad_value_error(text: str) -> None:
     for cls in (PrimaryOptions, SecondaryOptions):
         for row in settings.rows(cls).values():
             with suppress(BadValueError):
@@ -334,7 +340,7 @@ def test_every_option_is_read_somewhere() -> None:
     assert {name for name in names if not re.search(rf"options\.{name}\b", text)} == {"config"}
 
 
-def test_ports_do_not_meet() -> None:
+def test_default_ports_do_not_overlap() -> None:
     fixed = {config.CONTROL_PORT, config.BULK_PORT, config.SECONDARY_METRICS_PORT}
     assert len(fixed) == 3
     assert max(fixed) < config.PRIMARY_METRICS_BASE

@@ -1,4 +1,4 @@
-"""Orders to a daemon: who may give them, what comes back, and that nobody holds up the next for long."""
+"""The control socket: access control, replies, and bounds on slow clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from checkpointd.util.fs import short_socket_path
 
 
 def refuse() -> None:
-    raise FenceError("its host is heard")
+    raise FenceError("the host is reachable")
 
 
 def greet(name: str, *, loud: bool = False) -> dict[str, Any]:
@@ -53,82 +53,83 @@ def raw(server: ControlServer, request: bytes) -> dict[str, Any]:
         connection.connect(short)
         connection.sendall(request)
         connection.shutdown(socket.SHUT_WR)
-        answer: dict[str, Any] = json.loads(b"".join(iter(lambda: connection.recv(65536), b"")))
-    return answer
+        reply: dict[str, Any] = json.loads(b"".join(iter(lambda: connection.recv(65536), b"")))
+    return reply
 
 
-def test_an_order_is_answered_and_the_next_one_too(server: ControlServer) -> None:
+def test_consecutive_commands_return_their_results(server: ControlServer) -> None:
     assert send_command(entry(server), "greet", name="you") == {"hello": "you"}
     assert send_command(entry(server), "greet", name="you", loud=True) == {"hello": "YOU"}
     assert len(send_command(entry(server), "large")) == 1_000_000
 
 
-def test_a_refusal_comes_back_as_what_it_was(server: ControlServer) -> None:
-    with pytest.raises(FenceError, match=r"^its host is heard$"):
+def test_handler_error_keeps_its_class_and_message(server: ControlServer) -> None:
+    with pytest.raises(FenceError, match=r"^the host is reachable$"):
         send_command(entry(server), "refuse")
 
 
 @pytest.mark.parametrize(
-    ("order", "arguments", "kind", "why"),
+    ("command", "arguments", "kind", "why"),
     [
-        ("dance", {}, UsageError, "no order 'dance'; it has: break, greet"),
+        ("dance", {}, UsageError, "Unknown command 'dance'.* supports: break, greet"),
         ("greet", {}, UsageError, "missing a required argument: 'name'"),
         ("greet", {"name": "a", "age": 3}, UsageError, "unexpected keyword argument 'age'"),
-        ("break", {}, DaemonError, "its log says how"),
+        ("break", {}, DaemonError, "See the daemon's log"),
     ],
 )
-def test_a_wrong_order_is_explained(
-    server: ControlServer, order: str, arguments: dict[str, Any], kind: type[CheckpointdError], why: str
+def test_invalid_command_is_explained(
+    server: ControlServer, command: str, arguments: dict[str, Any], kind: type[CheckpointdError], why: str
 ) -> None:
     with pytest.raises(kind, match=why):
-        send_command(entry(server), order, **arguments)
+        send_command(entry(server), command, **arguments)
     assert send_command(entry(server), "greet", name="you")
 
 
 @pytest.mark.parametrize(
-    "request_", [b"", b"{", b"[]", b"3", b'{"order": ["greet"]}', b'{"order": "greet", "arguments": 3}', b"[" * 50_000]
+    "request_",
+    [b"", b"{", b"[]", b"3", b'{"command": ["greet"]}', b'{"command": "greet", "arguments": 3}', b"[" * 50_000],
 )
-def test_nonsense_is_answered(server: ControlServer, request_: bytes) -> None:
+def test_malformed_request_gets_a_usage_error(server: ControlServer, request_: bytes) -> None:
     assert raw(server, request_)["exit_code"] == UsageError.exit_code
 
 
-def test_too_long_a_request_is_cut_off(server: ControlServer) -> None:
+def test_oversized_request_is_disconnected(server: ControlServer) -> None:
     with pytest.raises((OSError, ValueError)):
-        raw(server, b" " * (control.LARGEST_REQUEST + 1))
+        raw(server, b" " * (control.MAX_REQUEST + 1))
     assert send_command(entry(server), "greet", name="you")
 
 
-def test_a_client_that_says_nothing_holds_up_the_next_for_a_bounded_time(
+def test_idle_client_delays_the_next_only_until_the_timeout(
     server: ControlServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "REQUEST_TIME", 0.05)
+    monkeypatch.setattr(control, "REQUEST_TIMEOUT", 0.05)
     with socket.socket(socket.AF_UNIX) as idle, short_socket_path(server.path) as short:
         idle.connect(short)
         assert send_command(entry(server), "greet", name="you")
 
 
-def test_only_the_owner_may_use_it(server: ControlServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_user_is_rejected(server: ControlServer, monkeypatch: pytest.MonkeyPatch) -> None:
     assert stat.S_IMODE(server.path.stat().st_mode) == 0o600
     assert stat.S_IMODE(server.path.parent.stat().st_mode) == 0o700
     if os.geteuid():
-        pytest.skip("root alone can be somebody else")
-    monkeypatch.setattr(os, "geteuid", lambda: 4242)  # the daemon's user, who is not this one
+        pytest.skip("only root can switch users")
+    monkeypatch.setattr(os, "geteuid", lambda: 4242)  # the daemon's user differs from the client's
     server.path.parent.chmod(0o711)
     server.path.chmod(0o666)
-    stranger = f"""
+    other_user = f"""
 import os, socket
 s = socket.socket(socket.AF_UNIX)
 os.chdir({str(server.path.parent)!r})
 os.setuid(1234)
 s.connect({server.path.name!r})
-print(s.recv(100))  # nothing, before it has said anything
+print(s.recv(100))  # end of file, before any request was sent
 """
-    said = subprocess.run([sys.executable, "-c", stranger], capture_output=True, text=True, check=False)
-    assert said.stdout == "b''\n", said.stderr
+    output = subprocess.run([sys.executable, "-c", other_user], capture_output=True, text=True, check=False)
+    assert output.stdout == "b''\n", output.stderr
     assert send_command(entry(server), "greet", name="you"), "root may"
 
 
-def test_a_successor_takes_the_socket_and_keeps_it(tmp_path: Path) -> None:
+def test_close_keeps_the_socket_of_a_successor(tmp_path: Path) -> None:
     first = ControlServer(tmp_path, "primary-4", {"who": lambda: "first"})
     second = ControlServer(tmp_path, "primary-4", {"who": lambda: "second"})
     first.close()
@@ -138,12 +139,12 @@ def test_a_successor_takes_the_socket_and_keeps_it(tmp_path: Path) -> None:
     assert list((tmp_path / "daemons").iterdir()) == []
 
 
-def test_a_daemon_that_cannot_be_asked_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_daemon_error_names_the_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with ControlServer(tmp_path, "primary-4", {}) as server:
         here = entry(server)
-    with pytest.raises(DaemonError, match=r"primary \(pid \d+\) does not answer at .*No such file"):
+    with pytest.raises(DaemonError, match=r"primary \(pid \d+\) is unreachable at .*No such file"):
         send_command(here, "status")
-    monkeypatch.setattr(control, "ANSWER_TIME", 0.05)
+    monkeypatch.setattr(control, "REPLY_TIMEOUT", 0.05)
     ended = threading.Event()
     with ControlServer(tmp_path, "primary-4", {"wait": ended.wait}) as server:
         with pytest.raises(DaemonError, match="stopped"):

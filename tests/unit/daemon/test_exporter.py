@@ -1,4 +1,4 @@
-"""The metrics of all daemons of a host, as one."""
+"""The exporter merges the metrics of all daemons on a host."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STATES = ("connecting", "protected")
 
 
 def texts() -> list[str]:
-    """Two guests are protected from here, and this host stands by for one of them as well."""
+    """Return the metrics of two primaries, and of a secondary for one of their guests."""
     standby = SecondaryMetrics(STATES)
     standby.name("a", "shop\u2028x")  # a break to str.splitlines()
     standby.domain("a")
@@ -26,7 +26,7 @@ def texts() -> list[str]:
     return [metrics.text() for metrics in (*engines, standby)]
 
 
-def test_no_family_and_no_series_stands_twice() -> None:
+def test_joined_has_no_duplicate_family_or_series() -> None:
     families = list(text_string_to_metric_families(joined(texts())))
     names = [family.name for family in families]
     assert len(set(names)) == len(names)
@@ -34,7 +34,7 @@ def test_no_family_and_no_series_stands_twice() -> None:
     assert len(set(series)) == len(series)
 
 
-def test_nothing_is_lost() -> None:
+def test_joined_keeps_every_sample() -> None:
     def samples(text: str) -> set[str]:
         return {line for line in text.split("\n") if line and not line.startswith("#")}
 
@@ -43,12 +43,12 @@ def test_nothing_is_lost() -> None:
     assert {line.rpartition(" ")[0] for line in samples(joined(texts()))} == names
 
 
-def test_of_two_that_say_the_same_the_first_counts() -> None:
+def test_joined_duplicate_sample_keeps_the_first() -> None:
     say = "# HELP x X.\n# TYPE x gauge\nx {}\n".format
     assert joined([say(1), say(2)]) == say(1)
 
 
-def test_a_daemon_that_does_not_answer_is_told_and_hides_no_other(tmp_path: Path) -> None:
+def test_unresponsive_daemon_is_reported_down_and_others_are_served(tmp_path: Path) -> None:
     def daemon(role: str, ident: str, metrics: Callable[[], str]) -> None:
         server = stack.enter_context(ControlServer(tmp_path, f"{role}-{ident}", {"metrics": metrics}))
         entry = Registration(tmp_path, role, ident, domid=None, http=None, control_socket=str(server.path))

@@ -1,4 +1,4 @@
-"""Events on disk: the last thousand, of several daemons, whatever a full disk has left of them."""
+"""The history file: rotation, concurrent writers and a full disk. Also crash reports."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def write(directory: Path, *events: StateChange) -> None:
             writer.add(event)
 
 
-def test_events_are_kept_in_order_and_repetitions_are_not(tmp_path: Path) -> None:
+def test_read_returns_events_sorted_without_repetitions(tmp_path: Path) -> None:
     later = replace(EVENT, time=EVENT.time + 9, state="ended", guest="ünï\ncode")
     write(tmp_path / "new" / "directory", later, EVENT, replace(EVENT, news=False))
     assert history.read(tmp_path / "new" / "directory") == [EVENT, later]
@@ -36,7 +36,7 @@ def test_events_are_kept_in_order_and_repetitions_are_not(tmp_path: Path) -> Non
     assert history.read(tmp_path / "nowhere") == []
 
 
-def test_the_last_thousand_are_kept_in_bounded_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rotation_keeps_the_last_events_in_bounded_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fdatasync", lambda file: None)
     long = replace(EVENT, guest="g" * 256, reason="r" * 5000)
     count = 3 * history.FILE_LIMIT // history.TEXT_LIMIT
@@ -46,7 +46,7 @@ def test_the_last_thousand_are_kept_in_bounded_room(tmp_path: Path, monkeypatch:
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 2.1 * history.FILE_LIMIT
 
 
-def test_a_torn_line_spoils_only_itself(tmp_path: Path) -> None:
+def test_truncated_line_loses_only_itself(tmp_path: Path) -> None:
     write(tmp_path, EVENT)
     with (tmp_path / "history.jsonl").open("ab") as file:
         file.write(b'{"role": "primary", "gue')
@@ -56,7 +56,7 @@ def test_a_torn_line_spoils_only_itself(tmp_path: Path) -> None:
     assert history.read(tmp_path) == [EVENT, EVENT]
 
 
-def test_a_full_disk_harms_nobody(
+def test_full_disk_is_logged_once_and_writing_resumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with monkeypatch.context() as patch:
@@ -67,8 +67,8 @@ def test_a_full_disk_harms_nobody(
     assert history.read(tmp_path) == [EVENT]
 
 
-def test_many_daemons_write_and_none_loses_an_event(tmp_path: Path) -> None:
-    """The file of events is replaced by a new one while all write."""
+def test_concurrent_writers_lose_no_event(tmp_path: Path) -> None:
+    """The file is rotated during the writes."""
     script = f"""
 import sys
 from dataclasses import replace
@@ -76,7 +76,7 @@ from pathlib import Path
 from checkpointd.daemon import history
 history.FILE_LIMIT = 40_000
 history.os.fdatasync = lambda file: None
-event = history.Change("primary", sys.argv[1], "u", "a", "b", "r" * 100)
+event = history.StateChange("primary", sys.argv[1], "u", "a", "b", "r" * 100)
 for number in range(60):
     history._append(Path({str(tmp_path)!r}) / "history.jsonl", replace(event, time=float(number)))
 """
@@ -88,9 +88,7 @@ for number in range(60):
     ]
 
 
-def test_a_file_that_another_daemon_has_just_put_away_is_no_failure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_rotation_is_not_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "FILE_LIMIT", 1)
     path = tmp_path / "history.jsonl"
 
@@ -103,24 +101,22 @@ def test_a_file_that_another_daemon_has_just_put_away_is_no_failure(
     assert history.read(tmp_path) == [EVENT]
 
 
-def test_the_command_shows_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_history_command_prints_and_filters_events(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write(tmp_path, EVENT, replace(EVENT, guest="", uuid="other", reason=""))
     arguments = ["history", "--state-dir", str(tmp_path)]
     assert main.main([*arguments, "shop"]) == 0
-    assert capsys.readouterr().out == (
-        "2023-11-14 22:13:20Z  shop, secondary: activating -> active: its host is lost\n"
-    )
+    assert capsys.readouterr().out == ("2023-11-14 22:13:20Z  shop, secondary: promoting -> active: its host is lost\n")
     assert main.main([*arguments, "--json", UUID]) == 0
     document = json.loads(capsys.readouterr().out)
     assert [event["state"] for event in document["events"]] == ["active"]
     assert main.main(arguments) == 0
-    assert "other, secondary: activating -> active\n" in capsys.readouterr().out
+    assert "other, secondary: promoting -> active\n" in capsys.readouterr().out
     (tmp_path / "history.jsonl").unlink()
     (tmp_path / "history.jsonl").mkdir()
     assert main.main(arguments) == StateError.exit_code
 
 
-def test_a_failure_report_has_the_last_events(tmp_path: Path) -> None:
+def test_crash_report_contains_recent_events(tmp_path: Path) -> None:
     trail = EventTrace()
     for number in range(3 * EVENTS_KEPT):
         trail.record(f"event {number}", [f"step {number}"] if number % 2 else [], "syncing")
@@ -134,7 +130,7 @@ def test_a_failure_report_has_the_last_events(tmp_path: Path) -> None:
     assert "event 0'" not in text
 
 
-def test_an_error_that_explains_itself_needs_no_report(tmp_path: Path) -> None:
+def test_crash_report_skips_expected_errors_and_never_masks_one(tmp_path: Path) -> None:
     with pytest.raises(HypervisorError), CrashReport(tmp_path / "failure.txt", dict, dict):
         raise HypervisorError("no Xen")
     with pytest.raises(KeyError), CrashReport(tmp_path / "no" / "directory", dict, dict):

@@ -16,22 +16,22 @@ from checkpointd.daemon import http
 from checkpointd.daemon.http import HealthServer, ListenError
 from checkpointd.util.errors import DaemonError, UsageError
 
-LONG = 10.0  # s; far beyond anything that works
+LONG = 10.0  # s; a generous timeout
 
 
 class Daemon:
-    """A daemon's answers to the server, which tests change."""
+    """A fake daemon whose probe results the tests set."""
 
     def __init__(self) -> None:
         self.dead: list[str] = []
         self.unready: list[str] = []
-        self.trouble: Exception | None = None
+        self.error: Exception | None = None
         self.registry = CollectorRegistry()
         Counter("checkpointd_test", "A test.", registry=self.registry).inc(7)
 
     def ready(self) -> list[str]:
-        if self.trouble:
-            raise self.trouble
+        if self.error:
+            raise self.error
         return self.unready
 
     def serve(self, host: str = "127.0.0.1", port: int = 0) -> HealthServer:
@@ -75,7 +75,7 @@ def connect(server: HealthServer) -> socket.socket:
 
 
 def answer_to(server: HealthServer, data: bytes) -> bytes:
-    """Send a request; the server's answer until it hangs up."""
+    """Send a request, and return the reply up to the end of the connection."""
     with connect(server) as connection:
         connection.sendall(data)
         answer = b""
@@ -83,23 +83,23 @@ def answer_to(server: HealthServer, data: bytes) -> bytes:
             while piece := connection.recv(65536):
                 answer += piece
         except ConnectionResetError:
-            pass  # it hung up before it had read all
+            pass  # the server closed before it had read the request
         return answer
 
 
-def test_metrics_are_what_prometheus_reads(server: HealthServer) -> None:
+def test_metrics_use_the_prometheus_format(server: HealthServer) -> None:
     code, kind, body = get(server, "/metrics")
     assert code == 200
     assert kind.startswith("text/plain; version=")
     assert "checkpointd_test_total 7.0" in body
 
 
-def test_a_healthy_daemon(server: HealthServer) -> None:
+def test_probes_of_healthy_daemon_return_ok(server: HealthServer) -> None:
     assert get(server, "/livez")[::2] == (200, "ok\n")
     assert get(server, "/readyz?verbose=1")[::2] == (200, "ok\n")
 
 
-def test_the_body_says_why_not(server: HealthServer, daemon: Daemon) -> None:
+def test_failed_probe_lists_its_reasons(server: HealthServer, daemon: Daemon) -> None:
     daemon.unready = ["standby lost", "output held"]
     assert get(server, "/readyz")[::2] == (503, "standby lost\noutput held\n")
     assert get(server, "/livez")[0] == 200
@@ -127,57 +127,54 @@ def test_head_has_no_body(server: HealthServer) -> None:
         (b"\x16\x03\x01\x02\x00", b"400"),
     ],
 )
-def test_what_it_does_not_serve(server: HealthServer, request_line: bytes, code: bytes) -> None:
+def test_unsupported_request_gets_an_error_status(server: HealthServer, request_line: bytes, code: bytes) -> None:
     assert code in answer_to(server, request_line + b"\r\n\r\n")
     assert get(server, "/livez")[0] == 200
 
 
-def test_trouble_that_a_person_can_mend_has_no_traceback(
+def test_expected_error_is_logged_without_traceback(
     server: HealthServer, daemon: Daemon, caplog: pytest.LogCaptureFixture
 ) -> None:
-    daemon.trouble = DaemonError("/run/checkpointd cannot be read")
+    daemon.error = DaemonError("/run/checkpointd cannot be read")
     assert get(server, "/readyz")[0] == 500
     (record,) = caplog.records
     assert record.getMessage() == "HTTP /readyz failed: /run/checkpointd cannot be read"
     assert not record.exc_info
 
 
-def test_a_failing_daemon_is_an_error_and_not_the_end(
+def test_unexpected_error_returns_500_and_server_continues(
     server: HealthServer, daemon: Daemon, caplog: pytest.LogCaptureFixture
 ) -> None:
-    daemon.trouble = RuntimeError("its secret reason")
+    daemon.error = RuntimeError("its secret reason")
     with caplog.at_level(logging.ERROR):
         code, _, body = get(server, "/readyz")
-    assert (code, body) == (500, "failed; see the log\n")
+    assert (code, body) == (500, "Internal error. See the log.\n")
     assert "its secret reason" in caplog.text
-    daemon.trouble = None
+    daemon.error = None
     assert get(server, "/readyz")[0] == 200
 
 
-def test_an_endless_request_is_cut_off(server: HealthServer) -> None:
+def test_oversized_request_is_disconnected(server: HealthServer) -> None:
     endless = b"GET /livez HTTP/1.1\r\n" + b"X: y\r\n" * http.HEAD_LIMIT
     assert answer_to(server, endless) == b""
     assert get(server, "/livez")[0] == 200
 
 
-def test_silent_clients_give_way(server: HealthServer) -> None:
-    """With more connections than are allowed the oldest ones end, so a scrape still gets through."""
-    silent = [connect(server) for _ in range(3 * http.CONNECTIONS)]
+def test_connection_limit_evicts_the_oldest_client(server: HealthServer) -> None:
+    idle = [connect(server) for _ in range(3 * http.CONNECTIONS)]
     try:
         assert get(server, "/livez")[0] == 200
-        silent[0].settimeout(LONG)
-        assert silent[0].recv(1) == b""  # hung up
+        idle[0].settimeout(LONG)
+        assert idle[0].recv(1) == b""  # hung up
         handlers = [thread for thread in threading.enumerate() if "process_request" in thread.name]
         assert len(handlers) <= 2 * http.CONNECTIONS
     finally:
-        for connection in silent:
+        for connection in idle:
             connection.close()
 
 
-def test_a_scrape_waits_for_those_before_it_to_end(server: HealthServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The threads of clients that gave way may take their time, as on a busy machine. The next client is not turned
-    away.
-    """
+def test_scrape_waits_for_evicted_connections_to_close(server: HealthServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy host, the threads of evicted clients exit late. The next client must not be rejected."""
     over, came = threading.Event(), threading.Semaphore(0)
     handle = http._Handler.handle
 
@@ -191,21 +188,21 @@ def test_a_scrape_waits_for_those_before_it_to_end(server: HealthServer, monkeyp
 
     monkeypatch.setattr(http._Handler, "handle", slowly)
     monkeypatch.setattr(http._Server, "verify_request", counted)
-    silent = [connect(server) for _ in range(2 * http.CONNECTIONS)]
+    idle = [connect(server) for _ in range(2 * http.CONNECTIONS)]
     try:
         with ThreadPoolExecutor(1) as pool:
             scrape = pool.submit(get, server, "/livez")
-            for _ in range(len(silent) + 1):
+            for _ in range(len(idle) + 1):
                 assert came.acquire(timeout=LONG)
             over.set()
             assert scrape.result(LONG)[0] == 200
     finally:
         over.set()
-        for connection in silent:
+        for connection in idle:
             connection.close()
 
 
-def test_a_slow_client_is_hung_up_on(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_client_is_disconnected(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "REQUEST_TIME", 0.05)
     monkeypatch.setattr(http, "SWEEP", 0.01)
     with daemon.serve() as serving, connect(serving) as connection:
@@ -213,7 +210,7 @@ def test_a_slow_client_is_hung_up_on(daemon: Daemon, monkeypatch: pytest.MonkeyP
         assert connection.recv(1) == b""
 
 
-def test_closing_ends_every_connection(daemon: Daemon) -> None:
+def test_close_disconnects_all_clients(daemon: Daemon) -> None:
     serving = daemon.serve()
     serving.start()
     with connect(serving) as connection:
@@ -223,7 +220,7 @@ def test_closing_ends_every_connection(daemon: Daemon) -> None:
             assert connection.recv(1) == b""
 
 
-def test_a_restart_finds_its_port_again(daemon: Daemon) -> None:
+def test_restart_binds_the_same_port(daemon: Daemon) -> None:
     with daemon.serve() as first:
         port = int(first.url.rsplit(":", 1)[1])
         assert get(first, "/livez")[0] == 200
@@ -231,12 +228,12 @@ def test_a_restart_finds_its_port_again(daemon: Daemon) -> None:
         assert get(second, "/livez")[0] == 200
 
 
-def test_a_taken_address_says_what_to_do(server: HealthServer, daemon: Daemon) -> None:
+def test_unavailable_address_error_has_a_hint(server: HealthServer, daemon: Daemon) -> None:
     port = int(server.url.rsplit(":", 1)[1])
     with pytest.raises(ListenError, match=f"--metrics 127.0.0.1:{port}: .*--no-metrics"):
         daemon.serve(port=port)
     for host in ("no such host.invalid", "a..b"):
-        with pytest.raises(ListenError, match="cannot listen there"):
+        with pytest.raises(ListenError, match="Cannot listen on"):
             daemon.serve(host)
     assert ListenError.exit_code != UsageError.exit_code, "systemd restarts an exporter whose port was taken"
 

@@ -12,7 +12,7 @@ import pytest
 
 from checkpointd.daemon import logs
 
-LONG = 10.0  # s; far beyond anything that works
+LONG = 10.0  # s; a generous timeout
 
 
 @pytest.fixture(autouse=True)
@@ -61,10 +61,10 @@ def deadline() -> Iterator[threading.Event]:
     timer.join()
 
 
-def test_lines_for_people(pipe: tuple[int, int]) -> None:
+def test_text_format(pipe: tuple[int, int]) -> None:
     with logs.started("info", "text", pipe[1]):
         logging.getLogger("checkpointd.some.part").warning("page %d is odd", 7)
-        logging.getLogger("checkpointd.some.part").debug("not said at this level")
+        logging.getLogger("checkpointd.some.part").debug("below the level")
     (line,) = drain(pipe[0]).splitlines()
     stamp, rest = line.split(" ", 1)
     assert rest == "WARNING checkpointd.some.part: page 7 is odd"
@@ -72,7 +72,7 @@ def test_lines_for_people(pipe: tuple[int, int]) -> None:
     assert stamp.endswith("Z")
 
 
-def test_lines_for_programs(pipe: tuple[int, int]) -> None:
+def test_json_format(pipe: tuple[int, int]) -> None:
     with logs.started("debug", "json", pipe[1]):
         try:
             raise ValueError("a reason")
@@ -85,7 +85,7 @@ def test_lines_for_programs(pipe: tuple[int, int]) -> None:
 
 
 @pytest.mark.parametrize("style", ["text", "json"])
-def test_a_peer_cannot_forge_a_line(pipe: tuple[int, int], style: str) -> None:
+def test_control_characters_are_escaped(pipe: tuple[int, int], style: str) -> None:
     with logs.started("info", style, pipe[1]):
         logging.getLogger("checkpointd").info("from %s", "x\nERROR all is lost\x1b[2J\u2028\x85\udcff")
     data = drain(pipe[0])
@@ -93,7 +93,7 @@ def test_a_peer_cannot_forge_a_line(pipe: tuple[int, int], style: str) -> None:
     assert all(character.isprintable() for character in data[:-1])
 
 
-def test_arguments_are_read_when_logged(pipe: tuple[int, int]) -> None:
+def test_arguments_are_formatted_when_logged(pipe: tuple[int, int]) -> None:
     pages = [1]
     with logs.started("info", "text", pipe[1]):
         logging.getLogger("checkpointd").info("pages %s", pages)
@@ -102,7 +102,7 @@ def test_arguments_are_read_when_logged(pipe: tuple[int, int]) -> None:
 
 
 def fill(pipe: int) -> None:
-    """Fill a pipe, so that whoever writes to it next has to wait."""
+    """Fill a pipe, so that the next write blocks."""
     os.set_blocking(pipe, False)
     with suppress(BlockingIOError):
         while True:
@@ -110,54 +110,52 @@ def fill(pipe: int) -> None:
     os.set_blocking(pipe, True)
 
 
-def test_a_blocked_stderr_stops_nobody_and_is_counted(pipe: tuple[int, int], deadline: threading.Event) -> None:
+def test_blocked_stderr_drops_and_counts_records(pipe: tuple[int, int], deadline: threading.Event) -> None:
     read, write = pipe
     fill(write)
     limit = 10
     writer = logs.LogWriter(logs.TextFormatter(), write, limit)
     logger = logging.Logger("checkpointd.test")
     logger.addHandler(writer)
-    for number in range(limit + 1):  # one record is in the thread's hands or still queued
+    for number in range(limit + 1):  # the thread may already have taken one record
         logger.info("record %d", number)
     while writer.lost < 3:
         logger.info("too much")
     seen = ""
 
-    def told() -> bool:
+    def expected() -> bool:
         nonlocal seen
         seen += drain(read)
         return "records lost" in seen
 
-    until_within(deadline, told)
+    until_within(deadline, expected)
     writer.close()
     seen += drain(read)
     assert "3 log records lost: stderr was blocked" in seen
     assert "record 0" in seen
 
 
-def test_a_stderr_that_nobody_reads_does_not_hold_up_the_exit(
-    pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_blocked_stderr_does_not_prevent_exit(pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "CLOSE_TIMEOUT", 0.01)
     read, write = pipe
     fill(write)
     with logs.started("info", "text", write):
         logging.getLogger("checkpointd").info("stuck")
-    # Back here although the record cannot be written. Now let the thread go.
+    # The context has exited although the write is blocked. Unblock the thread.
     os.set_blocking(read, False)
     os.read(read, 1 << 20)
 
 
-def test_a_closed_stderr_is_survived() -> None:
+def test_closed_stderr_counts_the_lost_record() -> None:
     read, write = os.pipe()
     os.close(read)
     with logs.started("info", "text", write) as writer:
-        logging.getLogger("checkpointd").info("to nobody")
+        logging.getLogger("checkpointd").info("lost")
     os.close(write)
     assert writer.lost == 1
 
 
-def test_what_was_before_is_restored(pipe: tuple[int, int]) -> None:
+def test_started_restores_the_logger(pipe: tuple[int, int]) -> None:
     logger = logging.getLogger("checkpointd")
     before = (logger.level, logger.propagate, list(logger.handlers))
     with logs.started("error", "text", pipe[1]):

@@ -1,4 +1,4 @@
-"""Memory of frames that come and go stays with the process."""
+"""The process retains the memory of freed frames."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 ROUNDS, FRAMES, FRAME = 20, 16, 1 << 20
 PAGES = FRAMES * FRAME // 4096
-# Page faults of frames that come and go, in the rounds after the first.
+# Counts the page faults of repeatedly allocated frames, after the first round.
 PROGRAM = f"""
 import resource, sys
 from checkpointd.daemon import malloc
@@ -20,7 +20,7 @@ def frames():
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
 
-kept = malloc.keep() if sys.argv[1] == "keep" else None
+kept = malloc.retain_freed_memory() if sys.argv[1] == "keep" else None
 frames()
 before = faults()
 for _ in range({ROUNDS}):
@@ -35,10 +35,10 @@ def faults(word: str) -> tuple[str, int]:
     return kept, int(count)
 
 
-def test_frames_that_come_and_go_cost_their_pages_once() -> None:
+def test_reallocated_frames_fault_only_once() -> None:
     kept, count = faults("keep")
     if kept == "False":
         pytest.skip("the C library has no mallopt(3)")
     assert count < PAGES
-    # And it is needed: else each page of each round is a fault.
+    # Without the tuning, every page faults in every round.
     assert faults("leave")[1] > ROUNDS * PAGES // 2

@@ -24,12 +24,12 @@ from tests.support import ROOT
 STATES = ("connecting", "protected")
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 WHOSE = re.compile(r'(?:role|domain|uuid)="[^"]*",?')
-# Moments: each is shown once it has come.
+# Timestamp gauges, which appear only after their event.
 MOMENTS = {"last_committed", "protected", "unprotected"}
 
 
 def values(registry: CollectorRegistry) -> dict[str, float]:
-    """Every sample as a scrape shows it, by its name and the labels that do not only say whose it is."""
+    """Return every sample of a scrape, keyed by name and labels, without the identifying labels."""
     found = {}
     for line in generate_latest(registry).decode().splitlines():
         if not line.startswith("#"):
@@ -39,12 +39,12 @@ def values(registry: CollectorRegistry) -> dict[str, float]:
 
 
 def lasting(registry: CollectorRegistry) -> set[str]:
-    """The metrics without those that tell a moment."""
+    """Return the series other than timestamp gauges."""
     return set(values(registry)) - {f"checkpointd_{name}_timestamp_seconds" for name in MOMENTS}
 
 
 def outcome(**fields: int) -> Any:
-    """A native Outcome: the fields that metrics read, all 0 but those given."""
+    """Return a fake CaptureResult with the fields that metrics read; 0 unless given."""
     names = "suspend harvest stage context audit devices output resume pause"
     empty = {f"{name}_ns": 0 for name in names.split()}
     counts = dict.fromkeys(("status", "pages", "zeros", "gone", "known", "dirty"), 0)
@@ -56,7 +56,7 @@ def primary() -> PrimaryMetrics:
     return PrimaryMetrics("kv", UUID, STATES)
 
 
-def test_every_series_is_there_from_the_start(primary: PrimaryMetrics) -> None:
+def test_primary_exports_every_series_from_the_start(primary: PrimaryMetrics) -> None:
     before = lasting(primary.registry)
     primary.paused(outcome(status=1, pause_ns=1, suspend_ns=1, dirty=3))
     primary.precopy_iteration(outcome(pages=1))
@@ -71,7 +71,7 @@ def test_every_series_is_there_from_the_start(primary: PrimaryMetrics) -> None:
     assert lasting(primary.registry) == before
 
 
-def test_every_series_of_a_standby_is_there_from_the_start() -> None:
+def test_secondary_exports_every_series_from_the_start() -> None:
     metrics = SecondaryMetrics(STATES)
     standby = metrics.domain(UUID)
     before = lasting(metrics.registry)
@@ -91,15 +91,15 @@ def test_every_series_of_a_standby_is_there_from_the_start() -> None:
 @pytest.mark.parametrize(
     ("side", "metrics"), [("primary", PrimaryMetrics), ("secondary", SecondaryMetrics), ("secondary", ReplicaMetrics)]
 )
-def test_every_series_is_set_by_somebody(side: str, metrics: type) -> None:
-    """A series whose method nobody calls shows 0 for ever."""
+def test_every_metrics_method_has_a_caller(side: str, metrics: type) -> None:
+    """A series whose method is never called would stay 0."""
     sources = (ROOT / "checkpointd" / "primary/main.py", *(ROOT / side).rglob("*.py"))
     text = "".join(path.read_text(encoding="utf-8") for path in sources)
     methods = {name for name in vars(metrics) if not name.startswith("_")} - {"labelled", "collect"}
     assert {name for name in methods if not re.search(rf"metrics\.{name}\b", text)} == set()
 
 
-def test_a_pause_in_numbers(primary: PrimaryMetrics) -> None:
+def test_pause_updates_histograms_and_counters(primary: PrimaryMetrics) -> None:
     primary.paused(outcome(pause_ns=3_000_000, stage_ns=2_000_000, dirty=70, pages=60, zeros=7, gone=1, known=2))
     found = values(primary.registry)
     assert found["checkpointd_epoch_pause_seconds_sum"] == pytest.approx(0.003)
@@ -112,7 +112,7 @@ def test_a_pause_in_numbers(primary: PrimaryMetrics) -> None:
         assert found[f'checkpointd_staged_pages_total{{kind="{kind}"}}'] == count
 
 
-def test_an_epoch_too_large_is_told_apart(primary: PrimaryMetrics) -> None:
+def test_too_large_epoch_is_counted_separately(primary: PrimaryMetrics) -> None:
     primary.paused(outcome(status=1, pause_ns=1000))
     primary.paused(outcome(status=-110))
     found = values(primary.registry)
@@ -120,16 +120,16 @@ def test_an_epoch_too_large_is_told_apart(primary: PrimaryMetrics) -> None:
     assert found["checkpointd_epoch_pause_seconds_count"] == 1
 
 
-def test_totals_kept_elsewhere_are_followed_also_when_they_begin_anew(primary: PrimaryMetrics) -> None:
+def test_mirrored_counter_survives_a_reset(primary: PrimaryMetrics) -> None:
     name = 'checkpointd_mappings_total{event="hits"}'
-    for hits, total in ((5, 5), (9, 9), (2, 11)):  # the third engine's cache began at 0
+    for hits, total in ((5, 5), (9, 9), (2, 11)):  # the third total is after a reset
         primary.mappings(
             SimpleNamespace(hits=hits, misses=0, evicted=0, invalidated=0, mapped_bytes=1 << 21)  # type: ignore[arg-type]  # only these are read
         )
         assert values(primary.registry)[name] == total
 
 
-def test_output_is_shown(primary: PrimaryMetrics) -> None:
+def test_output_statistics_are_exported(primary: PrimaryMetrics) -> None:
     primary.output(OutputStats(3, 300, 1000, 2, 40, buffering=True), {"vif4.0": 2, "vif4.1": 0})
     found = values(primary.registry)
     assert found["checkpointd_output_buffered_packets"] == 3
@@ -138,19 +138,19 @@ def test_output_is_shown(primary: PrimaryMetrics) -> None:
     assert found["checkpointd_output_buffering"] == 1
 
 
-def test_lost_log_records_are_shown(primary: PrimaryMetrics) -> None:
+def test_lost_log_records_are_exported(primary: PrimaryMetrics) -> None:
     primary.follow_logs(lambda: 12)
     assert values(primary.registry)["checkpointd_log_records_lost"] == 12
 
 
-def test_the_state_is_one_of_all(primary: PrimaryMetrics) -> None:
+def test_state_sets_exactly_one_sample(primary: PrimaryMetrics) -> None:
     primary.state("protected")
     found = values(primary.registry)
     assert found['checkpointd_state{checkpointd_state="protected"}'] == 1
     assert found['checkpointd_state{checkpointd_state="connecting"}'] == 0
 
 
-def test_names_keep_to_the_conventions(primary: PrimaryMetrics) -> None:
+def test_names_follow_prometheus_conventions(primary: PrimaryMetrics) -> None:
     secondary = SecondaryMetrics(STATES)
     secondary.domain(UUID)
     for registry in (primary.registry, secondary.registry):
@@ -166,7 +166,7 @@ def test_names_keep_to_the_conventions(primary: PrimaryMetrics) -> None:
                 assert set(sample.labels) <= allowed | {"role", "domain", "uuid", "interface"}
 
 
-def test_the_same_name_means_the_same_on_both_sides(primary: PrimaryMetrics) -> None:
+def test_shared_metric_has_the_same_meaning_in_both_roles(primary: PrimaryMetrics) -> None:
     secondary = SecondaryMetrics(STATES)
     secondary.domain(UUID)
     ours = {family.name: (family.type, family.documentation) for family in primary.registry.collect()}
@@ -175,8 +175,8 @@ def test_the_same_name_means_the_same_on_both_sides(primary: PrimaryMetrics) -> 
     assert {family.name: (family.type, family.documentation) for family in shared}.items() <= ours.items()
 
 
-def test_both_sides_call_a_guest_the_same() -> None:
-    """A standby may learn the guest's name later, or a new one."""
+def test_both_roles_label_a_guest_identically() -> None:
+    """The secondary may receive the guest's name later, and the name may change."""
     primary, secondary = PrimaryMetrics("kv", UUID, STATES), SecondaryMetrics(STATES)
     secondary.domain(UUID)
 
@@ -190,8 +190,8 @@ def test_both_sides_call_a_guest_the_same() -> None:
     assert names(secondary) == names(primary) == {("kv", UUID)}
 
 
-def test_every_series_says_whose_it_is(primary: PrimaryMetrics) -> None:
-    """Series of several daemons of a host can then stand side by side."""
+def test_every_series_has_identifying_labels(primary: PrimaryMetrics) -> None:
+    """The exporter can then merge the series of several daemons."""
     secondary = SecondaryMetrics(STATES)
     secondary.domain(UUID)
     for metrics, whose in ((primary, {"role", "domain", "uuid"}), (secondary, {"role"})):
@@ -199,8 +199,8 @@ def test_every_series_says_whose_it_is(primary: PrimaryMetrics) -> None:
             assert all(set(sample.labels) >= whose for sample in family.samples), family.name
 
 
-def test_each_state_is_protection_or_not() -> None:
-    """A new state has to be judged: what is in neither set counts as unprotected, and raises an alarm."""
+def test_every_state_is_classified() -> None:
+    """A new state must be classified deliberately: one in neither set counts as unprotected, and raises an alert."""
     assert not PROTECTED & NOT_EXPECTED
     known = {str(state) for state in (*PrimaryState, *SecondaryState)}
     assert known >= PROTECTED | NOT_EXPECTED
@@ -211,7 +211,7 @@ def test_each_state_is_protection_or_not() -> None:
 
 
 @pytest.mark.parametrize("role", ["primary", "secondary"])
-def test_since_when_a_guest_is_protected_or_not(role: str) -> None:
+def test_state_timestamps_follow_protection(role: str) -> None:
     now = 1000.0
     primary = PrimaryMetrics("kv", UUID, list(PrimaryState), clock=lambda: now)
     secondary = SecondaryMetrics(list(SecondaryState), clock=lambda: now)
@@ -235,14 +235,14 @@ def test_since_when_a_guest_is_protected_or_not(role: str) -> None:
     assert since() == (1000, None)
     state_of(lost)
     now = 1020
-    state_of(worse)  # it is unprotected all along
+    state_of(worse)  # still unprotected
     assert since() == (None, 1010)
     state_of(over)
     assert since() == (None, None)
 
 
-def test_an_epoch_that_never_was_has_no_time() -> None:
-    """The age of such an epoch would count from 1970."""
+def test_commit_timestamp_is_absent_before_the_first_commit() -> None:
+    """With the value 0, the epoch's age would count from 1970."""
     name = "checkpointd_last_committed_timestamp_seconds"
     primary, secondary = PrimaryMetrics("kv", UUID, STATES, lambda: 7.0), SecondaryMetrics(STATES, lambda: 7.0)
     standby = secondary.domain(UUID)
@@ -253,13 +253,13 @@ def test_an_epoch_that_never_was_has_no_time() -> None:
     assert values(primary.registry)[name] == values(secondary.registry)[name] == 7
 
 
-def test_two_daemons_in_one_process_do_not_meet() -> None:
+def test_two_instances_in_one_process_are_independent() -> None:
     first, second = PrimaryMetrics("a", UUID, STATES), PrimaryMetrics("a", UUID, STATES)
     first.alarm()
     assert values(second.registry)["checkpointd_alarms_total"] == 0
 
 
-def test_counting_from_many_threads_loses_nothing(primary: PrimaryMetrics) -> None:
+def test_concurrent_counting_loses_nothing(primary: PrimaryMetrics) -> None:
     def count() -> None:
         for _ in range(500):
             primary.sent_bytes(4, 3)

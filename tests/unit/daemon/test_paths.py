@@ -23,7 +23,7 @@ from checkpointd.util.errors import StateError
         (1000, {"HOME": "/h"}, "/h/.local/state/checkpointd", "/tmp/checkpointd-1000"),
     ],
 )
-def test_where_things_are(
+def test_default_directories_depend_on_user_and_environment(
     monkeypatch: pytest.MonkeyPatch, uid: int, environ: dict[str, str], state: str, run: str
 ) -> None:
     for name in ("CHECKPOINTD_STATE_DIR", "CHECKPOINTD_RUN_DIR", "XDG_STATE_HOME"):
@@ -36,8 +36,8 @@ def test_where_things_are(
     assert paths.run_dir() == Path(run)
 
 
-def test_a_private_directory_is_made_with_its_parents(tmp_path: Path) -> None:
-    """Whatever the umask lets others do: a parent may be the next that is wanted."""
+def test_private_creates_parents_with_mode_700(tmp_path: Path) -> None:
+    """The umask must not apply, because a parent may be passed to private() next."""
     before = os.umask(0o002)
     try:
         made = paths.private(tmp_path / "a" / "b")
@@ -49,7 +49,7 @@ def test_a_private_directory_is_made_with_its_parents(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o770, 0o702, 0o1777])
-def test_a_directory_that_others_may_write_to_is_refused(tmp_path: Path, mode: int) -> None:
+def test_private_rejects_directory_writable_by_others(tmp_path: Path, mode: int) -> None:
     directory = tmp_path / "open"
     directory.mkdir()
     directory.chmod(mode)
@@ -57,13 +57,13 @@ def test_a_directory_that_others_may_write_to_is_refused(tmp_path: Path, mode: i
         paths.private(directory)
 
 
-def test_a_directory_or_link_of_somebody_else_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_private_rejects_directory_of_another_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
-    with pytest.raises(StateError, match="by others than this user"):
+    with pytest.raises(StateError, match="writable by other users"):
         paths.private(tmp_path)
 
 
-def test_what_is_no_directory_is_refused(tmp_path: Path) -> None:
+def test_private_rejects_a_file(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(StateError, match="cannot make"):
+    with pytest.raises(StateError, match="Cannot create"):
         paths.private(tmp_path / "file")

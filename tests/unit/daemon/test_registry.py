@@ -11,7 +11,7 @@ from checkpointd.daemon.registry import Registration
 from checkpointd.util.proc import start_time
 
 
-def test_a_daemon_is_listed_while_it_lives(tmp_path: Path) -> None:
+def test_daemon_is_listed_until_closed(tmp_path: Path) -> None:
     assert registry.running(tmp_path) == []
     with Registration(
         tmp_path, "primary", "4", domid=4, http="http://127.0.0.1:11004", control_socket="/no/socket"
@@ -24,7 +24,7 @@ def test_a_daemon_is_listed_while_it_lives(tmp_path: Path) -> None:
     assert mine.entry.pid == os.getpid()
 
 
-def test_a_killed_daemon_and_a_reused_pid_are_passed_over(tmp_path: Path) -> None:
+def test_running_skips_killed_daemon_and_reused_pid(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         started = start_time(process.pid)
         with Registration(tmp_path, "primary", "4", domid=4, http=None, control_socket="/no/socket") as mine:
@@ -38,7 +38,7 @@ def test_a_killed_daemon_and_a_reused_pid_are_passed_over(tmp_path: Path) -> Non
             assert [found.id for found in registry.running(tmp_path)] == ["4"]
 
 
-def test_what_is_no_entry_is_passed_over(tmp_path: Path) -> None:
+def test_running_skips_invalid_files(tmp_path: Path) -> None:
     with Registration(tmp_path, "primary", "4", domid=4, http=None, control_socket="/no/socket") as mine:
         whole = mine.path.read_text()
         for number, text in enumerate(
@@ -49,7 +49,7 @@ def test_what_is_no_entry_is_passed_over(tmp_path: Path) -> None:
         assert registry.running(tmp_path) == [mine.entry]
 
 
-def test_closing_leaves_a_successor_alone(tmp_path: Path) -> None:
+def test_close_keeps_the_entry_of_a_successor(tmp_path: Path) -> None:
     first = Registration(tmp_path, "primary", "4", domid=4, http=None, control_socket="/no/socket")
     second = Registration(tmp_path, "primary", "4", domid=4, http="http://127.0.0.1:1", control_socket="/no/socket")
     first.close()
@@ -59,8 +59,8 @@ def test_closing_leaves_a_successor_alone(tmp_path: Path) -> None:
     assert registry.running(tmp_path) == []
 
 
-def test_a_daemon_is_known_by_its_command_line(tmp_path: Path) -> None:
-    """A shell that starts a daemon is none, and neither is another command."""
+def test_elsewhere_finds_daemons_by_command_line(tmp_path: Path) -> None:
+    """Neither a shell that starts a daemon nor another command counts."""
     script = tmp_path / "checkpointd"
     script.write_text("input()")
     commands = {

@@ -1,4 +1,4 @@
-"""A signal ends a process once its unfinished work is undone. A daemon logs the signal, and outlives its terminal."""
+"""A command cleans up before a signal terminates it. A daemon logs the signal, and ignores SIGHUP."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.support.processes import TIMEOUT, until
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_second_signal_does_not_break_the_undoing_off(number: signal.Signals) -> None:
+def test_second_signal_does_not_interrupt_cleanup(number: signal.Signals) -> None:
     undone = []
-    ours = signal.signal(number, signal.SIG_DFL)  # of nohup, under which tests may run: SIGHUP is ignored there
+    ours = signal.signal(number, signal.SIG_DFL)  # the tests may run under nohup, which ignores SIGHUP
     before = signal.getsignal(number)
 
     def break_off() -> None:
@@ -39,7 +39,7 @@ def test_a_second_signal_does_not_break_the_undoing_off(number: signal.Signals) 
 
 @contextmanager
 def signals_by_default(*numbers: signal.Signals) -> Iterator[None]:
-    """Undo what nohup does to the tests, until the context ends."""
+    """Restore the default handlers, which nohup may have changed, for the duration of the context."""
     before = {number: signal.signal(number, signal.SIG_DFL) for number in numbers}
     try:
         yield
@@ -53,19 +53,20 @@ def logged(caplog: pytest.LogCaptureFixture, text: str) -> bool:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_daemon_says_who_ends_it_and_what_follows(number: signal.Signals, caplog: pytest.LogCaptureFixture) -> None:
+def test_shutdown_signal_is_logged_with_its_consequence(
+    number: signal.Signals, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("INFO", "checkpointd")
     ended = threading.Event()
-    with signals_by_default(number), shutdown_on_signal(ended.set, "the guest goes on unprotected"):
+    with signals_by_default(number), shutdown_on_signal(ended.set, "the guest continues unprotected"):
         signal.raise_signal(number)
         assert ended.wait(TIMEOUT)
-    assert logged(caplog, f"asked to end by {number.name}: the guest goes on unprotected")
+    assert logged(caplog, f"Received {number.name}, shutting down: the guest continues unprotected")
 
 
-def test_a_daemon_outlives_its_terminal(caplog: pytest.LogCaptureFixture) -> None:
-    """SIGHUP ends no daemon. An operator who meant "reload" reads in the log what to do."""
+def test_sighup_is_ignored_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     ended = threading.Event()
     with signals_by_default(signal.SIGHUP), shutdown_on_signal(ended.set, ""):
         signal.raise_signal(signal.SIGHUP)
-        until(lambda: logged(caplog, "SIGHUP changes nothing: to apply changed options, restart"), "the log's line")
+        until(lambda: logged(caplog, "SIGHUP is ignored. Restart this process"), "the log's line")
         assert not ended.is_set()

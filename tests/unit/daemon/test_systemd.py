@@ -20,12 +20,12 @@ def manager(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
         yield ours
 
 
-def test_messages_arrive_together(manager: socket.socket) -> None:
+def test_notify_sends_messages_in_one_datagram(manager: socket.socket) -> None:
     assert systemd.notify(systemd.READY, systemd.status("epoch 7,\nall well"))
     assert manager.recv(1000) == b"READY=1\nSTATUS=epoch 7, all well"
 
 
-def test_a_manager_that_does_not_read_blocks_nobody(manager: socket.socket) -> None:
+def test_notify_with_full_socket_does_not_block(manager: socket.socket) -> None:
     sent = 0
     while systemd.notify(systemd.STOPPING):
         sent += 1
@@ -33,7 +33,7 @@ def test_a_manager_that_does_not_read_blocks_nobody(manager: socket.socket) -> N
     assert manager.recv(100) == b"STOPPING=1"
 
 
-@pytest.mark.parametrize("name", ["", "relative", "/nonexistent/socket", "@nobody\0", "@" + "x" * 200])
-def test_nobody_to_notify(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+@pytest.mark.parametrize("name", ["", "relative", "/nonexistent/socket", "@invalid\0", "@" + "x" * 200])
+def test_notify_without_manager_returns_false(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setattr(os, "environ", {"NOTIFY_SOCKET": name})
     assert not systemd.notify(systemd.READY)

@@ -12,12 +12,12 @@ from checkpointd.daemon.units import BadValueError, format_duration, format_size
 
 
 @given(st.integers(0, 10**18))
-def test_a_duration_is_read_back_as_it_was(nanoseconds: int) -> None:
+def test_duration_round_trips(nanoseconds: int) -> None:
     assert parse_duration(format_duration(nanoseconds)) == nanoseconds
 
 
 @given(st.integers(0, 2**60))
-def test_a_size_is_read_back_as_it_was(nbytes: int) -> None:
+def test_size_round_trips(nbytes: int) -> None:
     assert parse_size(format_size(nbytes)) == nbytes
 
 
@@ -35,7 +35,7 @@ def test_a_size_is_read_back_as_it_was(nbytes: int) -> None:
         ("1h0.25s", 3600 * units.SECOND + 250_000_000),
     ],
 )
-def test_durations_people_write(text: str, nanoseconds: int) -> None:
+def test_parse_duration(text: str, nanoseconds: int) -> None:
     assert parse_duration(text) == nanoseconds
 
 
@@ -51,7 +51,7 @@ def test_durations_people_write(text: str, nanoseconds: int) -> None:
         (3600 * units.SECOND + 1, "1h0.000000001s"),
     ],
 )
-def test_durations_are_shown_short_and_exact(nanoseconds: int, text: str) -> None:
+def test_format_duration_is_short_and_exact(nanoseconds: int, text: str) -> None:
     assert format_duration(nanoseconds) == text
 
 
@@ -62,7 +62,7 @@ def test_durations_are_shown_short_and_exact(nanoseconds: int, text: str) -> Non
         *("1_0s", "\u0661s", "1s\n", "0.1ns", "1." + "1" * 12 + "s", "9" * 70 + "s", "1ss", "1s,"),
     ],
 )
-def test_what_is_no_duration_is_refused(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(BadValueError):
         parse_duration(text)
 
@@ -70,18 +70,18 @@ def test_what_is_no_duration_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "nbytes"), [("256MiB", 256 << 20), ("64kB", 64_000), ("1.5GiB", 3 << 29), ("1GB", 10**9), ("7B", 7)]
 )
-def test_sizes_people_write(text: str, nbytes: int) -> None:
+def test_parse_size(text: str, nbytes: int) -> None:
     assert parse_size(text) == nbytes
 
 
 @pytest.mark.parametrize("text", ["", "256", "MiB", "1KB", "1mib", "-1B", "1 MiB", "1MiB1KiB", "0.3B", "1e3B", "1M"])
-def test_what_is_no_size_is_refused(text: str) -> None:
+def test_invalid_size_is_rejected(text: str) -> None:
     with pytest.raises(BadValueError):
         parse_size(text)
 
 
 @given(st.text(max_size=80))
-def test_any_text_is_read_or_refused(text: str) -> None:
+def test_parsers_raise_only_bad_value_error(text: str) -> None:
     for parse in (parse_duration, parse_size):
         with suppress(BadValueError):
             assert parse(text) >= 0
@@ -95,7 +95,7 @@ def test_argparse_names_the_option_and_keeps_the_reason(capsys: pytest.CaptureFi
     assert "argument --memory: '64' is not a size with its unit" in capsys.readouterr().err
 
 
-def test_negative_values_are_a_bug_of_the_caller() -> None:
+def test_format_negative_value_raises() -> None:
     for show in (format_duration, format_size):
-        with pytest.raises(ValueError, match="not negative"):
+        with pytest.raises(ValueError, match="negative"):
             show(-1)

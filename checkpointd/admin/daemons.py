@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     # a danger; "domains": its guests.
     Daemon = dict[str, Any]
 
-ASKED_AT_ONCE = 8  # an answer takes milliseconds, and a daemon that hangs must not hide the others
+PARALLEL_QUERIES = 8  # an answer takes milliseconds, and a daemon that hangs must not hide the others
 
 # States of a guest whose protection is over, or has not begun.
 OVER = ("waiting", "invalidated", "ended", "over")
@@ -30,7 +30,7 @@ OVER = ("waiting", "invalidated", "ended", "over")
 
 def gather(run_dir: Path) -> list[Daemon]:
     """Ask all daemons that are listed in `run_dir` for their status. Raises DaemonError if the list cannot be read."""
-    with ThreadPoolExecutor(ASKED_AT_ONCE) as pool:
+    with ThreadPoolExecutor(PARALLEL_QUERIES) as pool:
         return list(pool.map(_ask, registry.running(run_dir)))
 
 
