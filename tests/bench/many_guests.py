@@ -29,7 +29,7 @@ TEXT = "many guests on one secondary at a constant total dirty rate: median paus
 Pace = dict[str, str]
 FAST = {"INTERVAL": "100ms"}
 # Two processors carry 64 guests at this pace only; how many at 100 ms is measured.
-SLOW = {"INTERVAL": "2s", "HEARTBEAT": "500ms", "STANDBY_TIMEOUT": "10s", "SILENCE": "10s"}
+SLOW = {"INTERVAL": "2s", "HEARTBEAT": "500ms", "PEER_TIMEOUT": "10s"}
 # (guests and their pace, dirty pages of all, memory of each, turns, seconds of each)
 SIZES = {
     Size.SMALL: (((2, FAST),), 512, "16MiB", 1, 1.0),

@@ -131,7 +131,7 @@ def test_primary_sigterm_leaves_the_guest_running_unprotected(site: Site) -> Non
     until(lambda: all("SIGHUP" in daemon.tail() for daemon in (primary, secondary)), "the log lines for SIGHUP")
     assert status_of(site.rig, primary)["state"] == "protected"
     assert primary.stop() == 0
-    assert "asked to end by SIGTERM" in primary.tail()
+    assert "Received SIGTERM, shutting down" in primary.tail()
     secondary.state("invalidated")
     view = site.view()
     assert not view.shut
@@ -442,7 +442,7 @@ def test_daemons_metrics_port_taken_still_protect_the_guest(site: Site) -> None:
         daemons = site.rig.secondary(*metrics), site.rig.primary(DOMID, *metrics)
         assert site.checkpointd("status", "--wait", "protected", "--timeout", "1m").returncode == 0
     for daemon in daemons:
-        until(lambda: "cannot listen there" in daemon.log.read_text(), "the error in the log")  # noqa: B023 - called immediately
+        until(lambda: "Cannot listen on" in daemon.log.read_text(), "the error in the log")  # noqa: B023 - called immediately
         assert daemon.process.poll() is None
 
 

@@ -296,7 +296,7 @@ def test_standard_output_gets_the_stream(primary: Side, run_dir: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert b"stood still for" in done.stderr
+    assert b"was suspended for" in done.stderr
     assert verify([done.stdout]).ok
     (run_dir / "out").write_bytes(done.stdout)
     same_as_oracle(run_dir / "out", info, primary)

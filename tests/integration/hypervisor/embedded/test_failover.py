@@ -248,10 +248,10 @@ def test_the_operator_of_an_activated_guest_finds_it_and_gives_it_orders(
     view = toolstack.look(started)
     assert (view.paused, view.step) == (True, image.step)
     assert guest("list", "--namespace", "secondary").splitlines() == [
-        f"domain 4 (web) in secondary, started by an activation, in term 2, UUID {info.uuid}",
+        f"domain 4 (web) in secondary, started by a failover in term 2, UUID {info.uuid}",
         "  paused, not protected",
-        "  if the other side has taken it over: checkpointd guest destroy --domid 4 --namespace secondary",
-        "  else: checkpointd guest resume --domid 4 --namespace secondary",
+        "  if it has failed over: checkpointd guest destroy --domid 4 --namespace secondary",
+        "  otherwise: checkpointd guest resume --domid 4 --namespace secondary",
     ]
     copy = primary.guest(domid=6, uuid=info.uuid)
     guest("resume", "--domid", "4", code=DomainBusyError.exit_code)  # of one guest only one may run
@@ -259,7 +259,7 @@ def test_the_operator_of_an_activated_guest_finds_it_and_gives_it_orders(
     guest("resume", "--domid", "4")
     toolstack.destroy(copy)
     wait_exit(copy.host.pid)
-    protect = "  protect it: checkpointd primary --domid 4 --namespace secondary"
+    protect = "  to protect it: checkpointd primary --domid 4 --namespace secondary"
     assert guest("list").splitlines()[-2:] == ["  running, not protected", protect]
     wait_step(started, image.step + 1)
     transports.append(UdpTransport(str(info.config["address"])))
@@ -270,7 +270,7 @@ def test_the_operator_of_an_activated_guest_finds_it_and_gives_it_orders(
     guest("destroy", "--domid", "5", code=UsageError.exit_code)  # which of the two?
     guest("destroy", "--domid", "5", "--namespace", "secondary")
     wait_exit(started.host.pid)
-    assert guest("list").splitlines()[0] == f"domain 5 ({other.name}) in primary, started by hand, UUID {other.uuid}"
+    assert guest("list").splitlines()[0] == f"domain 5 ({other.name}) in primary, started manually, UUID {other.uuid}"
 
 
 def test_who_names_a_guest_on_the_wrong_side_is_told_the_right_one(primary: Side, secondary: Side) -> None:

@@ -206,7 +206,7 @@ def test_the_command_runs_a_guest_until_sigterm(
             process.send_signal(signal.SIGHUP)  # its terminal closes
             image = capture(domain)
             process.send_signal(signal.SIGTERM)
-            assert process.communicate(timeout=PATIENCE)[0] == "guest ended: destroyed\n"
+            assert process.communicate(timeout=PATIENCE)[0] == "guest stopped: destroyed\n"
             assert domain.ended() is EndReason.DESTROYED
     assert process.returncode == 0
     assert primary.hypervisor.domains() == []
