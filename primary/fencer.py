@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import ROUND_TRIPS_LOST
-from checkpointd.ha.fencing.command import CommandFence, fence_environment, unusable
+from checkpointd.ha.fencing.command import CommandFence, check_executable, fence_environment
 from checkpointd.ha.fencing.windows import FenceWindows, uptime_ns
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.primary.machine import events as e
@@ -58,7 +58,7 @@ class SecondaryFencer:
 
     def trouble(self) -> str:
         """Return why the command cannot be run; "" if it can, or if there is none."""
-        return unusable(OPTION, self._command) if self._command is not None else ""
+        return str(check_executable(OPTION, self._command) or "") if self._command is not None else ""
 
     def standoff(self) -> FenceSchedule | None:
         """Return what is known of two hosts that do not hear each other; call this at each tick. None: the standby's
@@ -72,7 +72,7 @@ class SecondaryFencer:
         if lost_ns is None or time.monotonic_ns() - lost_ns < RECONNECT_NS or self._call.running:
             return None
         return FenceSchedule(
-            contact, FenceWindows(max(welcome.silence_ns, self._far_ns), welcome.fence_ns), uptime_ns()
+            contact, FenceWindows(max(welcome.peer_timeout_ns, self._far_ns), welcome.fence_ns), uptime_ns()
         )
 
     def begin(self) -> None:

@@ -29,6 +29,7 @@ from checkpointd.util.errors import (
     StateError,
     UsageError,
 )
+from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import LOOPBACK, KeyStore, loopback_pair
 from checkpointd.wire.sockets import Endpoint, is_loopback, new_context
 
@@ -148,7 +149,7 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
         hypervisor.handle_shutdown(info, reason)
     # A toolstack may be creating the guest anew, and there is no domain for a while. Do not wait if the last engine has
     # ended in order: it has seen to that.
-    _await_domain(hypervisor, uuid, stopped, GAP if left or record.standby is not None else 0.0)
+    _await_domain(hypervisor, uuid, stopped, GAP if left or record.secondary is not None else 0.0)
     return hypervisor.find(uuid=uuid)
 
 
@@ -179,12 +180,14 @@ def _store_ending(records: OwnershipStore, info: DomainInfo, ending: ExitStatus)
             return record  # a failover within this host, or the guest's next domain, has changed it since
         if ending.taken_over:
             return record.superseded()
-        record = replace(record, conflict=ending.split_brain or record.conflict)
+        record = replace(
+            record, conflict=Problem("split-brain", ending.split_brain) if ending.split_brain else record.conflict
+        )
         if ending.replicated:
             return record.in_term(ending.later_term or 0)
         if ending.later_term is not None:
             return record.standalone(ending.later_term, inherit=True)
-        return replace(record, standby=None)
+        return replace(record, secondary=None)
 
     try:
         records.update(info.uuid, ended)
@@ -235,7 +238,7 @@ def _protect(
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
         stack.callback(domain.close)
         before = records.load(info.uuid)
-        left = before.standby is Side.PEER  # an earlier engine did not shut down cleanly
+        left = before.secondary is Side.PEER  # an earlier engine did not shut down cleanly
         if left and before.domain != identity_of(info):
             # This domain has bypassed the start gate, and a standby may still start an earlier one.
             # So nothing leaves until the standby reports that it has no replica.
@@ -287,7 +290,7 @@ def _protect(
         def changed(change: StateChange) -> None:
             if change.state == PrimaryState.PROTECTED and record.conflict:  # the peer's copy was discarded
                 with suppress(StateError):
-                    records.update(info.uuid, lambda old: replace(old, conflict=""))
+                    records.update(info.uuid, lambda old: replace(old, conflict=None))
 
         orders: dict[str, Callable[..., Any]] = {"standalone": service.standalone, "resize": service.resize}
         return _run_engine(stack, options, info, service, metrics, wish, on_progress, orders=orders, on_state=changed)

@@ -48,7 +48,7 @@ class Admission:
                 "secondary on another host (--secondary)"
             )
         if info.p2m_problem:
-            raise CheckpointdError(f"{info.name} is refused: {info.p2m_problem}. Restart the guest")
+            raise CheckpointdError(f"{info.name} is refused: {info.p2m_problem} Restart the guest")
         self._hypervisor.require_allowed(info)
         too_many = self._most_pages is not None and others + info.ram_pages > self._most_pages
         if info.nr_pfns > self._most_pfns or too_many:

@@ -39,7 +39,7 @@ def run_secondary(options: SecondaryOptions) -> int:
         )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         # With an unfinished failover a guest may run nowhere until this secondary starts it.
-        if not FailoverLog(hypervisor.records(options.state_dir)).left():
+        if not FailoverLog(hypervisor.records(options.state_dir)).unfinished():
             hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
         context = new_context()

@@ -11,7 +11,7 @@ import checkpointd
 from checkpointd.block.superblock import journal_of
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.ha import arbiter
-from checkpointd.ha.fencing.command import FenceCheck, fence_environment, unusable
+from checkpointd.ha.fencing.command import FenceCheck, check_executable, fence_environment
 from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
 from checkpointd.net import shared_link
@@ -20,7 +20,8 @@ from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.replica import DISK_RESERVE
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError, HypervisorError, SplitBrainError
-from checkpointd.wire.messages import UNSAFE, UNTESTED, UNUSABLE, CheckReply, hex_words
+from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import CheckReply, FenceStatus, hex_words
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -110,27 +111,32 @@ def answer(
         log.warning("a preflight asks, and the hypervisor does not say what it has: %s", error)
         capacity = Capacity(available_memory(), 0)
     split_brain, volume_error = _overwrite(check, options, hypervisor, replica, held)
+    fence, fence_detail = _fence(check, options, hypervisor, address)
+    cannot_start = (
+        hypervisor.check_can_restore(check.config)
+        or _without_disks(check, options, hypervisor)
+        or volume_error
+        or replica_problem
+    )
     return CheckReply(
         release=checkpointd.__version__,
         hypervisor=hypervisor.name,
         xen=capacity.xen,
         memory_free=capacity.memory_free,
         guest_memory_free=capacity.guest_memory_free,
-        image=options.replica_storage,
+        replica_storage=options.replica_storage,
         disk_free=max(0, _free(options.replica_dir) - DISK_RESERVE) if options.replica_dir else 0,
         receive_buffer=options.receive_buffer,
         cpu_features=hex_words(capacity.cpu.features),
         cpu_leaves=hex_words(capacity.cpu.leaves),
-        fence=_fence(check, options, hypervisor, address),
+        fence=fence,
+        fence_detail=fence_detail,
         guest_here=guest_here,
         starts_at_boot=hypervisor.starts_at_boot(check.uuid, check.name),
-        lacking=str(hypervisor.check_can_restore(check.config) or "")
-        or _without_disks(check, options, hypervisor)
-        or volume_error
-        or replica_problem,
+        start_problem=Problem("cannot-start", str(cannot_start)) if cannot_start else None,
         unverified="; ".join(hypervisor.unverified(check.config)),
         clock_ns=time.time_ns(),
-        unannounced=str(hypervisor.check_can_announce(check.config) or ""),
+        announce_problem=hypervisor.check_can_announce(check.config),
         protected_from=protected_from,
         split_brain=split_brain,
         emulator=capacity.emulator,
@@ -144,20 +150,20 @@ def _overwrite(
     hypervisor: Hypervisor,
     replica: Lineage | None,
     held: Collection[Path],
-) -> tuple[str, str]:
+) -> tuple[Problem | None, str]:
     """Return why a session could not overwrite this host's copy of the guest: a split brain, and any other cause."""
     source = Lineage(check.generations, check.domain)
     if replica and (relation := arbiter.ancestry(replica, source)) is not arbiter.Ancestry.ANCESTOR:
-        return arbiter.split_brain(check.name, relation, "its memory").text, ""
+        return arbiter.split_brain(check.name, relation, "its memory"), ""
     host = HostIdentity(check.boot_id, 0, 0)
     info = DomainInfo(check.uuid, 0, check.name, 0, 0, hypervisor.name, host, {"xl": check.config or "{}"}, check.disks)
     try:
         OverwriteCheck(hypervisor.records(options.state_dir), hypervisor, check.uuid).check(info, source, held)
     except SplitBrainError as error:
-        return str(error), ""
+        return Problem(arbiter.RefusalCode.SPLIT_BRAIN, str(error)), ""
     except CheckpointdError as error:
-        return "", str(error)
-    return "", ""
+        return None, str(error)
+    return None, ""
 
 
 def _without_disks(check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor) -> str:
@@ -187,23 +193,25 @@ def _free(directory: Path) -> int:
         return 0
 
 
-def _fence(check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor, address: str) -> str:
+def _fence(
+    check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor, address: str
+) -> tuple[FenceStatus, str]:
     """Say what would stop the old guest, and whether that works; "": nothing would."""
     match fence_method(options, hypervisor, check.boot_id):
         case FenceMethod.NONE_WANTED:
-            return f"{UNSAFE}: nothing stops the old guest (--unsafe-no-fencing): both may run"
+            return FenceStatus.DISABLED, "nothing stops the old guest (--unsafe-no-fencing): both may run"
         case FenceMethod.PROCESS:
-            return "the guest's process is stopped, on this machine"
+            return FenceStatus.READY, "the guest's process is stopped, on this machine"
         case FenceMethod.COMMAND:
             assert options.fence_command is not None, "it is the way"
             name = options.fence_command[0]
-            if trouble := unusable("--fence-command", options.fence_command):
-                return f"{UNUSABLE}: {trouble}"
+            if trouble := check_executable("--fence-command", options.fence_command):
+                return FenceStatus.FAILING, str(trouble)
             if options.fence_check is None:
-                return f"the command {name}, {UNTESTED}"
+                return FenceStatus.UNTESTED, f"the command {name}, not tried: there is no --fence-check"
             environment = fence_environment(check.uuid, check.name, None, address, check.boot_id)
             if trouble := FenceCheck(options.fence_check, environment).run():
-                return f"{UNUSABLE}: {trouble}"
-            return f"the command {name}; {options.fence_check[0]} says that it would work"
+                return FenceStatus.FAILING, str(trouble)
+            return FenceStatus.READY, f"the command {name}; {options.fence_check[0]} says that it would work"
         case FenceMethod.NO_WAY:
-            return ""
+            return FenceStatus.UNAVAILABLE, ""

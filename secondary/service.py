@@ -138,7 +138,7 @@ class SecondaryService:
         self.on_state: Callable[[StateChange], None] | None = None  # called when a guest's state changes
         for directory in filter(None, (options.replica_dir, options.keep_images)):
             make_private_directory(directory)
-        left = self._activations.left()
+        left = self._activations.unfinished()
         if options.replica_dir and not left:  # else the only copy of a guest may be there
             refuse_copy_on_write(options.replica_dir)
         self._acceptor = ReplicationServer(
@@ -163,7 +163,7 @@ class SecondaryService:
         """Continue with the guests that an earlier process took over, and with the failovers that it did not finish.
         Also show those with a split brain, or with a replica of their disks: that may be all that is left of a guest.
         """
-        shown = [each for each in records if each.promoted or each.activation or each.replicas or each.conflict]
+        shown = [each for each in records if each.promoted or each.failover or each.replicas or each.conflict]
         names = self._presence.names() if any(record.promoted for record in shown) else {}
         last = history.last_of("secondary", self._options.state_dir) if shown else {}
         for record in records:
@@ -171,8 +171,8 @@ class SecondaryService:
                 self._records, self._hypervisor, record.uuid
             ).end()  # no replica of memory outlives its process
         for record in shown:
-            name = names.get(record.uuid) or record.name or (record.activation.name if record.activation else "")
-            self._add(record, name, record.activation, last.get(record.uuid)).recall_disks(record)
+            name = names.get(record.uuid) or record.name or (record.failover.name if record.failover else "")
+            self._add(record, name, record.failover, last.get(record.uuid)).recall_disks(record)
 
     @property
     def ports(self) -> tuple[int, int]:
@@ -318,7 +318,7 @@ class SecondaryService:
             replica=driver is not None
             and (driver.machine.has_replica or driver.machine.state is SecondaryState.PROMOTING),
         )
-        reply = messages.StartReply(refusal.reason, refusal.text) if refusal else messages.StartReply()
+        reply = messages.StartReply(refusal)
         send = partial(self._acceptor.send, peer, reply, session=header.session, term=header.term)
         if request.discarded and driver is not None and record.conflict:
             driver.store_conflict("", send)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.ha import arbiter
-from checkpointd.ha.arbiter import Refusal, RefusalCode
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import CheckpointdError, DaemonError, UsageError
 
@@ -109,11 +108,11 @@ def blocked(state_dir: Path, daemons: list[Daemon]) -> list[Guest]:
     found = []
     with suppress(OSError, CheckpointdError):  # the state directory is another user's
         for record in (record for records in OwnershipStore.all_in(state_dir) for record in records.records()):
-            refusal = Refusal(RefusalCode.SPLIT_BRAIN, record.conflict) if record.conflict else None
+            refusal = record.conflict
             if refusal is None and record.volumes and record.uuid not in served:
                 refusal = arbiter.may_start(record, arbiter.StartAttempt(""), None)
             if refusal is not None:
-                found.append({"uuid": record.uuid, "domain": record.name, "code": refusal.reason, "why": refusal.text})
+                found.append({"uuid": record.uuid, "domain": record.name, "code": refusal.code, "why": str(refusal)})
     return found
 
 

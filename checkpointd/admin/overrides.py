@@ -1,6 +1,6 @@
 """An operator's changes to an ownership record: `failover --force`, `standalone --force`, `discard`, `disk assign`.
 
-These functions work on the state directory. What only a running daemon can do, its command asks that daemon for.
+These functions work on the state directory. The commands send what needs a running daemon to that daemon.
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ class StoredGuest:
     @property
     def quoted(self) -> str:
         """The guest's name, quoted for a shell command."""
-        return shlex.quote(self.record.called)
+        return shlex.quote(self.record.display_name)
 
     @property
     def is_standby(self) -> bool:
-        return bool(self.record.replicas) or self.record.standby is Side.LOCAL
+        return bool(self.record.replicas) or self.record.secondary is Side.LOCAL
 
     def running(self, run_dir: Path) -> tuple[Hypervisor, DomainInfo] | None:
         """Return the guest's domain on this host, paused or not; None: it has none. Raises HypervisorError."""
@@ -187,7 +187,7 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
     with ExitStack() as stack:
         if running:
             stack.enter_context(lock_guest(records.state_dir, running[1]))
-        report = _ask_peer(guest, identity_of(running[1]) if running else "")
+        report = _query_peer(guest, identity_of(running[1]) if running else "")
         volumes = start_gate.probe_stopped(records, record) if not running else []
         changed = {probe.disk: probe.path for probe in volumes if arbiter.is_changed(record, probe)}
         inherit = bool(record.generations) and not changed  # a restored or discarded record has none
@@ -220,7 +220,7 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
     return report
 
 
-def _ask_peer(guest: StoredGuest, domain: str) -> OverrideReport:
+def _query_peer(guest: StoredGuest, domain: str) -> OverrideReport:
     """Query the guest's secondary, and return what that has verified. Raises OwnershipError if it objects."""
     peer = guest.record.peer
     if peer is None or not peer.port:
@@ -232,15 +232,12 @@ def _ask_peer(guest: StoredGuest, domain: str) -> OverrideReport:
         return OverrideReport(
             verified=[f"{peer.host} does not run the guest, and has neither a replica nor newer disks of it"]
         )
-    if objection.reason is RefusalCode.PEER_UNREACHABLE:
-        return OverrideReport(
-            unverified=[f"whether the standby has failed over: {objection.text}", peer_is_off(peer.host)]
-        )
-    if objection.reason in (RefusalCode.RUNNING, RefusalCode.REPLICA):
-        raise OwnershipError(f"Nothing is changed, because of the copy on {peer.host}. {objection.text}")
-    has = (
-        "has" if objection.reason is RefusalCode.STALE else "may have"
-    )  # unrelated histories do not show which is newer
+    if objection.code == RefusalCode.PEER_UNREACHABLE:
+        unknown = f"whether the secondary has failed over: {objection.message.removesuffix('.')}"
+        return OverrideReport(unverified=[unknown, peer_is_off(peer.host)])
+    if objection.code in (RefusalCode.RUNNING, RefusalCode.REPLICA):
+        raise OwnershipError(f"Nothing is changed, because of the copy on {peer.host}. {objection}")
+    has = "has" if objection.code == RefusalCode.STALE else "may have"  # unrelated histories do not show which is newer
     return OverrideReport(
         verified=[
             f"{peer.host} does not run the guest",
@@ -252,7 +249,7 @@ def _ask_peer(guest: StoredGuest, domain: str) -> OverrideReport:
 def _require_same(current: Ownership, before: Ownership) -> None:
     if (current.term, current.generations, current.volumes) != (before.term, before.generations, before.volumes):
         raise OwnershipError(
-            f"The ownership of {before.called} has just changed, so this command has changed nothing. Check "
+            f"The ownership of {before.display_name} has just changed, so this command has changed nothing. Check "
             "`checkpointd status`, and retry"
         )
 
@@ -304,11 +301,11 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
     for owner in start_gate.owners_of(records, probe.identity):
         if owner.uuid != uuid:
             raise VolumeError(
-                f"{path} belongs to the guest {owner.called}, so it is not assigned. If that guest no longer needs it, "
-                f"run `checkpointd disk unassign {owner.uuid} {shlex.quote(str(path))}`"
+                f"{path} belongs to the guest {owner.display_name}, so it is not assigned. If that guest no longer "
+                f"needs it, run `checkpointd disk unassign {owner.uuid} {shlex.quote(str(path))}`"
             )
         if (known := owner.volume(str(path))) and known.identity == probe.identity:
-            return f"{path} is already assigned to {owner.called}."
+            return f"{path} is already assigned to {owner.display_name}."
     start_gate.require_unused(path)
 
     def assigned(record: Ownership) -> Ownership:
@@ -319,10 +316,10 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
 
     record = records.update(uuid, assigned)
     if probe.blank:
-        return f"{path} is assigned to {record.called}."
+        return f"{path} is assigned to {record.display_name}."
     return (
-        f"{path} is assigned to {record.called}, but it contains data, so the secondary will not overwrite it. If the "
-        f"data is not needed, run `checkpointd discard {uuid}`."
+        f"{path} is assigned to {record.display_name}, but it contains data, so the secondary will not overwrite "
+        f"it. If the data is not needed, run `checkpointd discard {uuid}`."
     )
 
 

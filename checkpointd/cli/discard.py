@@ -41,12 +41,16 @@ def run(args: argparse.Namespace) -> int:
     if standby and standby[1]["host_dir"] != str(guest.records.host_dir.absolute()):
         standby = None
     losses = overrides.losses(guest)
-    if standby and record.standby is Side.LOCAL and standby[1]["committed_epoch"] is not None:
+    if standby and record.secondary is Side.LOCAL and standby[1]["committed_epoch"] is not None:
         losses.append(f"the replica of its memory, epoch {standby[1]['committed_epoch']}")
     print(f"Discarding {guest.quoted} on this host loses:", *(losses or ["no data"]), sep="\n  ", flush=True)
     if record.owner is Side.LOCAL and not record.conflict:
         print("This host owns the guest, and no split brain is known: THIS MAY BE ITS ONLY CURRENT COPY.", flush=True)
-    if sys.stdin.isatty() and not args.yes and _answer(f"Type {record.called} to confirm: ") != record.called:
+    if (
+        sys.stdin.isatty()
+        and not args.yes
+        and _answer(f"Type {record.display_name} to confirm: ") != record.display_name
+    ):
         raise UsageError("Not confirmed, so nothing is discarded")
     if standby:
         daemons.order(standby[0], "release", guest=record.uuid, reason="an operator has discarded it", replica=True)

@@ -1,1 +1,1 @@
-"""Makes sure that only one side runs a guest: by terms on stable storage, and by fencing."""
+"""Ensures that only one host runs a guest, by ownership records on stable storage and by fencing."""

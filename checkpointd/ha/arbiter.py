@@ -1,7 +1,7 @@
-"""Decides by the ownership record who may start a guest, and whose data may be overwritten. Pure.
+"""Decides from the ownership record which host may start a guest, and which copy may be overwritten. Pure.
 
 A wrong permission runs a guest twice or destroys its only current copy. A wrong refusal costs an operator one command.
-So whatever is not certain is refused. Terms and epoch numbers never decide: they repeat once a state directory is lost.
+So every uncertain case is refused. Terms and epoch numbers never decide: they repeat once a state directory is lost.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from enum import Enum, StrEnum, auto
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.ownership import TRACKED, Lineage, Side, VolumeContent
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class RefusalCode(StrEnum):
-    """Why something is refused. The values are stable: they are sent to the peer and shown by `status --json`."""
+    """The Problem codes of refusals. They are stable: the peer receives them, and `status --json` shows them."""
 
     NOT_OWNER = "not-owner"  # the peer has the current disks
     RESTORED = "restored"  # the record may be out of date
@@ -34,14 +35,8 @@ class RefusalCode(StrEnum):
     NOT_ASSIGNED = "not-assigned"  # the administrator of this host has not given the volume to the guest
 
 
-@dataclass(frozen=True, slots=True)
-class Refusal:
-    reason: RefusalCode
-    text: str  # what happened, the consequence, and the command to run
-
-
 class Ancestry(Enum):
-    """What one copy of a guest is to another."""
+    """The relation of one copy of a guest to another."""
 
     ANCESTOR = auto()  # the other copy contains every acknowledged write of this one
     DESCENDANT = auto()
@@ -50,8 +45,8 @@ class Ancestry(Enum):
 
 
 def ancestry(target: Lineage, source: Lineage) -> Ancestry:
-    """Return what `target` is to `source`. A replica of a domain is its ancestor, even if that domain's host has lost
-    its record.
+    """Return the relation of `target` to `source`. A replica of a domain is its ancestor, even if that domain's host
+    has lost its record.
     """
     ours, theirs = target.generations, source.generations
     if ours == theirs or (ours and ours[-1] in theirs) or (target.domain and target.domain == source.domain):
@@ -63,7 +58,7 @@ def ancestry(target: Lineage, source: Lineage) -> Ancestry:
 
 @dataclass(frozen=True, slots=True)
 class VolumeProbe:
-    """A volume as it is now."""
+    """The current state of a volume."""
 
     disk: str  # the guest's name for it
     path: str
@@ -90,56 +85,59 @@ class StartAttempt:
     incoming: bool = False  # the toolstack receives its memory from another host: a failover or a live migration
 
 
-def may_start(record: Ownership, start: StartAttempt, peer: Refusal | None) -> Refusal | None:
+def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> Problem | None:
     """Return why a domain of the guest may not run on this host; None: it may.
 
     `peer`: the objection() of the guest's other host, PEER_UNREACHABLE if the query has failed, or None.
     """
-    guest = shlex.quote(record.called)
+    guest = shlex.quote(record.display_name)
     force = f"`checkpointd standalone {guest} --force`"
-    failover = record.activation is not None and record.activation.is_of(record)
+    failover = record.failover is not None and record.failover.is_of(record)
     if start.incoming and start.volumes and not failover:
-        return Refusal(
+        return Problem(
             RefusalCode.MIGRATION,
-            f"Neither `xl migrate` nor a recording transfers the disks of {guest}, so it is not started. To move it, "
-            f"protect it to this host, shut it down, and run `checkpointd failover {guest} --force` here",
+            f"Neither `xl migrate` nor a recording transfers the disks of {guest}, so the guest is not started.",
+            f"To move it, protect it to this host, shut it down, and run `checkpointd failover {guest} --force` here.",
         )
     if record.owner is None:
-        return Refusal(
+        return Problem(
             RefusalCode.RESTORED,
             f"The ownership record of {guest} was lost, restored or copied, so another host may have newer data. The "
-            f"guest is not started. Check `checkpointd status` on its other host; to start it here, run {force}",
+            "guest is not started.",
+            f"Check `checkpointd status` on its other host. To start it here, run {force}.",
         )
-    if record.standby is Side.LOCAL:
-        return Refusal(
+    if record.secondary is Side.LOCAL:
+        return Problem(
             RefusalCode.REPLICA,
-            f"This host is the standby of {guest}, so the guest is not started. If its primary is lost, run "
-            f"`checkpointd failover {guest} --force`",
+            f"This host is the secondary of {guest}, so the guest is not started.",
+            f"If its primary is lost, run `checkpointd failover {guest} --force`.",
         )
     if record.owner is Side.PEER and (record.volumes or start.volumes):
         override = f"`checkpointd failover {guest} --force`" if record.replicas else force
-        return Refusal(
+        return Problem(
             RefusalCode.NOT_OWNER,
             f"{record.peer.host if record.peer else 'Another host'} owns {guest}, so the disks here may be stale. The "
-            f"guest is not started. Start it there, or run {override} to start it from these disks",
+            "guest is not started.",
+            f"Start it on its owner, or run {override} to start it from the disks here.",
         )
     for probe in start.volumes:
         if record.term and is_changed(record, probe) and not probe.blank:
-            return Refusal(
+            return Problem(
                 RefusalCode.VOLUME_CHANGED,
                 f"{probe.path} was replaced or modified while {guest} was not running, so it may be stale. The guest "
-                f"is not started. Put the right volume back, or run {force} to start it from this one",
+                "is not started.",
+                f"Put the right volume back, or run {force} to start the guest from this one.",
             )
-    if peer is None or (peer.reason is RefusalCode.PEER_UNREACHABLE and record.standby is None):
+    if peer is None or (peer.code == RefusalCode.PEER_UNREACHABLE and record.secondary is None):
         return None
-    if peer.reason is RefusalCode.PEER_UNREACHABLE:
-        return Refusal(
-            peer.reason,
-            f"{guest} was protected, and its standby may have failed over, but {peer.text}. The guest is not started. "
-            f"Start the secondary there; if that host is lost, make sure that it is off and run {force}",
+    if peer.code == RefusalCode.PEER_UNREACHABLE:
+        return Problem(
+            peer.code,
+            f"{guest} was protected, and its secondary may have failed over. {peer.message} The guest is not started.",
+            f"Start the secondary. If its host is lost, make sure that the host is off and run {force}.",
         )
-    where = record.peer.host if record.peer else "its standby"
-    return Refusal(peer.reason, f"{guest} is not started, because of its copy on {where}. {peer.text}")
+    where = record.peer.host if record.peer else "its secondary"
+    return Problem(peer.code, f"{guest} is not started, because of its copy on {where}. {peer.message}", peer.hint)
 
 
 def must_query_peer(record: Ownership, start: StartAttempt) -> bool:
@@ -148,20 +146,21 @@ def must_query_peer(record: Ownership, start: StartAttempt) -> bool:
     return record.peer is not None and record.peer.port != 0 and not running and not start.incoming
 
 
-def objection(record: Ownership, source: Lineage, *, running: bool, replica: bool) -> Refusal | None:
+def objection(record: Ownership, source: Lineage, *, running: bool, replica: bool) -> Problem | None:
     """Return why the peer, which has the copy `source`, must not start the guest; None: it may. `record`: this host's.
 
     `running`: the guest runs on this host. `replica`: this host has or is receiving a replica of its memory. The
     text is for the operator of the peer.
     """
-    guest = shlex.quote(record.called)
+    guest = shlex.quote(record.display_name)
     if running:
-        return Refusal(RefusalCode.RUNNING, "The guest runs there. Protect it from there")
+        return Problem(RefusalCode.RUNNING, "The guest runs on the peer.", "Protect it from that host.")
     if replica:
-        return Refusal(
+        return Problem(
             RefusalCode.REPLICA,
-            f"That host has a replica of the running guest, and may fail over to it. There, run `checkpointd failover "
-            f"{guest} --force` to resume it, or `checkpointd discard {guest}` to drop it",
+            "The peer has a replica of the running guest, and may fail over to it.",
+            f"On the peer, run `checkpointd failover {guest} --force` to resume the guest, or `checkpointd discard "
+            f"{guest}` to drop the replica.",
         )
     if not any(volume.content in TRACKED for volume in record.volumes):
         return None
@@ -169,12 +168,12 @@ def objection(record: Ownership, source: Lineage, *, running: bool, replica: boo
     if relation is Ancestry.ANCESTOR:
         return None
     if relation is Ancestry.DESCENDANT:
-        return Refusal(
+        return Problem(
             RefusalCode.STALE,
-            f"That host has newer disks. Start the guest there, or run `checkpointd discard {guest}` there to lose "
-            "their changes",
+            "The peer has newer disks.",
+            f"Start the guest on the peer, or run `checkpointd discard {guest}` there to drop the newer data.",
         )
-    return split_brain(record.called, relation, "its disks")
+    return split_brain(record.display_name, relation, "its disks")
 
 
 # -------------------------------------------------------------------- overwriting a copy
@@ -182,7 +181,7 @@ def objection(record: Ownership, source: Lineage, *, running: bool, replica: boo
 
 def may_overwrite(
     record: Ownership, source: Lineage, volumes: Sequence[VolumeProbe], *, created: bool
-) -> Refusal | None:
+) -> Problem | None:
     """Return why the secondary may not write the data of `source` to these volumes; None: it may.
 
     `created`: the secondary creates volumes of this kind itself, so they need no assignment.
@@ -194,33 +193,34 @@ def may_overwrite(
         same = known is not None and known.identity == probe.identity
         if not (same or created):
             what = "was replaced, and the new volume is" if known else "is"
-            return Refusal(
+            return Problem(
                 RefusalCode.NOT_ASSIGNED,
-                f"{probe.path} on the secondary {what} not assigned to {record.called}, so nothing is written to it. "
-                f"On the secondary's host, run `checkpointd disk assign {record.uuid} {shlex.quote(probe.path)}`",
+                f"{probe.path} on the secondary {what} not assigned to {record.display_name}, so nothing is written to "
+                "it.",
+                f"On the secondary's host, run `checkpointd disk assign {record.uuid} {shlex.quote(probe.path)}`.",
             )
         content = known.content if known and same else VolumeContent.UNKNOWN
         if probe.blank or content is VolumeContent.DISCARDED:
             continue
         if content not in TRACKED or probe.modified:
-            return split_brain(record.called, Ancestry.UNRELATED, probe.path)
+            return split_brain(record.display_name, Ancestry.UNRELATED, probe.path)
         if relation is not Ancestry.ANCESTOR:
-            return split_brain(record.called, relation, probe.path)
+            return split_brain(record.display_name, relation, probe.path)
     # The record describes all volumes together, so it cannot take on an unrelated history for some of them.
     others = [each for each in record.volumes if each.content in TRACKED and each.path not in paths]
     if others and relation is not Ancestry.ANCESTOR:
-        return split_brain(record.called, relation, others[0].path)
+        return split_brain(record.display_name, relation, others[0].path)
     return None
 
 
-def split_brain(name: str, relation: Ancestry, what: str) -> Refusal:
+def split_brain(name: str, relation: Ancestry, what: str) -> Problem:
     """Return the refusal to replace `what`, the secondary's copy of a guest, which is `relation` to the primary's."""
     how = {
         Ancestry.DESCENDANT: "is newer than the primary's",
         Ancestry.DIVERGED: "and the primary's have both changed since they were last identical",
     }.get(relation, "has no known history in common with the primary's (a clone, a restore, or a forced start)")
-    return Refusal(
+    return Problem(
         RefusalCode.SPLIT_BRAIN,
-        f"Split brain: the secondary's copy of {name} ({what}) {how}. Nothing is overwritten. Choose the copy to "
-        f"discard, and run `checkpointd discard {shlex.quote(name)}` on its host",
+        f"Split brain: the secondary's copy of {name} ({what}) {how}. Nothing is overwritten.",
+        f"Choose the copy to discard, and run `checkpointd discard {shlex.quote(name)}` on its host.",
     )

@@ -1,4 +1,4 @@
-"""The ownership record of one guest on one host, and every way in which it changes. Pure.
+"""The ownership record of one guest on one host, and all of its transitions. Pure.
 
 store.py stores the record, and arbiter.py decides by it.
 
@@ -19,7 +19,9 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.util.codec import serializable
 from checkpointd.util.domain import GENERATIONS_MAX
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -40,7 +42,7 @@ class PeerAddress:
     """The guest's other host."""
 
     host: str
-    port: int = 0  # control port of its secondary; 0: this host knows it only as a primary, and cannot query it
+    port: int = 0  # control port of its secondary; 0: it has only connected as a primary, and cannot be queried
     key: str = ""  # public key of its secondary, as `checkpointd keys show` prints it
 
 
@@ -69,11 +71,11 @@ class VolumeRecord:
 
 
 class FailoverPhase(StrEnum):
-    """The steps of a failover, in their order. A stored phase means that the step has begun, not that it is over."""
+    """The steps of a failover, in order. A stored phase has begun, and may not have completed."""
 
-    FENCING = "fencing"  # the fence was ordered; whether the old guest is stopped is not known
+    FENCING = "fencing"  # fencing was requested; the old guest may still be running
     FEEDING = "feeding"  # the old guest is stopped; the new domain receives the rest of the last acked epoch
-    SEALED = "sealed"  # the new domain has all of that epoch, and the toolstack finishes it
+    SEALED = "sealed"  # the new domain has all of that epoch, and the toolstack completes the restore
     FINISHED = "finished"  # the guest may have run on this host
 
 
@@ -88,7 +90,7 @@ class FailoverRecord:
     epoch: int  # the last acked epoch, from which the guest continues
     phase: FailoverPhase
     boot_id: str  # the secondary's boot_id() at that time: after a reboot the new domain is gone
-    proof: str = ""  # from FEEDING on: why the old guest counts as stopped, or that nothing has stopped it
+    proof: str = ""  # from FEEDING on: the evidence that the old guest has stopped, or that it was not fenced
     domid: int | None = None  # from SEALED on: the new domain's
     paused: bool = False  # from SEALED on: the new domain stays paused (promote-paused)
 
@@ -103,6 +105,7 @@ class FailoverRecord:
         return record.term < self.term
 
 
+@serializable
 @dataclass(frozen=True, slots=True)
 class Ownership:
     """What one host has on stable storage about one guest. The defaults describe a guest that was never protected."""
@@ -110,16 +113,16 @@ class Ownership:
     uuid: str
     term: int = 0  # grows with each change of ownership; 0: the guest was never protected
     owner: Side | None = Side.LOCAL  # the host that may boot the guest; None: unknown, the record was restored
-    standby: Side | None = None  # the host that may have a replica of the guest's memory, and fail over to it
+    secondary: Side | None = None  # the host that may have a replica of the guest's memory, and fail over to it
     next_epoch: int = 1  # the first epoch number that is not reserved
     promoted: bool = False  # this host became the owner in this term, by a failover
-    activation: FailoverRecord | None = None  # a failover to this host that is not finished
+    failover: FailoverRecord | None = None  # a failover to this host that is not finished
     generations: tuple[str, ...] = ()
     since: float = 0.0  # when this host began the last generation, in s since 1970; 0: another host began it
     domain: str = ""  # identity_of() the domain that writes the last generation; "": not known
     volumes: tuple[VolumeRecord, ...] = ()
     peer: PeerAddress | None = None  # the last one; None: there was none, or an operator has overridden it
-    conflict: str = ""  # describes an unresolved split brain; "": none is known
+    conflict: Problem | None = None  # an unresolved split brain
     name: str = ""
 
     def volume(self, path: str) -> VolumeRecord | None:
@@ -127,7 +130,7 @@ class Ownership:
         return next((volume for volume in self.volumes if volume.path == path), None)
 
     @property
-    def called(self) -> str:
+    def display_name(self) -> str:
         """The guest's name for messages and commands, or its UUID while the name is not known."""
         return self.name or self.uuid
 
@@ -154,25 +157,25 @@ class Ownership:
         volumes = (
             each if each.disk in attached else replace(each, content=VolumeContent.UNKNOWN) for each in self.volumes
         )
-        return replace(self, term=max(self.term, 1), standby=Side.PEER, peer=peer, volumes=tuple(volumes))
+        return replace(self, term=max(self.term, 1), secondary=Side.PEER, peer=peer, volumes=tuple(volumes))
 
     def in_term(self, term: int) -> Ownership:
         """Return the record in `term`, unless it is in that term or a later one."""
-        return self if term <= self.term else replace(self, term=term, promoted=False, activation=None)
+        return self if term <= self.term else replace(self, term=term, promoted=False, failover=None)
 
     def standalone(self, term: int, *, inherit: bool) -> Ownership:
         """Return the record of a guest that continues or boots here without its peer. For `inherit` see started()."""
         record = self._next_generation(inherit=inherit).in_term(term)
-        domain = self.domain if self.owner is Side.LOCAL else ""  # a standby's record names the peer's domain
+        domain = self.domain if self.owner is Side.LOCAL else ""  # a secondary's record names the peer's domain
         return replace(
-            record, standby=None, peer=None, domain=domain, volumes=self._relabel(TRACKED, VolumeContent.GUEST)
+            record, secondary=None, peer=None, domain=domain, volumes=self._relabel(TRACKED, VolumeContent.GUEST)
         )
 
     def superseded(self) -> Ownership:
-        """Return the record of a guest that the peer has taken over."""
-        return replace(self, owner=Side.PEER, standby=Side.PEER, promoted=False, domain="")
+        """Return the record of a guest that has failed over to the peer."""
+        return replace(self, owner=Side.PEER, secondary=Side.PEER, promoted=False, domain="")
 
-    # ------------------------------------------------------------ as the standby
+    # ------------------------------------------------------------ as the secondary
 
     def standing_by(self, peer: str, source: Lineage, volumes: Iterable[VolumeRecord]) -> Ownership:
         """Return the record from the moment at which the secondary may write the source's data to these volumes."""
@@ -180,12 +183,12 @@ class Ownership:
         return replace(
             record,
             owner=Side.PEER,
-            standby=Side.LOCAL,
+            secondary=Side.LOCAL,
             generations=source.generations,
             since=0.0,
             domain=source.domain,
             peer=PeerAddress(peer),
-            conflict="",
+            conflict=None,
         )
 
     def without_replica(self, *, final: bool = False) -> Ownership:
@@ -193,26 +196,26 @@ class Ownership:
         the volumes have all its writes.
         """
         volumes = self._relabel(REPLICAS, VolumeContent.FINAL) if final else self.volumes
-        return replace(self, standby=None if self.standby is Side.LOCAL else self.standby, volumes=volumes)
+        return replace(self, secondary=None if self.secondary is Side.LOCAL else self.secondary, volumes=volumes)
 
     def failed_over(self, term: int) -> Ownership:
         """Return the record of a guest that continues here from its replica, whose disks are synced."""
         record = self._next_generation(inherit=True)
         volumes = self._relabel(REPLICAS, VolumeContent.GUEST)
-        return replace(record, term=max(term, self.term), promoted=True, standby=None, domain="", volumes=volumes)
+        return replace(record, term=max(term, self.term), promoted=True, secondary=None, domain="", volumes=volumes)
 
     # ------------------------------------------------------------ by an operator, or by accident
 
     def discarded(self) -> Ownership:
         """Return the record of a copy that the peer may overwrite, and that must not boot."""
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.DISCARDED)
-        return replace(self.restored(), owner=Side.PEER, standby=None, volumes=volumes, conflict="")
+        return replace(self.restored(), owner=Side.PEER, secondary=None, volumes=volumes, conflict=None)
 
     def restored(self) -> Ownership:
         """Return what is still true of a record that may be out of date: anything may have happened since."""
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.UNKNOWN)
         return replace(
-            self, owner=None, promoted=False, activation=None, generations=(), since=0.0, domain="", volumes=volumes
+            self, owner=None, promoted=False, failover=None, generations=(), since=0.0, domain="", volumes=volumes
         )
 
     def with_volumes(self, volumes: Iterable[VolumeRecord]) -> Ownership:

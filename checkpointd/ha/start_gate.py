@@ -1,4 +1,4 @@
-"""The start gate: no domain of a guest runs on this host unless authority.arbiter.may_start() allows it.
+"""The start gate: no domain of a guest runs on this host unless arbiter.may_start() allows it.
 
 Xen's hotplug scripts call admit() for each disk and network interface of a new domain, while libxl still keeps it
 paused. That covers `xl create`, `xl restore`, xendomains, libvirt and reboots. An embedded guest's host calls it too.
@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.block import volume as volumes
 from checkpointd.block.tracking.change_log import modified_offline
 from checkpointd.ha import arbiter
-from checkpointd.ha.arbiter import Refusal, RefusalCode, StartAttempt, VolumeProbe
+from checkpointd.ha.arbiter import RefusalCode, StartAttempt, VolumeProbe
 from checkpointd.ha.ownership import FailoverPhase, VolumeContent, VolumeRecord
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT: Final = 3.0  # s; a host that is reachable accepts or refuses within one round trip
 REPLY_TIMEOUT: Final = 5.0  # s; the secondary reads one file and lists its domains
 # s; after this time a reboot that waits for the secondary counts as blocked. libxl kills a hotplug script after 40 s.
-REBOOT_PATIENCE: Final = 20.0
+REBOOT_TIMEOUT: Final = 20.0
 RETRY: Final = 0.1  # s between two queries; a primary needs a round trip to have a replica dropped
 RETRY_LATER: Final = 1.0  # s between two queries once a reboot is reported as blocked
 
@@ -70,8 +71,8 @@ def admit(
         refusal = check(records, record, start)
         if refusal is None:
             break
-        if refusal.reason not in _TRANSIENT or time.monotonic() >= deadline:
-            raise OwnershipError(refusal.text)
+        if refusal.code not in _TRANSIENT or time.monotonic() >= deadline:
+            raise OwnershipError(str(refusal))
         time.sleep(RETRY)
     for path in disks.values():
         if exclusive and path.exists():
@@ -85,19 +86,19 @@ def admit(
     def started(current: Ownership) -> Ownership:
         # Again under the record's lock: a session of the secondary may have begun since.
         if refusal := arbiter.may_start(replace(current, name=name), start, None):
-            raise OwnershipError(refusal.text)
+            raise OwnershipError(str(refusal))
         new = _started(current, name, start, trusted=True)
         if incoming or current.domain == domain:
             return new
         # The peer has no replica. After a boot, an interrupted failover must not be resumed on these volumes.
         return replace(
-            new, standby=None, activation=new.activation and replace(new.activation, phase=FailoverPhase.FINISHED)
+            new, secondary=None, failover=new.failover and replace(new.failover, phase=FailoverPhase.FINISHED)
         )
 
     records.update(uuid, started)
 
 
-def check(records: OwnershipStore, record: Ownership, start: StartAttempt) -> Refusal | None:
+def check(records: OwnershipStore, record: Ownership, start: StartAttempt) -> Problem | None:
     """Return why the guest may not start; None: it may. Queries the peer if necessary, and changes nothing."""
     refusal = arbiter.may_start(record, start, None)
     if refusal is None and arbiter.must_query_peer(record, start):
@@ -109,15 +110,15 @@ def wait(
     records: OwnershipStore, uuid: str, report: Callable[[str], object], stopped: Callable[[], bool] = lambda: False
 ) -> None:
     """Wait until a guest that reboots would be admitted, or until `stopped` returns True. `report` gets the reason once
-    the wait has taken REBOOT_PATIENCE. Raises OwnershipError if only an operator can resolve it, and StateError.
+    the wait has taken REBOOT_TIMEOUT. Raises OwnershipError if only an operator can resolve it, and StateError.
     """
-    patient_until, reported = time.monotonic() + REBOOT_PATIENCE, ""
+    report_at, reported = time.monotonic() + REBOOT_TIMEOUT, None
     while not stopped() and (refusal := check(records, records.load(uuid), StartAttempt(""))):
-        if refusal.reason not in _TRANSIENT:
-            raise OwnershipError(refusal.text)
-        if time.monotonic() >= patient_until and refusal.text != reported:
-            report(f"The reboot is blocked: {refusal.text}")
-            reported = refusal.text
+        if refusal.code not in _TRANSIENT:
+            raise OwnershipError(str(refusal))
+        if time.monotonic() >= report_at and refusal != reported:
+            report(f"The reboot is blocked: {refusal}")
+            reported = refusal
         time.sleep(RETRY_LATER if reported else RETRY)
 
 
@@ -127,14 +128,14 @@ def admit_boot_loader(records: OwnershipStore, path: Path) -> None:
     """
     for record in owners_of(records, volumes.identity(path)):
         if refusal := arbiter.may_start(record, StartAttempt(""), None):
-            raise OwnershipError(refusal.text)
+            raise OwnershipError(str(refusal))
 
 
 def adopted(record: Ownership, info: DomainInfo, disks: Sequence[VolumeProbe]) -> Ownership:
     """Return the record for a domain that already runs here. `disks`: from probe_running().
 
-    The record may not know the domain: it was started by a failover or had no record yet, or the record was lost. If
-    the gate would have refused it, it begins an unrelated history, which can overwrite no other copy.
+    The domain may be missing from the record: it was started by a failover or had no record yet, or the record was
+    lost. If the gate would have refused it, it begins an unrelated history, which can overwrite no other copy.
     """
     start = StartAttempt(identity_of(info), disks)
     return _started(record, info.name, start, trusted=arbiter.may_start(record, start, None) is None)
@@ -151,20 +152,18 @@ def _started(record: Ownership, name: str, start: StartAttempt, *, trusted: bool
 
 def query_peer(
     records: OwnershipStore, record: Ownership, *, domain: str = "", discarded: bool = False
-) -> Refusal | None:
+) -> Problem | None:
     """Return the objection of the guest's secondary to the guest running here; None: it has none. If the query fails,
-    the reason is PEER_UNREACHABLE and the text is a clause that gives the cause. For the arguments see StartRequest.
+    the code is PEER_UNREACHABLE. For the arguments see StartRequest.
     """
     peer = record.peer
     assert peer is not None, "the caller has checked it"
     try:
         socket.create_connection((peer.host, peer.port), CONNECT_TIMEOUT).close()  # ZeroMQ does not report the cause
     except ConnectionRefusedError:
-        return Refusal(
-            RefusalCode.PEER_UNREACHABLE, f"{peer.host} is up, and no secondary listens on its port {peer.port}"
-        )
+        return _unreachable(f"{peer.host} is up, and no secondary listens on its port {peer.port}.")
     except OSError as error:
-        return Refusal(RefusalCode.PEER_UNREACHABLE, f"{peer.host} is unreachable ({error.strerror or error})")
+        return _unreachable(f"{peer.host} is unreachable ({error.strerror or error}).")
     # Imported late: a failover waits for the hotplug scripts, and needs no query.
     from checkpointd.wire import request
     from checkpointd.wire.keys import KeyStore, loopback_pair
@@ -178,12 +177,15 @@ def query_peer(
         endpoint = Endpoint(peer.host, peer.key.encode(), peer.port)
         with request.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
             message = StartRequest(record.uuid, record.generations, domain, discarded)
-            reply = connection.request(message, StartReply, REPLY_TIMEOUT)
-        return Refusal(RefusalCode(reply.code), reply.text) if reply.code else None
+            return connection.request(message, StartReply, REPLY_TIMEOUT).objection
     except (CheckpointdError, ValueError) as error:
-        return Refusal(RefusalCode.PEER_UNREACHABLE, f"the query to {peer.host} has failed ({error})")
+        return _unreachable(f"The query to {peer.host} has failed ({error}).")
     finally:
         context.term()
+
+
+def _unreachable(message: str) -> Problem:
+    return Problem(RefusalCode.PEER_UNREACHABLE, message)
 
 
 # -------------------------------------------------------------------- volumes
@@ -261,7 +263,7 @@ def _take_from_others(records: OwnershipStore, uuid: str, probe: VolumeProbe) ->
         if refusal := check(records, other, StartAttempt("")):
             raise VolumeError(
                 f"{probe.path} belongs to the guest with the UUID {other.uuid}. (If that is the same guest, its "
-                f"configuration needs `uuid`.) {refusal.text}"
+                f"configuration needs `uuid`.) {refusal}"
             )
         rest = tuple(each for each in other.volumes if each.identity != probe.identity)
         return replace(other, volumes=rest, generations=())  # the volume may come back with other data

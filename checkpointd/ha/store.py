@@ -11,24 +11,16 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
-import json
 import logging
 import os
 import uuid as uuids
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.statx import file_id
-from checkpointd.ha.ownership import (
-    FailoverPhase,
-    FailoverRecord,
-    Ownership,
-    PeerAddress,
-    Side,
-    VolumeContent,
-    VolumeRecord,
-)
+from checkpointd.ha.ownership import Ownership
+from checkpointd.util import codec
 from checkpointd.util.atomic import REAL, fsync_directory, make_directory, put
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
@@ -44,7 +36,7 @@ log = logging.getLogger(__name__)
 # Epoch numbers that are reserved at a time: a day's at 100 ms. More are reserved when half of them are left. So the
 # epoch loop waits for the disk once a day, and an operator has half a day to fix a full disk before protection ends.
 EPOCH_BLOCK: Final = 1_000_000
-ASK_AGAIN: Final = 1000  # epochs from a reservation that failed to the next try, and to the next error in the log
+RETRY_EPOCHS: Final = 1000  # epochs between a failed reservation and the next attempt, which logs another error
 MAX_U64: Final = (1 << 64) - 1  # terms and epochs are u64 on the wire
 RECORD_LIMIT: Final = 1 << 20  # bytes; a record has some KiB, so a longer file is damaged
 
@@ -98,10 +90,10 @@ class OwnershipStore:
             raise StateError(f"{path} cannot be read: {error.strerror}") from error
         try:
             record, written_to = _decode(data, _canonical(uuid))
-        except (AttributeError, KeyError, TypeError, ValueError) as error:
+        except ValueError as error:
             raise StateError(
-                f"{path} is damaged ({error}), so the owner of this guest is not known. Make sure that the guest runs "
-                "on one host only, then remove the file"
+                f"{path} is damaged ({error}), so the owner of this guest is unknown. Make sure that the guest runs "
+                "on one host only, then remove the file."
             ) from error
         return record if written_to == file else record.restored()
 
@@ -110,8 +102,8 @@ class OwnershipStore:
         return [self.load(path.stem) for path in sorted(self._directory.glob(f"*{_SUFFIX}"))]
 
     def update(self, uuid: str, change: Callable[[Ownership], Ownership], *, always: bool = False) -> Ownership:
-        """Replace a guest's record by `change` of it, atomically, and return the new one. Once this returns, no crash
-        brings the old one back. `always`: write it even if it is unchanged.
+        """Atomically and durably replace a guest's record by `change` of it, and return the new one. `always`: write it
+        even if it is unchanged.
 
         Other updates of this guest wait while `change` runs. If it raises, nothing is stored. Raises StateError if the
         record cannot be written, or if a term or an epoch number would decrease.
@@ -123,8 +115,8 @@ class OwnershipStore:
                 new = change(old)
                 if not (old.term <= new.term <= MAX_U64 and old.next_epoch <= new.next_epoch <= MAX_U64):
                     raise StateError(
-                        f"{path} has term {old.term} and epoch {old.next_epoch}, and term {new.term} with epoch "
-                        f"{new.next_epoch} would go back: neither may be used twice"
+                        f"Cannot change {path} from term {old.term}, epoch {old.next_epoch} to term {new.term}, epoch "
+                        f"{new.next_epoch}: terms and epoch numbers must never be reused."
                     )
                 if new != old or always:
                     put(self._directory, path.name, lambda fd: _encode(new, self._identify(fd)), files=self._files)
@@ -133,7 +125,7 @@ class OwnershipStore:
         except OSError as error:
             raise StateError(
                 f"{path} cannot be written ({error.strerror}), so the guest's ownership cannot change. Free space "
-                "there, or make it writable"
+                "there, or make it writable."
             ) from error
         return new
 
@@ -161,8 +153,8 @@ class OwnershipStore:
 
 
 class EpochAllocator:
-    """Reserves epoch numbers for the engine of one domain. Each number is noted as used on stable storage before the
-    engine uses it (invariant 4).
+    """Reserves epoch numbers for the engine of one domain. Each number is recorded on stable storage before the engine
+    uses it (invariant 4).
     """
 
     def __init__(self, records: OwnershipStore, uuid: str) -> None:
@@ -171,20 +163,20 @@ class EpochAllocator:
         self._uuid = uuid
         block = records.reserve_epochs(uuid)
         self.first, self._end = block.start, block.stop
-        self._ask_from = 0  # after a reservation that failed: the epoch before which none is tried again
+        self._retry_from = 0  # after a failed reservation: the first epoch at which to try again
 
     def reserve(self, epoch: int) -> None:
-        """Make sure that `epoch` is reserved, before the engine takes it. Reserves more numbers when half a block is
+        """Make sure that `epoch` is reserved before the engine uses it. Reserves more numbers when half a block is
         left, so that a full disk can be fixed before it ends protection. Raises StateError once none is left.
         """
-        while epoch >= self._end or (epoch >= self._end - EPOCH_BLOCK // 2 and epoch >= self._ask_from):
+        while epoch >= self._end or (epoch >= self._end - EPOCH_BLOCK // 2 and epoch >= self._retry_from):
             try:
                 self._end = self._records.reserve_epochs(self._uuid).stop
             except StateError as error:
                 if epoch >= self._end:
                     raise
                 log.error("protection ends in %d epochs: %s", self._end - epoch, error)
-                self._ask_from = epoch + ASK_AGAIN
+                self._retry_from = epoch + RETRY_EPOCHS
 
 
 class LockedError(StateError):
@@ -192,8 +184,8 @@ class LockedError(StateError):
 
     def __init__(self, path: Path, holder: str) -> None:
         super().__init__(
-            f"{path.parents[1]} is in use by another checkpointd (pid {holder}): stop that one first. "
-            "One secondary stands by for any number of guests"
+            f"{path.parents[1]} is in use by another checkpointd (pid {holder}). Stop that process first. "
+            "One secondary serves any number of guests."
         )
         self.holder = holder
 
@@ -209,7 +201,7 @@ class DaemonLock(Closing):
             self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise StateError(
-                f"{path.parent} cannot be used ({error.strerror}): make it writable, or choose another --state-dir"
+                f"Cannot use {path.parent}: {error.strerror}. Make it writable, or choose another --state-dir."
             ) from error
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -254,29 +246,25 @@ def _canonical(uuid: str) -> str:
         raise StateError(f"{uuid!r} is not a UUID, so it has no ownership record") from None
 
 
+@codec.serializable
+@dataclass(frozen=True, slots=True)
+class _RecordFile:
+    record: Ownership
+    file: str  # the file_id() of the file that the record was written to
+
+
 def _encode(record: Ownership, file: str) -> bytes:
     """Return the content of a record's file. `file`: its file_id()."""
-    body = json.dumps({**asdict(record), "file": file}, sort_keys=True).encode()
+    body = codec.dumps(_RecordFile(record, file))
     return b"%s\n%s\n" % (body, hashlib.sha256(body).hexdigest().encode())
 
 
 def _decode(data: bytes, uuid: str) -> tuple[Ownership, str]:
-    """Return the arguments from which _encode() made `data`. Raises ValueError and others if it did not."""
+    """The inverse of _encode(). Raises ValueError."""
     body, _, checksum = data.partition(b"\n")
     if checksum != hashlib.sha256(body).hexdigest().encode() + b"\n":
         raise ValueError("wrong checksum")
-    fields: dict[str, Any] = json.loads(body)
-    if fields["uuid"] != uuid:
-        raise ValueError(f"it is the record of {fields['uuid']}")
-    file, activation, peer = fields.pop("file"), fields["activation"], fields["peer"]
-    fields |= {
-        "owner": fields["owner"] and Side(fields["owner"]),
-        "standby": fields["standby"] and Side(fields["standby"]),
-        "activation": activation and FailoverRecord(**{**activation, "phase": FailoverPhase(activation["phase"])}),
-        "generations": tuple(fields["generations"]),
-        "volumes": tuple(
-            VolumeRecord(**{**each, "content": VolumeContent(each["content"])}) for each in fields["volumes"]
-        ),
-        "peer": peer and PeerAddress(**peer),
-    }
-    return Ownership(**fields), file
+    stored = codec.loads(_RecordFile, body)
+    if stored.record.uuid != uuid:
+        raise ValueError(f"it is the record of {stored.record.uuid}")
+    return stored.record, stored.file

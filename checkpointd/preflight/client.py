@@ -47,7 +47,7 @@ def ask(
         if bulk:
             link = BulkLink(context, endpoint, keys)
             stack.callback(link.close)
-            bulk_trouble = "" if link.connect(timeout + connection.handshake) else f"its bulk port: {link.trouble}"
+            bulk_trouble = "" if link.connect(timeout + connection.handshake) else f"its bulk port: {link.problem}"
     return Peer(checked, ahead_ns, bulk_trouble)
 
 

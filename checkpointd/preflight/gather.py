@@ -19,7 +19,7 @@ from checkpointd import native
 from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha import start_gate
-from checkpointd.ha.fencing.command import unusable
+from checkpointd.ha.fencing.command import check_executable
 from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.factory import choose_hypervisor
@@ -92,7 +92,7 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
 
 def _trouble_of(standby_fence: tuple[str, ...] | None) -> str | None:
     """See Wanted.standby_fence."""
-    return None if standby_fence is None else unusable("--peer-fence-command", standby_fence)
+    return None if standby_fence is None else str(check_executable("--peer-fence-command", standby_fence) or "")
 
 
 def xen_libraries(maps: Path = Path("/proc/self/maps")) -> tuple[str, ...]:

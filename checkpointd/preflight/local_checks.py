@@ -93,7 +93,7 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
         refused(CHECK_NAMES[reason.code], reason.message, reason.hint, UnsupportedGuestError) for reason in unfit
     )
     if info.p2m_problem:
-        yield refused("address space", info.p2m_problem, SMALLER_P2M, UnsupportedGuestError)
+        yield refused("address space", info.p2m_problem.message, SMALLER_P2M, UnsupportedGuestError)
     yield _state(domain)
     yield _engine(domain)
     # Xen itself stops an HVM guest that has no drivers for it.

@@ -8,7 +8,7 @@ from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.preflight.result import MIB, PER_PFN, Item, Verdict, mib, refused, version_item
 from checkpointd.util.errors import CheckpointdError, FenceError, RefusedError, SplitBrainError, WireError
-from checkpointd.wire.messages import UNSAFE, UNTESTED, UNUSABLE, CheckReply, parse_words
+from checkpointd.wire.messages import CheckReply, FenceStatus, parse_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -56,10 +56,10 @@ def judge_secondary(peer: Peer, facts: Facts) -> Iterator[Item]:
             if domain.build and domain.build.kind == "hvm":
                 yield _emulator(facts, checked)
     yield _there(checked)
-    if checked.lacking:
+    if checked.start_problem:
         yield refused(
             "start there",
-            f"the other host could not start the guest: {checked.lacking}",
+            f"the other host could not start the guest: {checked.start_problem}",
             "mend it there: until then a failover would fail",
             RefusedError,
         )
@@ -77,11 +77,11 @@ def judge_secondary(peer: Peer, facts: Facts) -> Iterator[Item]:
             "the other host starts such a guest when it boots: it would run twice",
             "remove its link in /etc/xen/auto or /etc/libvirt/libxl/autostart there, and its save in /var/lib/xen/save",
         )
-    if checked.unannounced:
+    if checked.announce_problem:
         yield Item(
             "network there",
             Verdict.WARNING,
-            f"the other host could not tell its network where the guest is after a failover: {checked.unannounced}",
+            f"the other host could not announce the guest on its network after a failover: {checked.announce_problem}",
             "repair that there: otherwise others may reach the guest late",
         )
     yield _fence(checked)
@@ -128,12 +128,13 @@ def _memory_there(domain: DomainFacts, checked: CheckReply) -> Item:
     domain0 = {"memory": ram + epochs + bookkeeping, "disk": epochs + bookkeeping}
     needs = f"{mib(domain0['memory'])} for a replica in memory, or {mib(domain0['disk'])} and {mib(disk)} of disk"
     text = (
-        f"the daemon has {mib(checked.memory_free)} and needs: {needs}; it runs with --replica-storage {checked.image}"
+        f"the daemon has {mib(checked.memory_free)} and needs: {needs}; it runs with "
+        f"--replica-storage {checked.replica_storage}"
     )
     short = []
-    if domain0.get(checked.image, 0) > checked.memory_free:
-        short.append(f"its memory is too small for --replica-storage {checked.image}")
-    if checked.image == "disk" and disk > checked.disk_free:
+    if domain0.get(checked.replica_storage, 0) > checked.memory_free:
+        short.append(f"its memory is too small for --replica-storage {checked.replica_storage}")
+    if checked.replica_storage == "disk" and disk > checked.disk_free:
         short.append(f"its disk has {mib(checked.disk_free)} free")
     if xen:
         guest = ram + ram // PAGING_SHARE + PER_VCPU * domain.vcpus + PER_DOMAIN
@@ -141,7 +142,11 @@ def _memory_there(domain: DomainFacts, checked: CheckReply) -> Item:
         if guest > checked.guest_memory_free:
             short.append("Xen has not enough for the guest")
     most = ram * XL_ROUNDS
-    if not short and xen and domain0.get(checked.image, 0) - checked.receive_buffer + most > checked.memory_free:
+    if (
+        not short
+        and xen
+        and domain0.get(checked.replica_storage, 0) - checked.receive_buffer + most > checked.memory_free
+    ):
         return Item(
             "memory there",
             Verdict.WARNING,
@@ -151,7 +156,7 @@ def _memory_there(domain: DomainFacts, checked: CheckReply) -> Item:
     if not short:
         return Item("memory there", Verdict.OK, text)
     hint = "give that host memory, or choose another --replica-storage there"
-    room = checked.memory_free - (domain0.get(checked.image, 0) - epochs)
+    room = checked.memory_free - (domain0.get(checked.replica_storage, 0) - epochs)
     if 0 < room < epochs:
         hint += f", or an --receive-buffer of {room * checked.receive_buffer // epochs >> 20} MiB at most"
     return refused("memory there", f"{' and '.join(short)}: {text}", hint, RefusedError)
@@ -214,7 +219,9 @@ def _emulator(facts: Facts, checked: CheckReply) -> Item:
 
 def _there(checked: CheckReply) -> Item:
     if checked.split_brain:
-        return refused("guest there", checked.split_brain, "see `checkpointd runbook split brain`", SplitBrainError)
+        return refused(
+            "guest there", str(checked.split_brain), "see `checkpointd runbook split brain`", SplitBrainError
+        )
     if checked.protected_from:
         return refused(
             "guest there",
@@ -233,16 +240,19 @@ def _there(checked: CheckReply) -> Item:
 
 
 def _fence(checked: CheckReply) -> Item:
-    if checked.fence.startswith(UNSAFE):
-        return Item("fence", Verdict.WARNING, checked.fence, "give the secondary a --fence-command")
-    if checked.fence.startswith(UNUSABLE):
+    if checked.fence is FenceStatus.DISABLED:
+        return Item("fence", Verdict.WARNING, checked.fence_detail, "give the secondary a --fence-command")
+    if checked.fence is FenceStatus.FAILING:
         return refused(
-            "fence", checked.fence, "mend it on the other host: until then it never activates the guest", FenceError
+            "fence",
+            checked.fence_detail,
+            "mend it on the other host: until then it never activates the guest",
+            FenceError,
         )
-    if checked.fence.endswith(UNTESTED):
-        return Item("fence", Verdict.UNKNOWN, checked.fence, "give the secondary a --fence-check")
-    if checked.fence:
-        return Item("fence", Verdict.OK, checked.fence)
+    if checked.fence is FenceStatus.UNTESTED:
+        return Item("fence", Verdict.UNKNOWN, checked.fence_detail, "give the secondary a --fence-check")
+    if checked.fence is FenceStatus.READY:
+        return Item("fence", Verdict.OK, checked.fence_detail)
     return refused(
         "fence",
         "the secondary has no way to stop this host, and so would never activate the guest",

@@ -37,7 +37,7 @@ from enum import Enum
 from functools import cache
 from pathlib import Path, PurePath
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, NamedTuple, NoReturn, TypeVar, Union, overload
+from typing import Annotated, Any, Final, Literal, NamedTuple, NoReturn, TypeAlias, TypeVar, Union, overload
 
 T = TypeVar("T")
 
@@ -114,11 +114,15 @@ class Require:
 
     condition: Callable[[Any], object]
     problem: str
+    member: str = ""  # the field of the value that the error names
 
     def check(self, value: object) -> None:
         if not self.condition(value):
-            raise CodecError(self.problem)
+            raise CodecError(self.problem, self.member)
 
+
+Count: TypeAlias = Annotated[int, Range(0, (1 << 63) - 1)]
+Positive: TypeAlias = Annotated[int, Range(1, (1 << 63) - 1)]
 
 # Control characters could forge log lines, and lone surrogates cannot be written to any file.
 PRINTABLE: Final = Require(str.isprintable, "contains a non-printable character")
@@ -179,8 +183,10 @@ def loads(cls: Any, text: bytes | str, *, lenient: bool = False) -> Any:
     return decode(cls, parse(text), lenient=lenient)
 
 
-def parse(text: bytes | str, *, max_objects: float = math.inf) -> Any:
-    """Parse UTF-8 JSON that has no duplicate member, no NaN and at most `max_objects` objects. Raises CodecError."""
+def parse(text: bytes | str, *, max_objects: float = math.inf, floats: bool = True) -> Any:
+    """Parse UTF-8 JSON that has no duplicate member, no NaN and at most `max_objects` objects. Without `floats`, all
+    numbers must be integers. Raises CodecError.
+    """
     objects = 0
 
     def to_dict(pairs: list[tuple[str, object]]) -> dict[str, object]:
@@ -193,12 +199,14 @@ def parse(text: bytes | str, *, max_objects: float = math.inf) -> Any:
             raise CodecError("has a duplicate field")
         return members
 
-    def reject(constant: str) -> NoReturn:
-        raise ValueError(f"{constant} is not a number")
+    def reject(number: str) -> NoReturn:
+        raise CodecError(f"has the unsupported number {number[:32]}")
 
     try:
         source = text if isinstance(text, str) else text.decode("utf-8")
-        return json.loads(source, parse_constant=reject, object_pairs_hook=to_dict)
+        return json.loads(
+            source, parse_float=float if floats else reject, parse_constant=reject, object_pairs_hook=to_dict
+        )
     except CodecError:
         raise
     except RecursionError:
@@ -348,7 +356,8 @@ def _construct(factory: Callable[..., T], /, *args: object, **kwargs: object) ->
 def _array(item: _Converter, collection: Callable[[Any], Any]) -> _Converter:
     order = sorted if collection is frozenset else _identity
     return _typed(
-        lambda value: [item.encode(each) for each in order(value)],
+        # A string in place of a collection stays a string, so that decoding rejects it.
+        lambda value: value if isinstance(value, str) else [item.encode(each) for each in order(value)],
         lambda data: collection(_member(item, index, each) for index, each in enumerate(data)),
         list,
     )

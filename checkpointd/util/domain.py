@@ -1,17 +1,23 @@
-"""Describes a domain as both sides know it, its host, and its end. Hypervisor port, wire and authority use this."""
+"""The types that describe a domain, its host and its end, for the hypervisor backends, the wire and ha/."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Annotated, Final, TypeAlias
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from checkpointd.util.codec import PRINTABLE, Count, FreeText, Length, Positive, Range, Require, serializable
+from checkpointd.util.problem import Problem
 
 # Generations of a guest that are stored and sent (ha/ownership.py). A copy that has missed more boots than this
 # counts as unrelated, and needs `checkpointd discard`.
 GENERATIONS_MAX = 256
+DISKS_MAX: Final = 16  # of one guest (csrc/write_log.h)
+PFNS_MAX: Final = 1 << 36  # 256 TiB
+DOMID_MAX: Final = 0x7FEF  # the highest domid of an ordinary domain (DOMID_FIRST_RESERVED - 1)
+SETTING_MAX: Final = 32 << 10  # characters; a toolstack's description of a domain has a few KiB
 
 MAX_PAGES: Final = "max_pages"  # key in DomainInfo.config: the memory limit that the administrator has configured
 # Frames (8 GiB) that a p2m may span in addition to twice the guest's memory limit. PVH and HVM guests have special
@@ -19,47 +25,53 @@ MAX_PAGES: Final = "max_pages"  # key in DomainInfo.config: the memory limit tha
 P2M_SLACK: Final = 1 << 21
 _FRAMES_PER_MIB: Final = 256
 
+_CANONICAL_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+Uuid: TypeAlias = Annotated[str, Require(_CANONICAL_UUID.fullmatch, "is not a UUID in canonical form")]
+DomainName: TypeAlias = Annotated[str, FreeText(256)]  # toolstacks accept any text as a name
+Identifier: TypeAlias = Annotated[str, Length(1, 64), PRINTABLE]
+Setting: TypeAlias = Annotated[str, Length(0, SETTING_MAX), PRINTABLE]
+DiskSizes: TypeAlias = Annotated[Mapping[Identifier, Positive], Length(0, DISKS_MAX)]
+_Settings: TypeAlias = Annotated[
+    Mapping[Identifier, Setting | Annotated[int, Range(-(1 << 63), (1 << 63) - 1)] | bool], Length(0, 64)
+]
+
 
 class EndReason(StrEnum):
-    """Why a domain is no more. Only HOST_LOST is a failure that a standby answers by activation."""
+    """Why a domain has ended. Only HOST_LOST causes a failover."""
 
     POWEROFF = "poweroff"
     REBOOT = "reboot"
     CRASH = "crash"
     DESTROYED = "destroyed"
-    MOVED = "moved"  # somebody else saves or migrates it, and is responsible for it now
+    MOVED = "moved"  # another program saves or migrates it, and is now responsible for it
     HOST_LOST = "host-lost"
 
 
+@serializable
 @dataclass(frozen=True, slots=True)
 class HostIdentity:
-    """Names a process, such as the one that runs a guest, so that nothing else can be mistaken for it.
+    """Identifies a process, such as the one that runs a guest. Unlike a pid, this identity is never reused."""
 
-    A pid alone is reused; with the boot id and the start time it is not. `control` is where the process takes
-    orders (for an embedded host the path of its socket), empty where it takes none from outside.
-    """
-
-    boot_id: str  # /proc/sys/kernel/random/boot_id: which boot of which machine
-    pid: int  # 0: the host is a whole machine
-    start_time: int  # clock ticks since boot: field 22 of /proc/PID/stat
-    control: str = ""
+    boot_id: Annotated[str, Length(0, 64), PRINTABLE]  # see proc.boot_id()
+    pid: Annotated[int, Range(0, (1 << 31) - 1)]  # 0: the host is an entire machine
+    start_time: Count  # clock ticks since boot: field 22 of /proc/PID/stat
+    control: Annotated[str, Length(0, 256), PRINTABLE] = ""  # path of the process's control socket; "": it has none
 
     @property
     def machine(self) -> str:
-        """Names the machine and its boot, without the container that `boot_id` may name, too."""
+        """The boot ID of the machine, without the container that `boot_id` may include."""
         return self.boot_id.partition("/")[0]
 
     @property
     def is_machine(self) -> bool:
-        """Whether the host is a whole machine, as with Xen, and not a process. Then the guest is lost only with that
-        machine.
-        """
+        """Whether the host is an entire machine, as with Xen. The guest is then lost only with that machine."""
         return self.pid == 0
 
 
 def same_host(one: HostIdentity, other: HostIdentity) -> bool:
-    """Return whether both name one process. `control` is not compared: if the guest reboots, the process goes on with
-    another domain.
+    """Return whether both identify the same process. `control` is ignored, because it changes when the guest
+    reboots.
     """
     return (one.boot_id, one.pid, one.start_time) == (other.boot_id, other.pid, other.start_time)
 
@@ -71,21 +83,22 @@ def is_on(host: HostIdentity, where: HostIdentity) -> bool:
     return same_host(host, where)
 
 
+@serializable
 @dataclass(frozen=True, slots=True)
 class DomainInfo:
-    """What both sides know about a domain. It travels in HELLO, so every field is plain JSON."""
+    """The description of a domain that the primary sends in HELLO."""
 
-    uuid: str  # names the guest for good
-    domid: int  # names the guest only as long as it lives where it is
-    name: str
-    nr_pfns: int  # size of the p2m in frames, holes included
-    ram_pages: int  # pages that have memory behind them, at attach
-    hypervisor: str  # "embedded" or "xen"
+    uuid: Uuid  # identifies the guest permanently
+    domid: Annotated[int, Range(0, DOMID_MAX)]  # valid only for this domain on this host
+    name: DomainName
+    nr_pfns: Annotated[int, Range(1, PFNS_MAX)]  # size of the p2m in frames, holes included
+    ram_pages: Count  # populated pages when the engine attached
+    hypervisor: Annotated[str, Length(1, 32), PRINTABLE]  # "embedded" or "xen"
     host: HostIdentity
-    # What the adapter on the other side needs to build the domain (NIC address, guest program, ...).
-    config: Mapping[str, str | int | bool] = field(default_factory=dict)
-    # The disks that are part of its epochs: name, such as xvda, and size in bytes. Records have a disk's place here.
-    disks: Mapping[str, int] = field(default_factory=dict)
+    # What the secondary's backend needs to build the domain (NIC address, guest program, ...).
+    config: _Settings = field(default_factory=dict)
+    # The size in bytes of each replicated disk, by its name, such as xvda. Write records refer to a disk by its index.
+    disks: DiskSizes = field(default_factory=dict)
 
     @property
     def max_pages(self) -> int:
@@ -99,23 +112,24 @@ class DomainInfo:
         return 2 * self.max_pages + P2M_SLACK
 
     @property
-    def p2m_problem(self) -> str:
-        """Why the p2m is too large to allocate bitmaps and images for; "" if it is acceptable.
+    def p2m_problem(self) -> Problem | None:
+        """Reports a p2m that is too large to allocate bitmaps and images for.
 
         A guest can map a page at any frame number with one hypercall (XENMEM_add_to_physmap), and Xen never lowers the
         highest frame number again. Check this before anything is sized by `nr_pfns`.
         """
         if self.nr_pfns <= self.max_pfns:
-            return ""
-        return (
-            f"its physical address space extends to {self.nr_pfns // _FRAMES_PER_MIB} MiB, and the limit for a guest "
-            f"with {self.max_pages // _FRAMES_PER_MIB} MiB of memory is {self.max_pfns // _FRAMES_PER_MIB} MiB"
+            return None
+        return Problem(
+            "address-space-too-large",
+            f"The guest's physical address space extends to {self.nr_pfns // _FRAMES_PER_MIB} MiB, and the limit for a "
+            f"guest with {self.max_pages // _FRAMES_PER_MIB} MiB of memory is {self.max_pfns // _FRAMES_PER_MIB} MiB.",
         )
 
     @property
     def promoted_term(self) -> int:
-        """The term in which a standby started this embedded guest on its present host; 0: no standby did. Always 0 for
-        a Xen guest, whose term is in the standby's record.
+        """The term in which a failover started this embedded guest on its present host; 0: none did. Always 0 for a
+        Xen guest, whose term is in the ownership record.
         """
         return int(self.config.get("term", 0))
 
@@ -136,7 +150,7 @@ def domain_identity(host: HostIdentity, domid: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CpuPolicy:
-    """What a guest sees of its CPU, or the most that a host can give one. Empty: not known."""
+    """The CPU that a guest sees, or the maximum that a host can offer. Empty: unknown."""
 
-    features: tuple[int, ...] = ()  # words of 32 bits, in the order of Xen's feature set
+    features: tuple[int, ...] = ()  # 32-bit words, in the order of Xen's feature set
     leaves: tuple[int, ...] = ()  # the highest of CPUID's basic leaves, of leaf 7's subleaves, of the extended leaves

@@ -1,4 +1,4 @@
-"""The primary's bulk link, by which the shipping thread sends pages over ZeroMQ."""
+"""The primary's bulk link, on which the sender thread transmits pages and disk writes."""
 
 from __future__ import annotations
 
@@ -28,46 +28,47 @@ from checkpointd.wire.sockets import BULK, monitored_dealer, next_event
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from checkpointd.util.problem import Problem
     from checkpointd.wire.frames import BytesLike, Header
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.sockets import Context, Endpoint, Socket
 
-# Bytes that may be on their way: sent, but not confirmed. This many fill a link of 1 Gb/s with a round trip of 130 ms.
-# If a part is given up, no more than this was sent in vain.
+# Bytes that may be in flight: sent, but not confirmed. This fills a link of 1 Gb/s with a round trip of 130 ms, and
+# bounds the data that is wasted when a part is aborted.
 CREDIT: Final = 16 << 20
-# Bytes after which the secondary is asked to confirm: often enough that the credit never runs out on a fast link, and
-# that a slow one shows progress with each large frame.
+# Bytes after which a confirmation is requested: often enough that the credit never runs out on a fast link, and that a
+# slow link shows progress with each large frame.
 CONFIRM_EVERY: Final = 256 << 10
-# After frames of these kinds the shipper waits for an answer, so the secondary is asked to confirm them at once.
+# The sender waits for a reply after frames of these kinds, so they always request a confirmation.
 _LAST: Final = (Kind.PART_END, Kind.DIGESTS_REQUEST)
 
-assert CONFIRM_EVERY + 2 * (HEADER_BYTES + BULK_PAYLOAD_MAX) <= CREDIT, "a frame to be confirmed is always on its way"
+assert CONFIRM_EVERY + 2 * (HEADER_BYTES + BULK_PAYLOAD_MAX) <= CREDIT, "a frame to be confirmed is always in flight"
 
 
 @dataclass(frozen=True, slots=True)
-class _Asked:
-    """A frame whose arrival the secondary was asked to confirm."""
+class _Pending:
+    """A frame that has requested a confirmation."""
 
-    place: tuple[int, int, int]  # epoch, part and sequence, which the confirmation mirrors
-    size: int  # bytes that the confirmation covers: this frame, and all frames since the last one that was asked for
+    position: tuple[int, int, int]  # epoch, part and sequence, which the confirmation repeats
+    size: int  # bytes that the confirmation covers: this frame, and all frames since the previous request
     sent_ns: int
 
 
 class BulkLink:
-    """Sends the frames of one engine to the secondary's bulk port. Only the shipper's thread may use it.
+    """Sends the frames of one engine to the secondary's bulk port. Only the sender thread may use it.
 
-    The link connects when it is first used, and anew after close() or after a connection was lost. libzmq copies a
-    payload when it is sent, so its memory may be written again as soon as send() returns.
+    The link connects on first use, and again after close() or a lost connection. libzmq copies each payload, so its
+    memory may be reused as soon as send() returns.
 
-    If a connection is lost while frames are on their way, the call that notices this raises WireError. Only the
-    secondary can say which of these frames have arrived.
+    If the connection is lost while frames are in flight, the call that detects it raises WireError. Only the secondary
+    can report which of those frames have arrived.
     """
 
     def __init__(
         self, context: Context, endpoint: Endpoint, keys: KeyPair, address: Callable[[], str] = lambda: ""
     ) -> None:
-        """`address` returns the IP address at which the control link has reached the secondary, so that no name server
-        is asked again. It returns "" while that address is not known.
+        """`address` returns the IP address at which the control link has reached the secondary, which avoids another
+        DNS lookup. It returns "" while that address is unknown.
         """
         self._context = context
         self._endpoint = endpoint
@@ -76,33 +77,32 @@ class BulkLink:
         self._sockets = ExitStack()  # closes the two that follow
         self._socket: Socket | None = None
         self._monitor: Socket | None = None
-        self._dialling = connect_errors.ConnectDiagnoser(endpoint.address(BULK))
-        self._asked: deque[_Asked] = deque()  # frames whose confirmation has not come, in the order they were sent
-        self._since_asked = 0  # bytes sent since the last frame that the secondary was asked to confirm
-        self._unconfirmed = 0  # bytes that were sent and are not confirmed
-        self.confirmed = 0  # bytes that have arrived, since the start; other threads may read it
-        # The shortest time from a frame to its confirmation, which is about a round trip. 0: none has come.
-        self.round_trip_ns = 0
-        self.trouble = ""  # why there is no connection, for a person; empty while there is one
+        self._diagnoser = connect_errors.ConnectDiagnoser(endpoint.address(BULK))
+        self._pending: deque[_Pending] = deque()  # in the order of sending
+        self._since_request = 0  # bytes sent since the last frame that requested a confirmation
+        self._unconfirmed = 0  # bytes in flight
+        self.confirmed = 0  # total bytes confirmed; other threads may read it
+        self.round_trip_ns = 0  # the shortest time from a frame to its confirmation; 0: none was confirmed yet
+        self.problem: Problem | None = None  # why there is no connection
 
     def send(self, header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
         """Send one frame. Returns False if that was not possible for `timeout_s`, because there was no connection or
         too many bytes were unconfirmed. Raises FrameError if header and payload make no valid frame.
         """
         size = HEADER_BYTES + header.length
-        asked = self._since_asked + size >= CONFIRM_EVERY or header.kind in _LAST
-        message = pack_message(replace(header, flags=FLAG) if asked else header, payload)
+        confirm = self._since_request + size >= CONFIRM_EVERY or header.kind in _LAST
+        message = pack_message(replace(header, flags=FLAG) if confirm else header, payload)
         deadline = time.monotonic() + timeout_s
         while not self._put(message, size):
-            room = zmq.POLLOUT if self._unconfirmed + size <= CREDIT else 0
-            if not self._wait(deadline, zmq.POLLIN | room):
+            writable = zmq.POLLOUT if self._unconfirmed + size <= CREDIT else 0
+            if not self._wait(deadline, zmq.POLLIN | writable):
                 return False
         self._unconfirmed += size
-        self._since_asked += size
-        if asked:
-            place = (header.epoch, header.part, header.sequence)
-            self._asked.append(_Asked(place, self._since_asked, time.monotonic_ns()))
-            self._since_asked = 0
+        self._since_request += size
+        if confirm:
+            position = (header.epoch, header.part, header.sequence)
+            self._pending.append(_Pending(position, self._since_request, time.monotonic_ns()))
+            self._since_request = 0
         return True
 
     def flush(self, timeout_s: float) -> bool:
@@ -111,16 +111,16 @@ class BulkLink:
         """
         deadline = time.monotonic() + timeout_s
         while self._unconfirmed:
-            self._hear()
+            self._drain()
             if self._unconfirmed and not self._wait(deadline):
                 return False
         return True
 
     def connect(self, timeout_s: float) -> bool:
-        """Wait until there is a connection. Returns False if that takes longer; `trouble` then says why."""
+        """Wait until there is a connection. Returns False on timeout; `problem` then has the cause."""
         deadline = time.monotonic() + timeout_s
-        self._follow()
-        while self.trouble:
+        self._check_connection()
+        while self.problem:
             if not self._wait(deadline):
                 return False
         return True
@@ -128,22 +128,22 @@ class BulkLink:
     def receive(self, timeout_s: float) -> tuple[Header, BytesLike] | None:
         """Wait for the next frame that answers a DIGESTS_REQUEST, and return it. Returns None if that takes longer."""
         deadline = time.monotonic() + timeout_s
-        while (frame := self._hear()) is None:
+        while (frame := self._drain()) is None:
             if not self._wait(deadline, awaited=True):
                 return None
         return frame
 
     def close(self) -> None:
-        """End the connection. Frames that were on their way may be lost; the next use connects anew."""
+        """Close the connection. Frames in flight may be lost. The next use reconnects."""
         self._sockets.close()
         self._socket = self._monitor = None
-        self._asked.clear()
-        self._since_asked = self._unconfirmed = 0
+        self._pending.clear()
+        self._since_request = self._unconfirmed = 0
 
     def _put(self, message: list[BytesLike], size: int) -> bool:
-        """Give the message to libzmq. Returns False if there is no connection, or too many bytes are unconfirmed."""
-        self._hear()
-        self._follow()
+        """Queue the message in libzmq. Returns False if there is no connection, or too many bytes are unconfirmed."""
+        self._drain()
+        self._check_connection()
         if self._socket is None or self._unconfirmed + size > CREDIT:
             return False
         try:
@@ -152,8 +152,8 @@ class BulkLink:
             return False
         return True
 
-    def _hear(self) -> tuple[Header, BytesLike] | None:
-        """Take in what has come, without waiting: confirmations, up to the first other frame, which is returned."""
+    def _drain(self) -> tuple[Header, BytesLike] | None:
+        """Process received confirmations without blocking, up to the first other frame, which is returned."""
         while self._socket is not None:
             try:
                 parts = self._socket.recv_multipart(zmq.NOBLOCK)
@@ -165,26 +165,24 @@ class BulkLink:
             self._confirm(header)
         return None
 
-    def _confirm(self, taken: Header) -> None:
-        """Count the frame that BULK_ACK names as confirmed, and all frames before it: the secondary may leave out a
-        BULK_ACK if a later one follows.
-        """
-        place = (taken.epoch, taken.part, taken.sequence)
-        if all(asked.place != place for asked in self._asked):
-            raise FrameError("BULK_ACK", f"is of epoch, part and sequence {place}, which does not wait for one")
+    def _confirm(self, ack: Header) -> None:
+        """Count the frame that a BULK_ACK names as confirmed, and all earlier ones: confirmations are cumulative."""
+        position = (ack.epoch, ack.part, ack.sequence)
+        if all(pending.position != position for pending in self._pending):
+            raise FrameError("BULK_ACK", f"names epoch, part and sequence {position}, which is not pending")
         while True:
-            asked = self._asked.popleft()
-            self._unconfirmed -= asked.size
-            self.confirmed += asked.size
-            if asked.place == place:
+            pending = self._pending.popleft()
+            self._unconfirmed -= pending.size
+            self.confirmed += pending.size
+            if pending.position == position:
                 break
-        took = time.monotonic_ns() - asked.sent_ns
-        self.round_trip_ns = min(took, self.round_trip_ns or took)
+        elapsed = time.monotonic_ns() - pending.sent_ns
+        self.round_trip_ns = min(elapsed, self.round_trip_ns or elapsed)
 
     def _wait(self, deadline: float, events: int = zmq.POLLIN, *, awaited: bool = False) -> bool:
         """Wait for one of the socket's `events`, or a change of the connection. Returns False after the deadline."""
         if self._socket is None:
-            self._dial()
+            self._open_socket()
         left = deadline - time.monotonic()
         if left <= 0:
             return False
@@ -192,37 +190,37 @@ class BulkLink:
         poller.register(self._monitor, zmq.POLLIN)
         poller.register(self._socket, events)
         poller.poll(math.ceil(left * 1000))
-        self._follow(awaited=awaited)
+        self._check_connection(awaited=awaited)
         return True
 
-    def _follow(self, *, awaited: bool = False) -> None:
-        """Take in the monitor's events, and begin to connect if there is no connection. Raises WireError if the
-        connection was lost while frames were on their way, or while an answer was `awaited`.
+    def _check_connection(self, *, awaited: bool = False) -> None:
+        """Process the monitor's events, and start to connect if necessary. Raises WireError if the connection was lost
+        while frames were in flight, or while a reply was `awaited`.
         """
         if self._socket is None:
-            self._dial()
-        assert self._monitor is not None, "it is made with the socket"
+            self._open_socket()
+        assert self._monitor is not None, "it is created with the socket"
         while self._monitor.poll(0):
             event = next_event(self._monitor)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                self.trouble = ""
-            elif event == zmq.EVENT_DISCONNECTED and not self.trouble:
-                # Close the socket: otherwise libzmq would dial again, and go on in the middle of a part.
+                self.problem = None
+            elif event == zmq.EVENT_DISCONNECTED and not self.problem:
+                # Close the socket: otherwise libzmq would reconnect and continue in the middle of a part.
                 awaited |= self._unconfirmed > 0
                 self.close()
                 if awaited:
-                    raise WireError(connect_errors.LOST.format(self._endpoint.address(BULK)))
-                self._dial()
-            elif event not in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CONNECT_RETRIED):  # they say less than is known
-                self.trouble = self._dialling.trouble(event, time.monotonic_ns()) or self.trouble
+                    raise WireError(str(connect_errors.lost(self._endpoint.address(BULK))))
+                self._open_socket()
+            elif event not in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CONNECT_RETRIED):  # these would hide the actual cause
+                self.problem = self._diagnoser.diagnose(event, time.monotonic_ns()) or self.problem
 
-    def _dial(self) -> None:
+    def _open_socket(self) -> None:
         endpoint = replace(self._endpoint, host=self._address() or self._endpoint.host)
         try:
             self._socket, self._monitor = self._sockets.enter_context(
                 monitored_dealer(self._context, endpoint, self._keys, connect_errors.EVENTS, BULK)
             )
         except zmq.ZMQError as error:
-            raise WireError(f"no socket for pages: {error.strerror}") from error
-        self._dialling.begin(time.monotonic_ns())
-        self.trouble = connect_errors.NOBODY.format(self._endpoint.address(BULK))
+            raise WireError(f"Cannot create the bulk socket: {error.strerror}.") from error
+        self._diagnoser.start(time.monotonic_ns())
+        self.problem = connect_errors.unreachable(self._endpoint.address(BULK))

@@ -1,4 +1,4 @@
-"""Says why a secondary cannot be connected to, in words for a person. (Pure.)"""
+"""Diagnoses why a connection to a secondary fails. Pure."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from typing import Final
 
 import zmq
 
+from checkpointd.util.problem import Problem
 from checkpointd.wire.sockets import HANDSHAKE_MS
 
-# The events that a socket's monitor has to report, for Dialling.trouble().
+# The events that a socket's monitor must report for ConnectDiagnoser.diagnose().
 EVENTS: Final = (
     zmq.EVENT_CONNECT_DELAYED
     | zmq.EVENT_CONNECTED
@@ -20,64 +21,84 @@ EVENTS: Final = (
     | zmq.EVENT_DISCONNECTED
 )
 
-DENIED: Final = (
-    "{} denies this side's key: allow it there, with `checkpointd keys trust --role secondary` and the key that "
-    "`checkpointd keys show` prints here"
-)
-FOREIGN: Final = (
-    "{} does not complete the handshake: is it checkpointd's port, and is the key that is trusted for it its own?"
-)
-BROKEN_OFF: Final = (
-    "{} breaks the handshake off: unless it is just ending, the key that is trusted for it is not its own "
-    "(`checkpointd keys show --role secondary` there)"
-)
-TOO_LONG: Final = (
-    "{} does not finish the handshake in time: either it is stuck, or the link is too slow. A round trip took {} ms, "
-    "and a handshake takes some four, for which there are {} s"
-)
-NOBODY: Final = "no connection to {}: does that address exist, and is `checkpointd secondary` running there?"
-LOST: Final = "lost the connection to {}"
+# A secondary that ends a handshake after this time has timed out. It is 10% below the secondary's limit, because part
+# of that limit may have passed before this side saw the TCP connection.
+_TIMED_OUT_NS: Final = HANDSHAKE_MS * 900_000
 
-_ALWAYS: Final[dict[int, str]] = {
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH: DENIED,
-    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: FOREIGN,
-    zmq.EVENT_CONNECT_RETRIED: NOBODY,
-    zmq.EVENT_DISCONNECTED: LOST,
-}
-# If the secondary ends a handshake only after this time, it has waited in vain for our next message. The time is a
-# tenth shorter than its limit, because some of that may have passed before we saw that TCP was connected.
-_WAITED_NS: Final = HANDSHAKE_MS * 900_000
+
+def connecting(endpoint: object) -> Problem:
+    return Problem("connecting", f"Connecting to {endpoint}.")
+
+
+def unreachable(endpoint: object) -> Problem:
+    return Problem(
+        "peer-unreachable",
+        f"No connection to {endpoint}.",
+        "Check the address, and that `checkpointd secondary` is running on that host.",
+    )
+
+
+def lost(endpoint: object) -> Problem:
+    return Problem("connection-lost", f"Lost the connection to {endpoint}.")
+
+
+def unresponsive(endpoint: object) -> Problem:
+    return Problem("peer-unresponsive", f"{endpoint} has stopped responding. Reconnecting.")
 
 
 class ConnectDiagnoser:
-    """Says why connecting to one secondary fails, from the events of the socket's monitor and their times.
+    """Derives the cause of a failed connection from the events of the socket's monitor and their times.
 
-    The times tell a wrong key from a slow link, for which libzmq has the same event. A secondary that cannot decrypt
-    our part of the handshake ends the connection at once. One that waits for us ends it after HANDSHAKE_MS.
+    libzmq reports the same event for a wrong key and for a slow link. A secondary that cannot decrypt the handshake
+    closes the connection immediately, and one that waits for the next message closes it after HANDSHAKE_MS.
     """
 
     def __init__(self, endpoint: object) -> None:
         self._endpoint = endpoint
-        self._begun_ns = self._connected_ns = 0  # when connecting began, and when TCP was connected
+        self._started_ns = self._connected_ns = 0  # when the attempt started, and when TCP was connected
 
-    def begin(self, now_ns: int) -> None:
-        """Note that a new socket has just begun to connect."""
-        self._begun_ns = self._connected_ns = now_ns
+    def start(self, now_ns: int) -> None:
+        """Record that a new socket has started to connect."""
+        self._started_ns = self._connected_ns = now_ns
 
-    def trouble(self, event: int, now_ns: int) -> str:
-        """Take in an event of the monitor, and return what is wrong, for a person; "" if the event is no fault."""
-        if event == zmq.EVENT_CONNECT_DELAYED:
-            self._begun_ns = now_ns
-        elif event == zmq.EVENT_CONNECTED:
-            self._connected_ns = now_ns
-        elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-            return self._unfinished(now_ns)
-        elif event in _ALWAYS:
-            return _ALWAYS[event].format(self._endpoint)
-        return ""
+    def diagnose(self, event: int, now_ns: int) -> Problem | None:
+        """Process an event of the monitor, and return the problem that it indicates."""
+        match event:
+            case zmq.EVENT_CONNECT_DELAYED:
+                self._started_ns = now_ns
+            case zmq.EVENT_CONNECTED:
+                self._connected_ns = now_ns
+            case zmq.EVENT_CONNECT_RETRIED:
+                return unreachable(self._endpoint)
+            case zmq.EVENT_DISCONNECTED:
+                return lost(self._endpoint)
+            case zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+                return Problem(
+                    "key-denied",
+                    f"{self._endpoint} denies this host's key.",
+                    "Run `checkpointd keys show` here, and add that key on the secondary with "
+                    "`checkpointd keys trust --role secondary`.",
+                )
+            case zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+                return Problem(
+                    "handshake-failed",
+                    f"{self._endpoint} does not complete the handshake.",
+                    "Check that this is checkpointd's port, and that the trusted key is the secondary's.",
+                )
+            case zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+                return self._incomplete_handshake(now_ns)
+        return None
 
-    def _unfinished(self, now_ns: int) -> str:
-        if now_ns - self._connected_ns < _WAITED_NS:
-            return BROKEN_OFF.format(self._endpoint)
-        round_trip_ms = (self._connected_ns - self._begun_ns) // 1_000_000
-        return TOO_LONG.format(self._endpoint, round_trip_ms, HANDSHAKE_MS // 1000)
+    def _incomplete_handshake(self, now_ns: int) -> Problem:
+        if now_ns - self._connected_ns < _TIMED_OUT_NS:
+            return Problem(
+                "handshake-aborted",
+                f"{self._endpoint} aborted the handshake: the key trusted for it is wrong, or it is shutting down.",
+                "Compare the trusted key with `checkpointd keys show --role secondary` on that host.",
+            )
+        round_trip_ms = (self._connected_ns - self._started_ns) // 1_000_000
+        return Problem(
+            "handshake-timeout",
+            f"The handshake with {self._endpoint} timed out: the secondary is hung, or the link is too slow. A round "
+            f"trip took {round_trip_ms} ms, and a handshake needs about four within {HANDSHAKE_MS // 1000} s.",
+        )

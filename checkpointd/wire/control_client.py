@@ -23,30 +23,30 @@ from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, CONTROL, m
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from checkpointd.util.problem import Problem
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.messages import FromPrimary, Message
     from checkpointd.wire.sockets import Context, Endpoint, Socket
 
 log = logging.getLogger(__name__)
 
-_TURN_MAX: Final = 64  # messages received before it is time to look at the heartbeat again
+_RECEIVE_BATCH: Final = 64  # messages that are received before the heartbeat timer is checked again
 
-# libzmq dials again after a lost connection, but gives up for good when it is denied or meets bytes that are no ZMTP.
-# An operator may allow our key at any moment, so the link then makes a new socket after DENIED_REDIAL_MS. As a last
-# resort it makes one after REDIAL_MS without a connection, which is longer than one attempt may take.
+# libzmq reconnects after a lost connection, but not after a denied key or data that is not ZMTP. An operator may trust
+# this host's key at any time, so the link then creates a new socket after DENIED_REOPEN_MS. As a last resort it creates
+# one after REOPEN_MS without a connection, which is longer than one attempt can take.
 _FINAL_EVENTS: Final = (zmq.EVENT_HANDSHAKE_FAILED_AUTH, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
-DENIED_REDIAL_MS: Final = 1000
-REDIAL_MS: Final = CONNECT_MS + CLIENT_HANDSHAKE_MS + 1000
+DENIED_REOPEN_MS: Final = 1000
+REOPEN_MS: Final = CONNECT_MS + CLIENT_HANDSHAKE_MS + 1000
 
 
 class ControlLink:
-    """The primary's control connection. Its own thread sends heartbeats and receives the secondary's answers, and does
+    """The primary's control connection. Its thread sends heartbeats and receives the secondary's replies, and does
     nothing that could block (invariant 9).
 
-    On that thread `deliver` is called with each message of this session; it must hand the message on and return.
-    `on_error` is called with the first malformed message of each connection; the link drops it and goes on. `on_fatal`
-    is called once, with any other error: the thread has then ended, and so must the daemon. `on_rtt` is called with the
-    round trip of each heartbeat that was answered, in ns.
+    The callbacks run on that thread. `deliver` receives each message of this session, and must not block. `on_error`
+    receives the first malformed message of each connection, which is dropped. `on_fatal` receives any other error; the
+    thread has then ended, and the daemon must exit. `on_rtt` receives the round trip of each heartbeat, in ns.
     """
 
     def __init__(
@@ -70,24 +70,24 @@ class ControlLink:
         self._on_fatal = on_fatal
         self._on_rtt = on_rtt
         self._clock = clock
-        self._dialling = connect_errors.ConnectDiagnoser(endpoint)
+        self._diagnoser = connect_errors.ConnectDiagnoser(endpoint)
         self._session = ControlSession(int(heartbeat_s * 1e9))
         self._progress = LoopProgress()
         self._queue: deque[Hello | list[bytes]] = deque()  # for the thread to send
-        self._hello: Hello | None = None  # the last one that was given to hello(); the thread may not have sent it yet
+        self._hello: Hello | None = None  # the last one passed to hello(); the thread may not have sent it yet
         self._wake = Wake()
         self._closing = False
-        self._blamed = False  # on_error was called for this connection
+        self._error_reported = False  # on_error was called for this connection
         self._handshake_failed = False  # there is no connection because a handshake has failed
-        self._last_heard_ns: int | None = None
-        self._trouble = f"connecting to {endpoint}"
+        self.last_received_ns: int | None = None  # time of the last message of this session, by the link's clock
+        self.problem: Problem | None = connect_errors.connecting(endpoint)  # why there is no connection
         # When to replace the socket by a new one, unless it connects before; None: it has connected.
-        self._redial_at: int | None = None
+        self._reopen_at: int | None = None
         # The last contact, of whatever session, by uptime_ns(); None: there was none. Any thread may read it.
         self.contact: LastContact | None = None
-        # When the connection ended on which the secondary was heard last; None: it is there. By the link's clock.
+        # When the last connection that delivered a message ended, by the link's clock; None: it is still open.
         self.lost_ns: int | None = None
-        self.peer_address = ""  # the secondary's IP address; "": nothing has come from there yet
+        self.peer_address = ""  # the secondary's IP address; "": nothing was received yet
         self.bad_frames = 0
         self._thread = threading.Thread(target=self._run, name="control-link", daemon=True)
 
@@ -95,8 +95,8 @@ class ControlLink:
         self._thread.start()
 
     def hello(self, hello: Hello) -> None:
-        """Begin this session: say HELLO now, and after each reconnect, until it is answered. From any thread. Raises
-        FrameError if a field is out of its bounds.
+        """Open a session: send HELLO now, and after each reconnect, until it is answered. Thread-safe. Raises
+        FrameError if a field is out of bounds.
         """
         encode(hello, session=hello.session, term=hello.term)
         self._hello = hello
@@ -104,10 +104,10 @@ class ControlLink:
         self._wake.set()
 
     def send(self, message: FromPrimary) -> bool:
-        """Send a message once, as soon as there is a connection; from any thread.
+        """Send a message once, as soon as there is a connection. Thread-safe.
 
-        A message that is lost with a connection is not repeated: whoever needs an answer asks again. Returns False if
-        too many messages wait already: this one is then dropped. Raises FrameError if a field is out of its bounds.
+        A message that is lost with a connection is not repeated, so a caller that needs a reply must retry. Returns
+        False and drops the message if the queue is full. Raises FrameError if a field is out of bounds.
         """
         if self._hello is None:
             raise WireError(f"{type(message).__name__} before any session: call hello() first")
@@ -119,13 +119,8 @@ class ControlLink:
         return True
 
     def progress(self, epoch: int, phase: int, count: int) -> None:
-        """Set what the next heartbeats say about the epoch loop; from any thread, at the cost of one assignment."""
+        """Set the progress that the next heartbeats report. Thread-safe, and costs one assignment."""
         self._progress = LoopProgress(epoch, phase, count)
-
-    @property
-    def last_received_ns(self) -> int | None:
-        """When the last message of this session came, by the link's clock; None: none has come yet."""
-        return self._last_heard_ns
 
     @property
     def connected(self) -> bool:
@@ -138,15 +133,10 @@ class ControlLink:
 
     @property
     def session(self) -> int:
-        """The session whose messages `deliver` gets. The link's thread changes it some time after hello(), so only
+        """The session whose messages `deliver` receives. The link's thread changes it some time after hello(), so only
         `deliver` can rely on it.
         """
-        return self._session.mark[0]
-
-    @property
-    def trouble(self) -> str:
-        """Why there is no connection, for a person; empty while there is one."""
-        return self._trouble
+        return self._session.session_and_term[0]
 
     @property
     def dropped(self) -> int:
@@ -154,7 +144,7 @@ class ControlLink:
         return self._session.dropped
 
     def close(self) -> None:
-        """End the thread and the connection. Idempotent."""
+        """Stop the thread and close the connection. Idempotent."""
         self._closing = True
         self._wake.set()
         if self._thread.ident is not None:
@@ -164,12 +154,12 @@ class ControlLink:
     def _run(self) -> None:
         try:
             self._serve()
-        except Exception as error:  # noqa: BLE001 - the thread's boundary: handed on, never lost
+        except Exception as error:  # noqa: BLE001 - the thread's boundary, which forwards every error
             self._on_fatal(error)
 
     def _serve(self) -> None:
         while not self._closing:
-            # Closed however this ends, because its context waits for every socket.
+            # Always close the socket, because terminating its context waits for it.
             with monitored_dealer(self._context, self._endpoint, self._keys, connect_errors.EVENTS) as (
                 socket,
                 monitor,
@@ -178,73 +168,73 @@ class ControlLink:
 
     def _serve_socket(self, socket: Socket, monitor: Socket) -> None:
         """Send and receive on one socket, until close() is called or the socket has to be replaced by a new one."""
-        self._dialling.begin(self._clock())
-        self._redial_in(REDIAL_MS)
+        self._diagnoser.start(self._clock())
+        self._reopen_in(REOPEN_MS)
         poller = zmq.Poller()
         for source in (socket, monitor, self._wake.fd):
             poller.register(source, zmq.POLLIN)
-        while not self._closing and not self._redial_due():
+        while not self._closing and not self._reopen_due():
             poller.poll(self._wait_ms())
             self._wake.clear()
             self._watch(monitor)
             self._receive(socket)
             self._send_due(socket)
             self._send_queue(socket)
-            if self._session.silent(self._clock()):
-                self._set_trouble(f"{self._endpoint} answers nothing any more: connecting anew")
-                self._session.give_up()
-                self._lose()
+            if self._session.timed_out(self._clock()):
+                self._set_problem(connect_errors.unresponsive(self._endpoint))
+                self._session.abandon_connection()
+                self._mark_lost()
                 return
 
-    def _lose(self) -> None:
-        """Note that a connection has ended, unless one before it had, on which the secondary was heard later."""
+    def _mark_lost(self) -> None:
+        """Record the time of a disconnection, unless nothing was received since the previous one."""
         if self.lost_ns is None:
             self.lost_ns = self._clock()
 
-    def _redial_in(self, milliseconds: int) -> None:
-        self._redial_at = self._clock() + milliseconds * 1_000_000
+    def _reopen_in(self, milliseconds: int) -> None:
+        self._reopen_at = self._clock() + milliseconds * 1_000_000
 
-    def _redial_due(self) -> bool:
-        return self._redial_at is not None and self._clock() >= self._redial_at
+    def _reopen_due(self) -> bool:
+        return self._reopen_at is not None and self._clock() >= self._reopen_at
 
     def _wait_ms(self) -> int | None:
         now = self._clock()
         waits = [self._session.wait_ns(now)]
-        if self._redial_at is not None:
-            waits.append(max(0, self._redial_at - now))
+        if self._reopen_at is not None:
+            waits.append(max(0, self._reopen_at - now))
         left = [wait for wait in waits if wait is not None]
         return math.ceil(min(left) / 1e6) if left else None  # rounded down, the thread would spin
 
     def _watch(self, monitor: Socket) -> None:
-        """Take in the monitor's events: note whether there is a connection, and log each change once."""
+        """Process the monitor's events, and log each change of the connection once."""
         while monitor.poll(0):
             event = next_event(monitor)
-            trouble = self._dialling.trouble(event, self._clock())
+            problem = self._diagnoser.diagnose(event, self._clock())
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 log.info("connected to %s", self._endpoint)
-                self._trouble, self._blamed, self._redial_at = "", False, None
+                self.problem, self._error_reported, self._reopen_at = None, False, None
                 self._session.connect(self._clock())
-            elif event == zmq.EVENT_CONNECT_RETRIED:
-                # This event says the least, and must not hide why the last handshake failed.
+            elif event == zmq.EVENT_CONNECT_RETRIED and problem:
+                # This event is the least specific, and must not hide why the last handshake failed.
                 if not self._handshake_failed:
-                    self._set_trouble(trouble)
-            elif trouble and (self._session.connected or event != zmq.EVENT_DISCONNECTED):
+                    self._set_problem(problem)
+            elif problem and (self._session.connected or event != zmq.EVENT_DISCONNECTED):
                 self._handshake_failed = event != zmq.EVENT_DISCONNECTED
-                self._set_trouble(trouble)
+                self._set_problem(problem)
                 self._session.disconnect()
-                self._lose()
+                self._mark_lost()
                 if event in _FINAL_EVENTS:
-                    self._redial_in(DENIED_REDIAL_MS)
-                elif self._redial_at is None:
-                    self._redial_in(REDIAL_MS)
+                    self._reopen_in(DENIED_REOPEN_MS)
+                elif self._reopen_at is None:
+                    self._reopen_in(REOPEN_MS)
 
-    def _set_trouble(self, trouble: str) -> None:
-        if trouble != self._trouble:
-            log.warning("%s", trouble)
-        self._trouble = trouble
+    def _set_problem(self, problem: Problem) -> None:
+        if problem != self.problem:
+            log.warning("%s", problem)
+        self.problem = problem
 
     def _receive(self, socket: Socket) -> None:
-        for _ in range(_TURN_MAX):
+        for _ in range(_RECEIVE_BATCH):
             try:
                 frames = socket.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
@@ -254,14 +244,14 @@ class ControlLink:
                 message = self._session.received([frame.bytes for frame in frames], now)
             except FrameError as error:
                 self.bad_frames += 1
-                if not self._blamed:
-                    self._blamed = True
+                if not self._error_reported:
+                    self._error_reported = True
                     log.warning("from %s: %s", self._endpoint, error)
                     self._on_error(error)
                 continue
             if message is None:
                 continue
-            self._last_heard_ns, self.lost_ns = now, None
+            self.last_received_ns, self.lost_ns = now, None
             self.peer_address = str(frames[0].get("Peer-Address"))
             if self._session.contact is not None:
                 slept_ns = uptime_ns() - now
@@ -274,7 +264,7 @@ class ControlLink:
 
     def _send_due(self, socket: Socket) -> None:
         while (message := self._session.due(now := self._clock(), self._progress)) is not None:
-            session, term = self._session.mark
+            session, term = self._session.session_and_term
             if _sent(socket, encode(message, session=session, term=term)):
                 self._session.sent(message, now)
             else:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 BytesLike: TypeAlias = bytes | bytearray | memoryview
 
 MAGIC: Final = 0x314B4843  # "CHK1" as bytes
-VERSION: Final = 14
+VERSION: Final = 15
 HEADER_BYTES: Final = 64
 FLAG: Final = 1  # the only flag that there is; section 3 of the specification says what it means for each kind
 NO_DIGEST: Final = bytes(16)

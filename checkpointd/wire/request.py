@@ -34,10 +34,10 @@ _FINAL: Final = (
 
 
 class RequestConnection:
-    """An authenticated connection to a secondary's control port. connect() makes it."""
+    """An authenticated connection to a secondary's control port, from connect()."""
 
     def __init__(self, socket: Socket, endpoint: Endpoint, handshake: float) -> None:
-        self.handshake = handshake  # s that it took
+        self.handshake = handshake  # duration in s
         self._socket = socket
         self._endpoint = endpoint
 
@@ -50,19 +50,17 @@ class RequestConnection:
 
 @contextmanager
 def connect(context: Context, endpoint: Endpoint, keys: KeyPair, timeout: float) -> Iterator[RequestConnection]:
-    """Connect to a secondary within `timeout` s. The handshake gets the time that it needs. Raises WireError."""
+    """Connect to a secondary within `timeout` s, not counting the handshake. Raises WireError."""
     with monitored_dealer(context, endpoint, keys, connect_errors.EVENTS) as (socket, monitor):
         yield RequestConnection(socket, endpoint, _handshake(monitor, endpoint, timeout))
 
 
 def _handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
-    """Wait until the secondary has accepted our key, and return how many seconds that took. Raises WireError with the
-    reason if it does not accept the key.
-    """
+    """Wait until the secondary has accepted this host's key, and return the duration in s. Raises WireError."""
     attempt = connect_errors.ConnectDiagnoser(endpoint)
     began_ns = time.monotonic_ns()
-    attempt.begin(began_ns)
-    trouble = connect_errors.NOBODY.format(endpoint)
+    attempt.start(began_ns)
+    problem = connect_errors.unreachable(endpoint)
     left = _countdown(timeout)
     while monitor.poll(round(left() * 1000)):
         event = next_event(monitor)
@@ -70,10 +68,10 @@ def _handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
             return (time.monotonic_ns() - began_ns) / 1e9
         if event == zmq.EVENT_CONNECTED:
             left = _countdown(timeout + CLIENT_HANDSHAKE_MS / 1000)  # a handshake always ends with an event
-        trouble = attempt.trouble(event, time.monotonic_ns()) or trouble
+        problem = attempt.diagnose(event, time.monotonic_ns()) or problem
         if event in _FINAL:
-            break  # libzmq may try again, but a key that is denied now stays denied
-    raise WireError(trouble)
+            break  # libzmq may retry, but the result would be the same
+    raise WireError(str(problem))
 
 
 def _reply(socket: Socket, session: int, kind: type[Reply], endpoint: Endpoint, timeout: float) -> Reply:
@@ -86,13 +84,13 @@ def _reply(socket: Socket, session: int, kind: type[Reply], endpoint: Endpoint, 
             message = decode_payload(header, payload)
         except FrameError as error:
             raise WireError(
-                f"{endpoint} answers in words that this side does not know ({error}): run one release on both sides"
+                f"Cannot decode the reply from {endpoint} ({error}). Run the same release on both hosts."
             ) from error
         if isinstance(message, kind):
             return message
     raise WireError(
-        f"{endpoint} accepts this side's key and does not answer within {timeout:g} s: is it stuck, or of "
-        "another release?"
+        f"{endpoint} accepted this host's key but did not reply within {timeout:g} s. Check whether the secondary is "
+        "hung or runs another release."
     )
 
 

@@ -128,7 +128,7 @@ def raise_file_limit() -> int:
 def dealer(context: Context, endpoint: Endpoint, keys: KeyPair, traffic: Traffic = CONTROL) -> Socket:
     """Make a primary's socket, which connects at once. Only the calling thread may use it."""
     socket = context.socket(zmq.DEALER)
-    _dial(socket, endpoint, keys, traffic)
+    _connect(socket, endpoint, keys, traffic)
     return socket
 
 
@@ -147,11 +147,11 @@ def monitored_dealer(
         monitor = socket.get_monitor_socket(events, f"inproc://monitor-{next(_monitors)}")
         stack.callback(monitor.close)
         stack.callback(socket.disable_monitor)
-        _dial(socket, endpoint, keys, traffic)
+        _connect(socket, endpoint, keys, traffic)
         yield socket, monitor
 
 
-def _dial(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic) -> None:
+def _connect(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic) -> None:
     """Set a primary's socket up, and let it begin to connect. If that fails, close the socket and raise WireError."""
     try:
         _common(socket, endpoint.host, keys, traffic, CLIENT_HANDSHAKE_MS)

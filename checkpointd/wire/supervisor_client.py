@@ -1,4 +1,4 @@
-"""The control connection of a watcher, which speaks for an engine that is dead (docs/reference/wire-protocol.md,
+"""The supervisor's control connection, which it uses on behalf of a dead engine (docs/reference/wire-protocol.md,
 4.8).
 """
 
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from checkpointd.wire.messages import FromPrimary, Message
     from checkpointd.wire.sockets import Context, Endpoint, Socket
 
-# s without an answer after which the watcher dials anew: the connection is dead, or was denied, after which libzmq does
-# not try again. On a slow link the handshake alone may take longer, so each further attempt gets twice the time, up to
-# the longest that a handshake may take.
-REDIAL: Final = 3.0
-REDIAL_MAX: Final = (CONNECT_MS + CLIENT_HANDSHAKE_MS) / 1000
+# s without a reply after which the supervisor reconnects: the connection is dead, or it was denied and libzmq does not
+# retry. On a slow link the handshake alone may take longer, so each further attempt gets twice the time, up to the
+# longest possible handshake.
+RECONNECT_AFTER: Final = 3.0
+RECONNECT_AFTER_MAX: Final = (CONNECT_MS + CLIENT_HANDSHAKE_MS) / 1000
 
 
 class SupervisorLink:
-    """A watcher's connection to the secondary: sends messages in the dead engine's session, and receives the answers.
+    """A supervisor's connection to the secondary. It sends and receives messages in the dead engine's session.
 
-    The connection is made at once, and kept while there is nothing to say, so that the first message need not wait for
-    it. Only the thread that made this object may use it.
+    It connects immediately and stays connected while idle, so that the first message is not delayed. Only the thread
+    that created it may use it.
     """
 
     def __init__(
@@ -47,17 +47,17 @@ class SupervisorLink:
         self._context = context
         self._endpoint = endpoint
         self._keys = keys
-        self._mark = (session, term)
+        self._session_and_term = (session, term)
         self._clock = clock
-        self._socket = self._dial()
+        self._socket = self._connect()
         # When the first message after the last answer was sent; None: no message waits for an answer.
         self._unanswered: float | None = None
-        self._patience = REDIAL  # s without an answer until the next dialling
+        self._timeout = RECONNECT_AFTER  # s without a reply until the next reconnect
 
-    def _dial(self) -> Socket:
+    def _connect(self) -> Socket:
         return dealer(self._context, self._endpoint, self._keys)
 
-    def say(self, message: FromPrimary) -> bool:
+    def send(self, message: FromPrimary) -> bool:
         """Send a message, over a new connection if the old one has brought no answer for too long.
 
         Returns False if there is no connection: the message is then dropped.
@@ -65,23 +65,23 @@ class SupervisorLink:
         now = self._clock()
         if self._unanswered is None:
             self._unanswered = now
-        elif now - self._unanswered >= self._patience:
-            self._patience = min(2 * self._patience, REDIAL_MAX)
+        elif now - self._unanswered >= self._timeout:
+            self._timeout = min(2 * self._timeout, RECONNECT_AFTER_MAX)
             self._socket.close()
-            self._socket = self._dial()
+            self._socket = self._connect()
             self._unanswered = now
-        session, term = self._mark
+        session, term = self._session_and_term
         try:
             self._socket.send_multipart(encode(message, session=session, term=term), zmq.NOBLOCK)
         except zmq.Again:
             return False
         return True
 
-    def heard(self) -> list[Message]:
-        """Return the messages of this session that have come, without waiting.
+    def receive(self) -> list[Message]:
+        """Return the received messages of this session, without blocking.
 
         Malformed messages are dropped. So is a REFUSED whose term is not later than the session's: the guest that the
-        secondary took over in that term may be the very one that runs here now.
+        secondary promoted in that term may be the one that now runs here.
         """
         found: list[Message] = []
         while True:
@@ -89,8 +89,8 @@ class SupervisorLink:
                 parts = self._socket.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return found
-            self._unanswered, self._patience = None, REDIAL
-            session, term = self._mark
+            self._unanswered, self._timeout = None, RECONNECT_AFTER
+            session, term = self._session_and_term
             try:
                 header, payload = unpack_message(parts, Channel.CONTROL_TO_PRIMARY)
                 ours = header.session == session and (
@@ -99,12 +99,12 @@ class SupervisorLink:
                 if ours:
                     found.append(decode_payload(header, payload))
             except FrameError:
-                continue  # whoever holds the pinned key sends garbage: there is nothing to learn from it
+                continue  # the authenticated peer sent garbage, which carries no information
 
     def fileno(self) -> int:
-        """Return a descriptor for poll(2) that becomes readable when heard() may have something to return.
+        """Return a descriptor for poll(2) that becomes readable when receive() may return a message.
 
-        It tells of changes only (see ZMQ_FD), so call heard() before each wait.
+        It is edge-triggered (see ZMQ_FD), so call receive() before each wait.
         """
         return int(self._socket.fileno())
 

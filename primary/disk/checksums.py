@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 # s; a question is repeated after so long, because a connection that breaks loses it. The standby reads 64 MiB for an
 # answer, and may have to answer others first.
-ASK_AGAIN: Final = 20.0
+RETRY_EPOCHS: Final = 20.0
 CLOSE_TIMEOUT: Final = 1.0  # s; a read of a disk that works ends sooner
 
 
@@ -117,7 +117,7 @@ class RegionComparer:
         """
         now = time.monotonic()
         for number, question in [*self._questions.items()]:
-            if now - question.since > ASK_AGAIN and number not in self._answers:
+            if now - question.since > RETRY_EPOCHS and number not in self._answers:
                 del self._questions[number]
                 asked = question.asked
                 self.begin(asked.disk, asked.first, asked.count, question.then)

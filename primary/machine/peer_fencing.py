@@ -63,7 +63,7 @@ class PeerFenceTimer:
         self._slept_ns = slept_ns
         silent_ns = now_ns - max(last_contact_ns, self._listens_ns)
         due = (
-            silent_ns >= standoff.turns.standby_ns
+            silent_ns >= standoff.turns.first_window_ns
             and now_ns - self._tried_ns >= RETRY_NS
             and standoff.turns.primary_may_fence(standoff.contact, standoff.uptime_ns)
         )

@@ -18,7 +18,7 @@ from checkpointd.native.library import reserve
 from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.wire.control_client import REDIAL_MS
+from checkpointd.wire.control_client import REOPEN_MS
 from checkpointd.wire.frames import NO_DIGEST, Header, Kind, PartEnd, check_digest, seal
 from checkpointd.wire.messages import EVERYTHING
 
@@ -39,7 +39,7 @@ DIGEST_BYTES = len(NO_DIGEST)
 # before; this bounds one that lives and does not read.
 SEND_TIMEOUT = 5.0
 # s without a connection after which a part is reported as cut short, too: one attempt to connect may take so long.
-CONNECT_TIMEOUT = REDIAL_MS / 1000
+CONNECT_TIMEOUT = REOPEN_MS / 1000
 # s; how often the thread looks, while it waits, whether its job has been abandoned.
 SLICE = 0.05
 # s without a frame of digests. The secondary computes each of 64 MiB of pages, which may have to come from a disk.
@@ -228,8 +228,8 @@ class Sender:
             waited += SLICE
             if self._link.confirmed != confirmed:
                 waited, confirmed = 0.0, self._link.confirmed
-            elif waited >= (CONNECT_TIMEOUT if self._link.trouble else SEND_TIMEOUT):
-                why = self._link.trouble or "the secondary does not read"
+            elif waited >= (CONNECT_TIMEOUT if self._link.problem else SEND_TIMEOUT):
+                why = self._link.problem or "the secondary does not read"
                 raise CheckpointdError(f"nothing has arrived for {waited:.0f} s: {why}")
 
     def _ship_frame(self, job: _Job, frame: Frame, sequence: int, *, calibrating: bool) -> None:

@@ -75,7 +75,7 @@ class Connections:
             or (old.info.nr_pfns, old.info.disks, identity_of(old.info))
             == (hello.info.nr_pfns, hello.info.disks, domain),
             came_since=not superseded,
-            split_brain=arbiter.split_brain(hello.info.name, relation, "its memory").text if conflict else "",
+            split_brain=str(arbiter.split_brain(hello.info.name, relation, "its memory")) if conflict else "",
             stored_term=record.term,
             first_epoch=hello.first_epoch,
             again=again,

@@ -379,7 +379,7 @@ class GuestDriver:
 
     def _has_conflict(self) -> bool:
         try:
-            return self._around.records.load(self.uuid).conflict != ""
+            return self._around.records.load(self.uuid).conflict is not None
         except StateError:
             return False  # not_ready() reports a record that cannot be read
 

@@ -15,6 +15,7 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.domain import HostIdentity
 from checkpointd.util.errors import CheckpointdError, FenceError, StateError
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, is_this_boot
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ class Fencer:
         This runs on another thread than the other methods, so that a fence that is needed meanwhile does not wait.
         """
         fence = self._fence
-        return fence.check() if fence is not None else ""
+        return str(fence.check() or "") if fence is not None else ""
 
     def trouble(self) -> str:
         """Return why a failover could not begin: there is no fence, or the disk has no space for the ownership
@@ -93,7 +94,7 @@ class Fencer:
             self._records.update(self._uuid, lambda record: record, always=True)
         except CheckpointdError as error:
             return str(error)
-        return self._fence.trouble()
+        return str(self._fence.precheck() or "")
 
     def probe(self, attempt: int, heard_ns: int) -> ev.ProbeDone:
         """Find out whether the old host lives. If it cannot be seen, an operator's word that it is off counts, if given
@@ -185,7 +186,12 @@ class Fencer:
         failure is logged.
         """
         try:
-            self._records.update(self._uuid, lambda record: replace(record, conflict=text, name=record.name or name))
+            self._records.update(
+                self._uuid,
+                lambda record: replace(
+                    record, conflict=Problem("split-brain", text) if text else None, name=record.name or name
+                ),
+            )
         except StateError as error:
             log.error("%s: %s", self._uuid, error)
 
@@ -194,7 +200,7 @@ class Fencer:
 
     def forget(self) -> None:
         """Remove the note of this guest's activation, because none is unfinished any more."""
-        self._activations.forget(self._uuid)
+        self._activations.clear(self._uuid)
 
     def close(self) -> None:
         if self._fence is not None:

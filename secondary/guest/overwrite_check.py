@@ -77,7 +77,7 @@ class OverwriteCheck:
         failure is logged: the start gate is then stricter than it needs to be.
         """
         try:
-            if final or self._records.load(self._uuid).standby is Side.LOCAL:
+            if final or self._records.load(self._uuid).secondary is Side.LOCAL:
                 self._records.update(self._uuid, lambda record: record.without_replica(final=final))
         except StateError as error:
             log.error("%s: %s", self._uuid, error)
@@ -98,7 +98,7 @@ class OverwriteCheck:
     def _require(self, record: Ownership, source: Lineage, volumes: Sequence[VolumeProbe]) -> None:
         refusal = arbiter.may_overwrite(record, source, volumes, created=self._hypervisor.creates_volumes)
         if refusal is not None:
-            raise (SplitBrainError if refusal.reason is RefusalCode.SPLIT_BRAIN else VolumeError)(refusal.text)
+            raise (SplitBrainError if refusal.code == RefusalCode.SPLIT_BRAIN else VolumeError)(str(refusal))
 
     def _standing_by(
         self, record: Ownership, info: DomainInfo, address: str, source: Lineage, volumes: Sequence[VolumeProbe]

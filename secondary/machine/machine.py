@@ -101,7 +101,7 @@ class SecondaryMachine:
             self.enter(SecondaryState.PROMOTING, text)
         elif left is not None and left.is_ahead_of(record):
             self._untold = True
-            self.enter(SecondaryState.FAILOVER_INTERRUPTED, interrupted(left))
+            self.enter(SecondaryState.FAILOVER_INTERRUPTED, str(interrupted(left)))
         elif record.promoted:
             self.enter(SecondaryState.ACTIVE, f"taken over in term {record.term}, by an earlier process")
 

@@ -198,7 +198,7 @@ def test_old_host_does_not_boot_after_failover(hosts: Hosts) -> None:
     assert_refused(alpha.try_boot(), f"checkpointd standalone {NAME} --force")
     report = alpha.do("standalone", *FORCE)
     assert "Verified:     nothing" in report
-    assert "NOT verified: whether the standby has failed over: 127.0.0.1 is up, and no secondary listens" in report
+    assert "NOT verified: whether the secondary has failed over: 127.0.0.1 is up, and no secondary listens" in report
 
 
 def test_standby_does_not_boot_its_replica(hosts: Hosts) -> None:
@@ -249,7 +249,7 @@ def test_volume_after_a_crash_boots_unless_it_was_restored_in_place(hosts: Hosts
 
 def reboot_without_primary(alpha: Host, beta: Host) -> Daemon:
     """Reboot the guest while the secondary has a replica and no primary can drop it. Returns the secondary."""
-    alpha.patch("from checkpointd.ha import start_gate; start_gate.REBOOT_PATIENCE = 0")
+    alpha.patch("from checkpointd.ha import start_gate; start_gate.REBOOT_TIMEOUT = 0")
     guest, primary, secondary = protected(alpha, beta)
     primary.kill()
     alpha.send_command("reboot")

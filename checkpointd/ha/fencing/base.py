@@ -1,46 +1,50 @@
-"""Defines a fence: it makes sure that the other side's guest has stopped, before this side runs it (invariant 4)."""
+"""The interface of a fence, which ensures that the peer's guest has stopped before this host runs it (invariant 4)."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from checkpointd.util.problem import Problem
 
 
 @dataclass(frozen=True, slots=True)
 class HostStatus:
-    """What Fence.probe() has found out about the host of the other side's guest."""
+    """The result of Fence.probe(): the state of the host that runs the peer's guest."""
 
-    alive: bool | None  # whether the host lives; None: it cannot be seen from here
-    engine_attached: bool | None  # whether an engine is attached to the guest; None: the host did not say
-    detail: str  # what was found, in words for people
-    # Whether the guest goes on without the engine of the session: another engine has attached since, or the guest has
-    # rebooted and waits for one.
+    alive: bool | None  # None: it cannot be determined from here
+    engine_attached: bool | None  # whether an engine is attached to the guest; None: the host did not report it
+    detail: str  # for the operator
+    # The guest continues without the session's engine: another engine has attached, or the guest has rebooted and waits
+    # for one.
     another_engine: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class FenceResult:
     fenced: bool  # whether there is proof that the old guest has stopped and cannot send
-    detail: str  # for people: the proof, or why the fence failed and what to do
+    detail: str  # for the operator: the proof, or why fencing failed
 
 
 class Fence(Protocol):
-    """Stops one guest of the other side, or proves that it is gone. Made when a session begins, while the other side is
+    """Stops one guest of the peer, or proves that it is gone. Created at the start of a session, while the peer is
     alive.
     """
 
-    def trouble(self) -> str:
-        """Return why fence() would fail, as far as that is known without trying anything; "": no reason is known."""
-        return ""
+    def precheck(self) -> Problem | None:
+        """Return why fence() would fail, as far as that can be determined without running anything."""
+        return None
 
-    def check(self) -> str:
-        """Try as much of the fence as does not touch the old guest. Return why fence() would fail; "": it would not, or
-        nothing can be tried. May take many seconds. Call it on a thread of its own: fence() and close() end it.
+    def check(self) -> Problem | None:
+        """Test the fence without affecting the old guest, and return why fence() would fail.
+
+        May take many seconds, so call it on a separate thread. fence() and close() cancel it.
         """
-        return ""
+        return None
 
     def probe(self, timeout: float) -> HostStatus:
-        """Find out whether the old guest's host lives, and change nothing there. Takes `timeout` seconds at most."""
+        """Determine within `timeout` seconds whether the old guest's host is alive. Changes nothing there."""
         ...
 
     def fence(self, timeout: float) -> FenceResult:
@@ -51,10 +55,10 @@ class Fence(Protocol):
 
 
 class NoFence(Fence):
-    """The fence under --unsafe-no-fencing: stops nothing and claims success, so that the guest may run twice."""
+    """The fence for --unsafe-no-fencing. It stops nothing and reports success, so the guest may run twice."""
 
     def probe(self, timeout: float) -> HostStatus:
-        return HostStatus(None, None, "not looked at: --unsafe-no-fencing")
+        return HostStatus(None, None, "not probed: --unsafe-no-fencing")
 
     def fence(self, timeout: float) -> FenceResult:
         return FenceResult(True, "NOT FENCED: --unsafe-no-fencing; the old guest may still run")

@@ -139,9 +139,9 @@ def test_a_guest_is_started_from_its_disks_only_if_the_standby_has_nothing_again
     public = loopback_pair(state_dir / "keys")[1].own().public
     record = Ownership(guest.info.uuid, peer=PeerAddress("127.0.0.1", standby.ports[0], public.decode()))
 
-    def objection() -> RefusalCode | None:
+    def objection() -> str | None:
         refusal = start_gate.query_peer(OwnershipStore(state_dir), record)
-        return refusal.reason if refusal else None
+        return refusal.code if refusal else None
 
     assert objection() is None
     engine = pair.engine(guest, standby)

@@ -170,7 +170,7 @@ def test_a_new_engine_that_comes_before_the_fence_is_left_alone(
 
         def noted() -> bool:
             if watched:
-                watcher.say(STRANDED)
+                watcher.send(STRANDED)
             return noting.is_set()
 
         until(noted, "the note")
@@ -224,7 +224,7 @@ def test_a_fenced_guest_that_cannot_be_started_holds_up_the_end(
     assert "epoch 1 is here alone; mend this" in told
     assert str(trouble) in told
     assert "To drop this copy, run `checkpointd discard GUEST`" in told
-    assert lab.secondary.records.load(INFO.uuid).activation is not None
+    assert lab.secondary.records.load(INFO.uuid).failover is not None
     assert lab.secondary.service.status()["stopping"]
     hypervisor.trouble = None
     until(lambda: not lives(), "the end")
@@ -316,9 +316,9 @@ def answered(watcher: SupervisorLink, word: m.FromPrimary, kind: type[m.Message]
     found: list[m.Message] = []
 
     def said() -> bool:
-        watcher.say(word)
+        watcher.send(word)
         time.sleep(0.05)
-        found.extend(answer for answer in watcher.heard() if isinstance(answer, kind))
+        found.extend(answer for answer in watcher.receive() if isinstance(answer, kind))
         return bool(found)
 
     until(said, kind.__name__)
@@ -411,7 +411,7 @@ def test_a_watcher_of_a_guest_that_goes_on_keeps_the_standby_waiting_without_lim
         assert lab.secondary.domain()["state"] == SecondaryState.ENGINE_LOST
         lab.engine(session=8).protect(2)
         lab.secondary.wait_state(SecondaryState.STANDBY)
-        watcher.say(LOST)  # of the old session: dropped
+        watcher.send(LOST)  # of the old session: dropped
     dropped = lab.secondary.service.status
     until(lambda: dropped()["dropped"].get("ENGINE_LOST"), "the old session's word")
     assert lab.secondary.domain()["state"] == SecondaryState.STANDBY
@@ -500,8 +500,8 @@ def test_a_watcher_of_a_guest_that_came_back_is_not_told_to_pause_it(lab: Lab, r
         heard: list[m.Message] = []
 
         def came() -> bool:
-            watcher.say(LOST)  # again: what is said before there is a connection is lost
-            heard.extend(watcher.heard())
+            watcher.send(LOST)  # again: what is said before there is a connection is lost
+            heard.extend(watcher.receive())
             return bool(heard or lab.secondary.service.status()["dropped"] != before)
 
         until(came, "the watcher's word")
@@ -516,8 +516,8 @@ def test_a_watcher_that_says_an_engine_s_last_word_is_answered(lab: Lab) -> None
         heard: list[m.Message] = []
 
         def retired() -> bool:
-            watcher.say(m.Invalidate("stopped by its operator"))
-            heard.extend(watcher.heard())
+            watcher.send(m.Invalidate("stopped by its operator"))
+            heard.extend(watcher.receive())
             return m.Invalidated(engine.session) in heard
 
         until(retired, "the answer")

@@ -195,7 +195,7 @@ def test_with_its_image_on_disk_the_guest_is_built_anew(scene: Scene) -> None:
         refused_as(scene, "term")
         assert scene.fences() == 1
         until(lambda: not list((scene.folder / "images").iterdir()), "the image is let go")
-        until(lambda: OwnershipStore(scene.folder).load(UUID).activation is None, "forgotten")
+        until(lambda: OwnershipStore(scene.folder).load(UUID).failover is None, "forgotten")
 
 
 DISK = bytes(1 << 20)

@@ -73,14 +73,14 @@ def test_strangers_get_nothing(rig: Rig, caplog: pytest.LogCaptureFixture) -> No
         wrong = rig.link(keys=KeyPair(*zmq.curve_keypair()))
         wrong.hello(HELLO)
         until(lambda: authenticator.denied >= 1, "the denial")
-        until(lambda: "keys trust --role secondary" in wrong.trouble, "a word of what to do")
+        until(lambda: "keys trust --role secondary" in str(wrong.problem), "a word of what to do")
     assert sum("denied a connection" in record.getMessage() for record in caplog.records) == 1
 
     # One who has an allowed key, but takes another for the secondary's.
     elsewhere = Endpoint("127.0.0.1", zmq.curve_keypair()[0], *ports)
     fooled = rig.link(elsewhere)
     fooled.hello(HELLO)
-    until(lambda: "handshake" in fooled.trouble, "a word of what is wrong")
+    until(lambda: "handshake" in str(fooled.problem), "a word of what is wrong")
 
     for port in ports:
         # No CURVE at all.
@@ -133,7 +133,7 @@ def test_without_an_authenticator_nobody_is_let_in(rig: Rig) -> None:
     rig.secondary.acceptor.authenticator.close()
     link = rig.link()
     link.hello(HELLO)
-    until(lambda: "handshake" in link.trouble or "denies" in link.trouble, "the refusal")
+    until(lambda: "handshake" in str(link.problem) or "denies" in str(link.problem), "the refusal")
     assert not rig.secondary.control
 
 
@@ -151,19 +151,19 @@ def test_a_broken_file_in_the_list_shuts_out_its_own_peer_and_says_so(
         mine.write_text("nonsense")
         link = rig.link()
         link.hello(HELLO)
-        until(lambda: "denies" in link.trouble, "the refusal")
+        until(lambda: "denies" in str(link.problem), "the refusal")
     mine.write_text(text)
-    until(lambda: not link.trouble, "the connection once the file is whole")
+    until(lambda: not link.problem, "the connection once the file is whole")
 
 
 def test_a_peer_is_let_in_as_soon_as_it_is_trusted(rig: Rig, tmp_path: Path) -> None:
     keys = KeyStore(tmp_path / "new").own()
     link = rig.link(keys=keys)
     link.hello(HELLO)
-    until(lambda: "denies" in link.trouble, "the denial")
+    until(lambda: "denies" in str(link.problem), "the denial")
     rig.secondary_keys.trust("new", keys.public)
     until(rig.secondary.beats, "heartbeats")
-    assert link.trouble == ""
+    assert link.problem is None
 
 
 HEAD = pack(Header(Kind.QUERY, SESSION, TERM, epoch=1))

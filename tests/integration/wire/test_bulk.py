@@ -78,7 +78,7 @@ def test_no_more_is_on_its_way_than_the_credit(rig: Rig) -> None:
     assert sent == 1 + CREDIT // (MIB + HEADER_BYTES)
     assert link._unconfirmed <= CREDIT
     assert link.confirmed == MIB + HEADER_BYTES
-    assert not link.trouble
+    assert not link.problem
     go.set()
     finish(rig, link, sent)
     assert link.confirmed == sent * (MIB + HEADER_BYTES) + 16 + HEADER_BYTES
@@ -169,7 +169,7 @@ def test_the_secondary_is_found_where_the_control_connection_is(rig: Rig) -> Non
     elsewhere = replace(rig.endpoint, host="nobody.invalid")
     link = BulkLink(rig.peers, elsewhere, rig.primary_keys.own(), lambda: control.peer_address)
     rig.stack.callback(link.close)
-    assert link.connect(LIMIT_S), link.trouble
+    assert link.connect(LIMIT_S), link.problem
 
 
 def test_what_is_asked_for_is_given_up_with_its_connection(rig: Rig) -> None:
@@ -191,7 +191,7 @@ def test_a_bulk_frame_is_checked_before_it_is_sent(rig: Rig) -> None:
 def test_a_port_where_nobody_listens_is_named(rig: Rig) -> None:
     link = rig.bulk(Endpoint("127.0.0.1", rig.endpoint.key, rig.endpoint.control_port, 2))
     assert not link.send(pages(0, length=16), bytes(16), timeout_s=0.1)
-    assert "no connection to 127.0.0.1:2" in link.trouble
+    assert "No connection to 127.0.0.1:2" in str(link.problem)
 
 
 def test_digests_come_back_to_who_asked(rig: Rig) -> None:

@@ -54,7 +54,7 @@ def test_a_session_begins_and_its_heartbeats_come_back(rig: Rig) -> None:
     last = rig.secondary.beats()[-1]
     assert (last.epoch, last.phase, last.progress) == (5, 2, 99)
     assert isinstance(rig.delivered[0], HelloAck)
-    assert (link.connected, link.trouble) == (True, "")
+    assert (link.connected, link.problem) == (True, None)
     assert link.last_received_ns is not None
     assert all(0 <= rtt < LIMIT_S * 1e9 for rtt in rig.rtts)
     peer = rig.secondary.control[0][0]
@@ -90,7 +90,7 @@ def test_nothing_can_be_sent_before_a_session_and_the_queue_is_bounded(rig: Rig)
     sent = [link.send(Query(1, 0)) for _ in range(200)]
     # HELLO takes one of the 64 places until the link's thread comes to it, which may be at any time.
     assert sum(sent) in (63, 64)
-    until(lambda: "secondary` running" in link.trouble, "a word of what is wrong")
+    until(lambda: "secondary` is running" in str(link.problem), "a word of what is wrong")
 
 
 def test_after_a_cut_both_links_resume(rig: Rig) -> None:
@@ -106,7 +106,7 @@ def test_after_a_cut_both_links_resume(rig: Rig) -> None:
     control.cut()
     bulk_proxy.cut()
     until(lambda: not link.connected, "the cut to be noticed")
-    assert link.trouble
+    assert link.problem
     seen = len(rig.secondary.beats())
     control.heal()
     bulk_proxy.heal()
@@ -245,8 +245,8 @@ def test_a_link_with_a_round_trip_of_a_second_connects(rig: Rig) -> None:
 
     def connected() -> bool:
         nonlocal said
-        troubles.add(link.trouble)
-        said = said or watcher.say(lost)
+        troubles.add(link.problem)
+        said = said or watcher.send(lost)
         return link.connected and said and bool(rig.secondary.beats())
 
     until(connected, "both")

@@ -70,11 +70,11 @@ class FakeFence:
         self.calls: list[str] = []
         self.lack = ""  # why it could not be
 
-    def trouble(self) -> str:
-        return self.lack
+    def precheck(self) -> Problem | None:
+        return Problem("fence-not-executable", self.lack) if self.lack else None
 
-    def check(self) -> str:
-        return ""
+    def check(self) -> Problem | None:
+        return None
 
     def probe(self, timeout: float) -> HostStatus:
         self.calls.append("probe")

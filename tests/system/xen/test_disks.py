@@ -190,7 +190,7 @@ def test_power_failure_of_both_hosts_needs_an_override_to_boot(rig: Rig) -> None
     assert failover in " ".join(rig.b.ssh("checkpointd status").out.split())
 
     report = rig.a.ssh(standalone).out
-    assert "NOT verified: whether the standby has failed over" in report, report
+    assert "NOT verified: whether the secondary has failed over" in report, report
     starts_from_disk(rig, rig.a, point_in_time=False)
     rig.a.ssh(f"xl destroy {STORED.name}")
 

@@ -11,7 +11,7 @@ import pytest
 from checkpointd.admin import overrides
 from checkpointd.block.superblock import EpochId
 from checkpointd.ha import start_gate
-from checkpointd.ha.arbiter import Refusal, RefusalCode
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership, Side, VolumeContent
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.secondary.disk import DirectFile, Write
@@ -24,6 +24,7 @@ from checkpointd.util.errors import (
     UsageError,
     VolumeError,
 )
+from checkpointd.util.problem import Problem
 from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ def hypervisor(monkeypatch: pytest.MonkeyPatch) -> Mock:
 @pytest.fixture(autouse=True)
 def peer(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """The query to the secondary, which is unreachable unless the test sets a reply."""
-    query = Mock(return_value=Refusal(RefusalCode.PEER_UNREACHABLE, "it is unreachable"))
+    query = Mock(return_value=Problem(RefusalCode.PEER_UNREACHABLE, "it is unreachable"))
     monkeypatch.setattr(start_gate, "query_peer", query)
     return query
 
@@ -78,7 +79,7 @@ def test_standalone_running_guest_stores_a_later_term_before_output_opens(host: 
     opened: list[Ownership] = []
     hypervisor.domains, hypervisor.unblock_output = lambda: [INFO], lambda _: opened.append(host.record)
     assert "unprotected" in standalone(host).result
-    assert [(record.term, record.standby) for record in opened] == [(1 + OVERRIDE_TERM_STEP, None)]
+    assert [(record.term, record.secondary) for record in opened] == [(1 + OVERRIDE_TERM_STEP, None)]
 
 
 def test_standalone_output_that_failed_to_open_opens_on_retry(host: OwnedHost, hypervisor: Mock) -> None:
@@ -104,7 +105,7 @@ def test_standalone_peer_runs_or_may_run_the_guest_changes_nothing(
     host: OwnedHost, peer: Mock, reason: RefusalCode
 ) -> None:
     host.protect()
-    before, peer.return_value = host.record, Refusal(reason, "its objection")
+    before, peer.return_value = host.record, Problem(reason, "its objection")
     with pytest.raises(OwnershipError, match="its objection"):
         standalone(host)
     assert host.record == before
@@ -115,14 +116,14 @@ def test_standalone_peer_runs_or_may_run_the_guest_changes_nothing(
     [
         (None, "Verified:     127.0.0.1 does not run the guest, and has neither"),
         (
-            Refusal(RefusalCode.PEER_UNREACHABLE, "no route"),
-            "NOT verified: whether the standby has failed over: no route",
+            Problem(RefusalCode.PEER_UNREACHABLE, "no route"),
+            "NOT verified: whether the secondary has failed over: no route",
         ),
-        (Refusal(RefusalCode.STALE, ""), "WRITES THAT ARE MISSING HERE"),
+        (Problem(RefusalCode.STALE, ""), "WRITES THAT ARE MISSING HERE"),
     ],
 )
 def test_standalone_stopped_guest_boots_and_the_report_has_the_reply(
-    host: OwnedHost, peer: Mock, reply: Refusal | None, line: str
+    host: OwnedHost, peer: Mock, reply: Problem | None, line: str
 ) -> None:
     host.protect()
     before = host.record.generations
@@ -183,7 +184,7 @@ def test_promote_disks_replays_the_journal_before_the_guest_may_boot(
         full.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
         with pytest.raises(StateError, match="No space left"):
             overrides.promote_disks(host.guest)
-    with pytest.raises(OwnershipError, match="is the standby of web"):
+    with pytest.raises(OwnershipError, match="is the secondary of web"):
         host.boot()
     assert "the disks of epoch 2, as of" in overrides.promote_disks(host.guest).data
     assert host.image.read_bytes()[4096:8192] == b"x" * 4096
@@ -255,12 +256,15 @@ def test_promote_disks_holds_the_volumes_until_the_record_has_changed(
 def test_discard_blocks_the_boot_keeps_the_data_and_can_be_undone(host: OwnedHost, peer: Mock) -> None:
     host.image.write_bytes(b"data")
     host.protect()
-    host.change(lambda old: replace(old, conflict="Split brain"))
+    host.change(lambda old: replace(old, conflict=Problem("split-brain", "Split brain.")))
     with host.image.open("r+b"), pytest.raises(VolumeError, match="in use"):
         overrides.discard(host.guest)
     overrides.discard(host.guest)
     assert peer.call_args.kwargs == {"discarded": True}
-    assert ([volume.content for volume in host.record.volumes], host.record.conflict) == ([VolumeContent.DISCARDED], "")
+    assert ([volume.content for volume in host.record.volumes], host.record.conflict) == (
+        [VolumeContent.DISCARDED],
+        None,
+    )
     with pytest.raises(OwnershipError):
         host.boot()
     standalone(host)

@@ -21,6 +21,7 @@ from checkpointd.daemon.registry import Registration
 from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError
+from checkpointd.util.problem import Problem
 
 Start = Callable[..., dict[str, Any]]
 Run = Callable[..., tuple[int, str]]
@@ -139,7 +140,9 @@ def test_a_guest_that_may_not_start_from_its_disks_here_is_told_unless_a_daemon_
 def test_status_split_brain_is_shown_beside_a_ready_daemon_and_fails(daemon: Start, run: Run, tmp_path: Path) -> None:
     daemon(PROTECTED)
     assert run("--exit-code")[0] == 0
-    OwnershipStore(tmp_path).update(UUID, lambda old: replace(old, name="kv", conflict="Split brain: details"))
+    OwnershipStore(tmp_path).update(
+        UUID, lambda old: replace(old, name="kv", conflict=Problem("split-brain", "Split brain: details"))
+    )
     code, text = run("--exit-code")
     assert code == 1
     assert "kv: Split brain: details" in text

@@ -14,7 +14,7 @@ from itertools import count
 import pytest
 
 from checkpointd.ha import arbiter
-from checkpointd.ha.arbiter import Ancestry, Refusal, RefusalCode, StartAttempt, VolumeProbe
+from checkpointd.ha.arbiter import Ancestry, RefusalCode, StartAttempt, VolumeProbe
 from checkpointd.ha.ownership import (
     OVERRIDE_TERM_STEP,
     FailoverPhase,
@@ -27,6 +27,7 @@ from checkpointd.ha.ownership import (
     VolumeRecord,
 )
 from checkpointd.util.domain import GENERATIONS_MAX
+from checkpointd.util.problem import Problem
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1")
@@ -35,33 +36,33 @@ COPY = replace(OWN, content=VolumeContent.REPLICA)
 NEW = Ownership(WEB, name="web")
 BOOTED = NEW.started("first domain", [OWN], inherit=True)
 PROTECTED = BOOTED.protected_by(PeerAddress("beta", 7070, "key"), ["xvda"])
-ENDED = replace(PROTECTED, standby=None)
+ENDED = replace(PROTECTED, secondary=None)
 PRIMARY = Lineage(PROTECTED.generations, PROTECTED.domain)
 STANDBY = NEW.in_term(1).standing_by("alpha", PRIMARY, [COPY])
 PROMOTED = replace(
-    STANDBY.failed_over(2), activation=FailoverRecord(WEB, "web", "alpha", 2, 8, FailoverPhase.FEEDING, "boot")
+    STANDBY.failed_over(2), failover=FailoverRecord(WEB, "web", "alpha", 2, 8, FailoverPhase.FEEDING, "boot")
 )
 FORCED = STANDBY.without_replica().standalone(3, inherit=False)
 BOOT = StartAttempt("next domain", [DISK])
 INCOMING = replace(BOOT, incoming=True)
-UNREACHABLE = Refusal(RefusalCode.PEER_UNREACHABLE, "beta is unreachable")
+UNREACHABLE = Problem(RefusalCode.PEER_UNREACHABLE, "beta is unreachable")
 SEEDS = 150  # histories that the model plays; enough to find each planted fault
 STEPS = 80  # events in one history; enough for several failovers
 
 
-def reason(refusal: Refusal | None) -> RefusalCode | None:
-    return refusal.reason if refusal else None
+def reason(refusal: Problem | None) -> str | None:
+    return refusal.code if refusal else None
 
 
-STARTS: dict[str, tuple[Ownership, StartAttempt, Refusal | None, RefusalCode | None]] = {
+STARTS: dict[str, tuple[Ownership, StartAttempt, Problem | None, RefusalCode | None]] = {
     "new guest": (NEW, BOOT, None, None),
     "never protected, new volume": (BOOTED, StartAttempt("d", [replace(DISK, identity="2")]), None, None),
     "protection ended, peer unreachable": (ENDED, BOOT, UNREACHABLE, None),
-    "protection ended, peer was forced": (ENDED, BOOT, Refusal(RefusalCode.STALE, ""), RefusalCode.STALE),
+    "protection ended, peer was forced": (ENDED, BOOT, Problem(RefusalCode.STALE, ""), RefusalCode.STALE),
     "protected, peer agrees": (PROTECTED, BOOT, None, None),
     "protected, peer unreachable": (PROTECTED, BOOT, UNREACHABLE, RefusalCode.PEER_UNREACHABLE),
     "protected, no disks, peer unreachable": (PROTECTED, StartAttempt("d"), UNREACHABLE, RefusalCode.PEER_UNREACHABLE),
-    "protected, peer runs it": (PROTECTED, BOOT, Refusal(RefusalCode.RUNNING, ""), RefusalCode.RUNNING),
+    "protected, peer runs it": (PROTECTED, BOOT, Problem(RefusalCode.RUNNING, ""), RefusalCode.RUNNING),
     "superseded": (PROTECTED.superseded(), BOOT, None, RefusalCode.NOT_OWNER),
     "superseded, then failed back": (ENDED.standing_by("beta", PRIMARY, [COPY]).failed_over(3), BOOT, None, None),
     "standby": (STANDBY, BOOT, None, RefusalCode.REPLICA),
@@ -70,7 +71,7 @@ STARTS: dict[str, tuple[Ownership, StartAttempt, Refusal | None, RefusalCode | N
     "forced failover": (FORCED, BOOT, None, None),
     "failover": (PROMOTED, INCOMING, None, None),
     "boot after a failover": (PROMOTED, BOOT, None, None),
-    "migration after a failover": (replace(PROMOTED, activation=None), INCOMING, None, RefusalCode.MIGRATION),
+    "migration after a failover": (replace(PROMOTED, failover=None), INCOMING, None, RefusalCode.MIGRATION),
     "migration": (NEW, INCOMING, None, RefusalCode.MIGRATION),
     "restored record": (ENDED.restored(), BOOT, None, RefusalCode.RESTORED),
     "discarded": (ENDED.discarded(), BOOT, None, RefusalCode.NOT_OWNER),
@@ -86,7 +87,7 @@ def test_may_start_each_case_has_its_reason(case: str) -> None:
     refusal = arbiter.may_start(record, start, peer)
     assert reason(refusal) is expected
     if refusal and peer in (None, UNREACHABLE):
-        assert "web --force`" in refusal.text, "it names the override"
+        assert "web --force`" in str(refusal), "it names the override"
 
 
 def test_must_query_peer_only_for_a_new_domain_with_a_known_secondary() -> None:
@@ -213,16 +214,16 @@ class World:
     def peer(self, host: Host) -> Host | None:
         return self.hosts[host.record.peer.host] if host.record.peer else None
 
-    def standby(self, host: Host) -> Host | None:
+    def secondary(self, host: Host) -> Host | None:
         """Return the host that acknowledges the epochs of this one."""
         peer = self.peer(host)
-        return peer if peer and peer.replica_of is host and host.record.standby is Side.PEER else None
+        return peer if peer and peer.replica_of is host and host.record.secondary is Side.PEER else None
 
     def run(self, host: Host) -> None:
         if self.careful:
             assert not any(each.running for each in self.hosts.values()), "it runs on another host"
             assert self.acknowledged <= host.data, "its disk is outdated"
-        host.record = replace(host.record.started(f"domain {next(self.numbers)}", [OWN], inherit=True), standby=None)
+        host.record = replace(host.record.started(f"domain {next(self.numbers)}", [OWN], inherit=True), secondary=None)
         host.running, host.blocked = True, False
         self.acknowledged |= host.data  # clients can now read all of it
 
@@ -237,7 +238,7 @@ class World:
             facts = {"running": peer.running, "replica": peer.replica_of is not None}
             objection = arbiter.objection(peer.record, host.source, **facts) if peer.up else UNREACHABLE
         refusal = arbiter.may_start(host.record, BOOT, objection)
-        self.seen[refusal.reason if refusal else "boot"] += 1
+        self.seen[refusal.code if refusal else "boot"] += 1
         if refusal is None:
             self.run(host)
 
@@ -246,21 +247,21 @@ class World:
             return
         number = next(self.numbers)
         host.data.add(number)
-        if standby := self.standby(host):
-            standby.data.add(number)
+        if secondary := self.secondary(host):
+            secondary.data.add(number)
         self.acknowledged.add(number)
 
     def protect(self, host: Host) -> None:
         target = self.dice.choice([each for each in self.hosts.values() if each is not host])
         retries = host.blocked and target is self.peer(host)
-        if (host.record.standby and not retries) or target.running or target.replica_of or not target.up:
+        if (host.record.secondary and not retries) or target.running or target.replica_of or not target.up:
             return
         host.record = host.record.protected_by(PeerAddress(target.name, 7070), ["xvda"])
         probes = [replace(DISK, blank=not target.data)]
         if arbiter.may_overwrite(target.record, host.source, probes, created=False):
             self.seen["overwrite refused"] += 1
             if not self.careful and self.dice.random() < 0.7:
-                host.record = replace(host.record, standby=Side.PEER if retries else None)
+                host.record = replace(host.record, secondary=Side.PEER if retries else None)
                 return
             target.record, target.discarded = target.record.discarded(), True
             assert arbiter.may_overwrite(target.record, host.source, probes, created=False) is None
@@ -275,18 +276,18 @@ class World:
 
     def stop_protection(self, host: Host, *, final: bool = False) -> None:
         peer = self.peer(host)
-        if host.record.standby is Side.PEER and peer and peer.up and not (peer.running or host.blocked):
+        if host.record.secondary is Side.PEER and peer and peer.up and not (peer.running or host.blocked):
             if peer.record.peer == PeerAddress(host.name):
                 peer.record = peer.record.without_replica(final=final and peer.replica_of is host)
                 peer.replica_of = None
-            host.record = replace(host.record, standby=None)
+            host.record = replace(host.record, secondary=None)
 
     def shut_down(self, host: Host) -> None:
         self.stop_protection(host, final=True)
         host.running = False
 
     def lose(self, host: Host) -> None:
-        if host.running and self.standby(host):
+        if host.running and self.secondary(host):
             host.data.add(next(self.numbers))  # output commit has kept it from every client
         host.up = host.running = False
         host.replica_of, host.record = None, host.record.without_replica()
@@ -297,7 +298,7 @@ class World:
         if self.careful or self.dice.random() < 0.5:  # a careless operator forces it beside a primary that runs
             self.lose(host.replica_of)
         old, host.replica_of = host.replica_of, None
-        old.blocked = old.blocked or (old.record.standby is Side.PEER and self.peer(old) is host)
+        old.blocked = old.blocked or (old.record.secondary is Side.PEER and self.peer(old) is host)
         steps = self.dice.choice((0, 1, 2, 2, 2, 2))
         if steps > 0:
             host.record = host.record.failed_over(host.record.term + 1)
@@ -367,7 +368,7 @@ def test_model_careless_operator_loses_no_acknowledged_write_without_discard(siz
 MAY_START, ANCESTRY, STANDALONE = arbiter.may_start, arbiter.ancestry, Ownership.standalone
 
 
-def permitting(ignored: RefusalCode) -> Callable[[Ownership, StartAttempt, Refusal | None], Refusal | None]:
+def permitting(ignored: RefusalCode) -> Callable[[Ownership, StartAttempt, Problem | None], Problem | None]:
     return lambda *facts: None if reason(MAY_START(*facts)) is ignored else MAY_START(*facts)
 
 

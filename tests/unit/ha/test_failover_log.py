@@ -55,16 +55,16 @@ def authority(activations: FailoverLog, fence: Fence) -> Fencer:
 
 def test_a_note_comes_back_as_it_was_until_it_is_forgotten(activations: FailoverLog) -> None:
     activations.begin(NOTE)
-    assert activations.left() == [NOTE]
+    assert activations.unfinished() == [NOTE]
     activations.advance(UUID, FailoverPhase.SEALED, domid=5)
     found = activations.load(UUID)
     assert found is not None
     assert (found.phase, found.domid) == (FailoverPhase.SEALED, 5)
-    activations.forget(UUID)
-    activations.forget(UUID)
-    assert activations.left() == []
+    activations.clear(UUID)
+    activations.clear(UUID)
+    assert activations.unfinished() == []
     activations.advance(UUID, FailoverPhase.FINISHED)
-    assert activations.left() == [], "nothing is begun by advancing"
+    assert activations.unfinished() == [], "nothing is begun by advancing"
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"uuid": 3}', "\x00" * 5000])
@@ -72,7 +72,7 @@ def test_a_note_that_cannot_be_read_stops_the_daemon_and_says_what_to_do(activat
     activations.begin(NOTE)
     activations.records.path(UUID).write_text(text)
     with pytest.raises(StateError, match="runs on one host only, then remove the file"):
-        activations.left()
+        activations.unfinished()
 
 
 @pytest.mark.parametrize("fenced", [False, True])
@@ -96,10 +96,10 @@ def test_the_note_is_there_before_anybody_is_fenced_and_stays_after_a_failure(
 def test_who_is_heard_again_before_the_command_is_run_is_left_alone(activations: FailoverLog, confirmed: bool) -> None:
     """The note before it may take a busy disk seconds. An operator who had looked may be wrong by then, too."""
     fence = FenceThatLooks(activations, fenced=True)
-    standby = authority(activations, fence)
+    secondary = authority(activations, fence)
     if confirmed:
-        standby.forced_ns = 1000
-    done = standby.fence(1, 2, 8, 0, back=lambda: activations.load(UUID) is not None)
+        secondary.forced_ns = 1000
+    done = secondary.fence(1, 2, 8, 0, back=lambda: activations.load(UUID) is not None)
     assert not done.result.fenced
     assert "heard again" in done.result.detail
     assert done.called_off
@@ -109,26 +109,26 @@ def test_who_is_heard_again_before_the_command_is_run_is_left_alone(activations:
 def test_the_old_host_is_not_switched_off_while_it_may_do_the_same_to_this_one(activations: FailoverLog) -> None:
     """The two hosts take turns. A standby that was told that the old host is off need not wait."""
     fence = FenceThatLooks(activations, fenced=True)
-    standby = authority(activations, fence)
-    done = standby.fence(1, 2, 8, 0, may=lambda: activations.load(UUID) is None)
+    secondary = authority(activations, fence)
+    done = secondary.fence(1, 2, 8, 0, may=lambda: activations.load(UUID) is None)
     assert (done.result.fenced, done.waits) == (False, True)
     assert fence.seen == []
-    standby.forced_ns = 1000
-    assert standby.fence(2, 2, 8, 0, may=lambda: False).result.fenced
+    secondary.forced_ns = 1000
+    assert secondary.fence(2, 2, 8, 0, may=lambda: False).result.fenced
 
 
 def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(activations: FailoverLog) -> None:
     fence = FenceThatLooks(activations, fenced=False)
-    standby = authority(activations, fence)
-    standby.forced_ns = 1000
-    assert not standby.fence(1, 2, 8, 1000).result.fenced, "the old host was heard since"
-    done = standby.fence(2, 2, 8, 999)
+    secondary = authority(activations, fence)
+    secondary.forced_ns = 1000
+    assert not secondary.fence(1, 2, 8, 1000).result.fenced, "the old host was heard since"
+    done = secondary.fence(2, 2, 8, 999)
     assert done.result.fenced
     assert len(fence.seen) == 1, "nothing is done to a host that is off"
     found = activations.load(UUID)
     assert found is not None
     assert found.proof == "the guest runs no more on 192.0.2.1, as an operator has confirmed"
-    assert not standby.fence(3, 2, 8, 1001).result.fenced, "the old host has sent something since"
+    assert not secondary.fence(3, 2, 8, 1001).result.fenced, "the old host has sent something since"
     assert not authority(activations, fence).fence(1, 2, 8, 999).result.fenced, "it ends with its process"
 
 
@@ -149,7 +149,7 @@ def test_a_later_phase_that_cannot_be_noted_stops_nothing_and_is_told(
     activations.begin(NOTE)
     monkeypatch.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
     activations.advance(UUID, FailoverPhase.SEALED)
-    assert "the failover phase sealed is not stored" in caplog.text
+    assert "cannot store the failover phase sealed" in caplog.text
 
 
 class Somewhere:
@@ -167,5 +167,5 @@ class Somewhere:
 def test_an_embedded_guest_runs_by_itself_or_is_lost() -> None:
     """The guest's new host dies with its creator before the guest is started, and lives on without it afterwards."""
     assert EmbeddedRestorer(cast("EmbeddedHypervisor", Somewhere(INFO))).resume(NOTE) == INFO.domid
-    with pytest.raises(HypervisorError, match=r"epoch 8 is lost .*nobody runs web"):
+    with pytest.raises(HypervisorError, match=r"Epoch 8 was lost .*web is not running on either host"):
         EmbeddedRestorer(cast("EmbeddedHypervisor", Somewhere())).resume(NOTE)

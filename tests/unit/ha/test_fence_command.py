@@ -21,6 +21,7 @@ from checkpointd.daemon.options import command
 from checkpointd.daemon.units import BadValueError
 from checkpointd.ha.fencing.command import CommandFence, FenceCheck, fence_environment
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import ProcessWatch, identify
 from tests.support.processes import state_of, until
 
@@ -108,7 +109,7 @@ def test_one_that_takes_too_long_is_killed_with_all_it_started(tmp_path: Path) -
     while not note.exists() or not note.read_text(encoding="ascii").strip():  # a busy machine
         result = shell(script).fence(1.0)
     assert not result.fenced
-    assert "did not end within" in result.detail
+    assert "timed out after" in result.detail
     child = int(note.read_text(encoding="ascii"))
     until(lambda: state_of(child) in ("", "Z"), "end of what the command had started")
 
@@ -191,19 +192,19 @@ def check(script: str) -> FenceCheck:
 
 
 def test_a_look_at_the_fence_learns_of_whom_it_is_and_its_failure_is_told_with_its_last_words() -> None:
-    assert check("echo on").run() == ""
-    said = check('echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_DOMID: no route to its IPMI"; exit 3').run()
+    assert check("echo on").run() is None
+    said = str(check('echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_DOMID: no route to its IPMI"; exit 3').run())
     assert "--fence-check /bin/sh for 192.0.2.7 failed (exit code 3)" in said
-    assert said.endswith(": 192.0.2.7 4: no route to its IPMI")
+    assert said.endswith(": 192.0.2.7 4: no route to its IPMI.")
 
 
 def test_a_look_at_the_fence_that_is_not_there_says_so() -> None:
-    assert "no such command" in FenceCheck(["/nonexistent/status"], {"CHECKPOINTD_FENCE_HOST": "a"}).run()
+    assert "no such command" in str(FenceCheck(["/nonexistent/status"], {"CHECKPOINTD_FENCE_HOST": "a"}).run())
 
 
 def test_a_look_at_the_fence_that_takes_too_long_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("checkpointd.ha.fencing.command.CHECK_TIMEOUT", SHORT)
-    assert "did not end within 0.2 s" in check("sleep 600").run()
+    assert "timed out after 0.2 s" in str(check("sleep 600").run())
 
 
 def test_a_look_never_runs_the_fence_command(tmp_path: Path) -> None:
@@ -211,7 +212,7 @@ def test_a_look_never_runs_the_fence_command(tmp_path: Path) -> None:
     words = ("/bin/sh", "-c", f"touch {shlex.quote(str(tmp_path))}/off")
     for looks in (None, ("/bin/true",), ("/bin/false",)):
         command = CommandFence(words, WHOM, looks)
-        assert command.trouble() == ""
+        assert command.precheck() is None
         assert bool(command.check()) == (looks == ("/bin/false",))
     assert not list(tmp_path.iterdir())
 
@@ -221,13 +222,13 @@ def test_a_fence_that_is_needed_waits_for_no_look(tmp_path: Path) -> None:
     note = tmp_path / "looks"
     looks = ("/bin/sh", "-c", f"echo $$ > {shlex.quote(str(note))}; exec sleep 600")
     command = CommandFence(("/bin/sh", "-c", f"while kill -0 $(cat {note}); do sleep 0.01; done"), WHOM, looks)
-    found: list[str] = []
+    found: list[Problem | None] = []
     thread = threading.Thread(target=lambda: found.append(command.check()))
     thread.start()
     until(lambda: note.exists() and note.read_text(encoding="ascii").endswith("\n"), "the look")
     assert command.fence(LIMIT).fenced
     thread.join(LIMIT)
-    assert found == [""], "a look that was left off has found nothing"
+    assert found == [None], "a look that was left off has found nothing"
     note.unlink()
     thread = threading.Thread(target=command.check)  # the primary came back: looks go on
     thread.start()

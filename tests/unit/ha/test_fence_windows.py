@@ -13,7 +13,7 @@ from checkpointd.ha.fencing.windows import SETTLE_NS, FenceWindows, LastContact
 
 MS = 1_000_000
 S = 1000 * MS
-TURNS = FenceWindows(silence_ns=1 * S, fence_ns=5 * S)
+TURNS = FenceWindows(peer_timeout_ns=1 * S, fence_ns=5 * S)
 unsure = st.integers(0, 600 * MS)  # how much earlier or later than it was a side may take the last contact for
 
 
@@ -44,7 +44,9 @@ def test_who_knows_the_last_contact_badly_has_a_shorter_turn_or_a_later_one() ->
 def test_each_side_has_a_turn_at_last_however_badly_it_knows_the_last_contact(unsure_ns: int) -> None:
     """A host that thrashes before it dies answers late, and its last answer stays all that the other side knows."""
     moments = range(0, 240 * S, 500 * MS)
-    assert any(TURNS.secondary_may_fence(LastContact(-unsure_ns, 0), at) for at in moments if at > TURNS.silence_ns)
+    assert any(
+        TURNS.secondary_may_fence(LastContact(-unsure_ns, 0), at) for at in moments if at > TURNS.peer_timeout_ns
+    )
     assert any(TURNS.primary_may_fence(LastContact(-unsure_ns, 0), at) for at in moments)
 
 
@@ -60,19 +62,19 @@ def test_later_turns_are_not_much_longer() -> None:
 @given(
     silence=st.integers(100 * MS, 3 * S),
     fence=st.integers(100 * MS, 8 * S),
-    standby=st.tuples(unsure, unsure),
+    secondary=st.tuples(unsure, unsure),
     primary=st.tuples(unsure, unsure),
     ahead=st.integers(-100 * S, 100 * S),
 )
 def test_no_two_commands_run_at_the_same_time(
-    silence: int, fence: int, standby: tuple[int, int], primary: tuple[int, int], ahead: int
+    silence: int, fence: int, secondary: tuple[int, int], primary: tuple[int, int], ahead: int
 ) -> None:
     """Whatever each side knows of the last contact, which was at 0, and however far the primary's clock is ahead: a
     second passes from the end of one command to the beginning of the other.
     """
     turns = FenceWindows(silence, fence)
-    moments = range(0, 6 * turns.standby_ns, 100 * MS)
-    ours = [at for at in moments if turns.secondary_may_fence(LastContact(-standby[0], standby[1]), at)]
+    moments = range(0, 6 * turns.first_window_ns, 100 * MS)
+    ours = [at for at in moments if turns.secondary_may_fence(LastContact(-secondary[0], secondary[1]), at)]
     theirs = LastContact(ahead - primary[0], ahead + primary[1])
     for at in (at for at in moments if turns.primary_may_fence(theirs, at + ahead)):
         after = bisect(ours, at)

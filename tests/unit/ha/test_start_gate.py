@@ -14,9 +14,10 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.ha import start_gate
-from checkpointd.ha.arbiter import Refusal, RefusalCode
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.util.errors import OwnershipError, StateError, VolumeError
+from checkpointd.util.problem import Problem
 from tests.support import ROOT
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xenstore import FakeXenstore
@@ -24,8 +25,8 @@ from tests.support.rigs.owned_host import WEB, OwnedHost
 
 SHOP = "7a2d2ce5-6d0c-4c52-9a53-1c1f6f7d0a12"
 HOOK = ROOT / "deploy/xen/checkpointd.hook"
-REPLICA = Refusal(RefusalCode.REPLICA, "It has a replica")
-RUNNING = Refusal(RefusalCode.RUNNING, "It runs there")
+REPLICA = Problem(RefusalCode.REPLICA, "It has a replica")
+RUNNING = Problem(RefusalCode.RUNNING, "It runs there")
 
 
 @pytest.fixture
@@ -55,7 +56,7 @@ def test_admit_devices_of_one_domain_share_a_generation(host: OwnedHost, peer: M
     for disks in ({"xvda": host.image}, {"xvdb": data}, {}):
         start_gate.admit(host.records, WEB, "web", "next domain", disks)
     assert sorted(volume.disk for volume in host.record.volumes) == ["xvda", "xvdb"]
-    assert (host.record.generations[:-1], host.record.standby, peer.call_count) == (before, None, 1)
+    assert (host.record.generations[:-1], host.record.secondary, peer.call_count) == (before, None, 1)
 
 
 def test_admit_peer_objects_prepares_and_stores_nothing(host: OwnedHost, peer: Mock) -> None:
@@ -72,7 +73,7 @@ def test_admit_secondary_not_listening_refuses_only_while_it_may_have_failed_ove
         host.protect(closed.getsockname()[1])
         with pytest.raises(OwnershipError, match=r"no secondary listens.*checkpointd standalone web --force"):
             host.boot()
-        host.change(lambda old: replace(old, standby=None))
+        host.change(lambda old: replace(old, secondary=None))
         host.boot()
 
 
@@ -86,17 +87,17 @@ def test_admit_reboot_waits_until_the_replica_is_dropped(host: OwnedHost, peer: 
 
 
 def test_admit_session_that_begins_during_the_check_wins(host: OwnedHost) -> None:
-    with pytest.raises(OwnershipError, match="is the standby of web"):
+    with pytest.raises(OwnershipError, match="is the secondary of web"):
         start_gate.admit(host.records, WEB, "web", "domain", {"xvda": host.image}, prepare=host.stand_by)
     assert host.record.owner is Side.PEER
 
 
 def test_admit_boot_after_an_interrupted_failover_prevents_its_resumption(host: OwnedHost) -> None:
     host.stand_by()
-    activation = FailoverRecord(WEB, "web", "192.0.2.1", 2, 8, FailoverPhase.FEEDING, "boot")
-    host.change(lambda old: replace(old.failed_over(2), activation=activation))
+    failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 8, FailoverPhase.FEEDING, "boot")
+    host.change(lambda old: replace(old.failed_over(2), failover=failover))
     host.boot()
-    assert host.record.activation == replace(activation, phase=FailoverPhase.FINISHED)
+    assert host.record.failover == replace(failover, phase=FailoverPhase.FINISHED)
 
 
 @pytest.mark.usefixtures("peer")
@@ -118,7 +119,7 @@ def test_admit_replica_of_another_guest_is_refused_under_any_name(host: OwnedHos
     (link := host.state_dir / "link").symlink_to(host.image)
     with pytest.raises(VolumeError, match="configuration needs `uuid`"):
         start_gate.admit(host.records, SHOP, "shop", "domain", {"xvda": link})
-    with pytest.raises(OwnershipError, match="is the standby of web"):
+    with pytest.raises(OwnershipError, match="is the secondary of web"):
         start_gate.admit_boot_loader(host.records, link)
     assert host.records.records() == [before]
 
@@ -146,7 +147,7 @@ def test_admit_damaged_record_is_refused(host: OwnedHost) -> None:
 
 
 def test_wait_blocked_reboot_is_reported_once(host: OwnedHost, peer: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(start_gate, "REBOOT_PATIENCE", 0)
+    monkeypatch.setattr(start_gate, "REBOOT_TIMEOUT", 0)
     host.protect()
     peer.side_effect = [REPLICA, REPLICA, None, RUNNING]
     reports: list[str] = []

@@ -24,8 +24,8 @@ from checkpointd.ha.ownership import (
     VolumeRecord,
 )
 from checkpointd.ha.store import (
-    ASK_AGAIN,
     EPOCH_BLOCK,
+    RETRY_EPOCHS,
     DaemonLock,
     EpochAllocator,
     LockedError,
@@ -33,23 +33,22 @@ from checkpointd.ha.store import (
     has_primary,
 )
 from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 OTHER = UUID.replace("6", "7")
 OLD = Ownership(
     UUID,
     3,
-    standby=Side.PEER,
+    secondary=Side.PEER,
     next_epoch=20_001,
-    activation=FailoverRecord(
-        UUID, "web", "192.0.2.1", 3, 8, FailoverPhase.SEALED, "boot", "it is off", 5, paused=True
-    ),
+    failover=FailoverRecord(UUID, "web", "192.0.2.1", 3, 8, FailoverPhase.SEALED, "boot", "it is off", 5, paused=True),
     generations=("a", "b"),
     since=1e9,
     domain="boot 0 0 4",
     volumes=(VolumeRecord("/dev/vg/web", "LVM-1", VolumeContent.GUEST, "xvda"),),
     peer=PeerAddress("192.0.2.2", 7430, "a-key"),
-    conflict="Split brain",
+    conflict=Problem("split-brain", "Split brain.", "Discard one copy."),
     name="web",
 )
 NEW = Ownership(UUID, 4, next_epoch=20_001, promoted=True)
@@ -158,7 +157,7 @@ def test_load_copied_file_has_no_owner_and_no_ancestry(tmp_path: Path, store: Ow
     else:
         store = OwnershipStore(tmp_path / "backup")
     found = store.load(UUID)
-    assert (found.owner, found.generations, found.domain, found.activation) == (None, (), "", None)
+    assert (found.owner, found.generations, found.domain, found.failover) == (None, (), "", None)
     assert [volume.content for volume in found.volumes] == [VolumeContent.UNKNOWN]
     assert (found.term, found.next_epoch, found.peer) == (OLD.term, OLD.next_epoch, OLD.peer)
     store.reserve_epochs(UUID)
@@ -191,7 +190,7 @@ def test_a_domain_never_seen_has_a_blank_record(store: OwnershipStore) -> None:
 @pytest.mark.parametrize("back", [replace(OLD, term=2, next_epoch=30_000), replace(OLD, next_epoch=20_000)])
 def test_neither_term_nor_epochs_go_back(store: OwnershipStore, back: Ownership) -> None:
     put(store, OLD)
-    with pytest.raises(StateError, match="would go back"):
+    with pytest.raises(StateError, match="must never be reused"):
         put(store, back)
     assert store.load(UUID) == OLD
 
@@ -214,7 +213,7 @@ def test_epochs_are_asked_for_while_there_are_some_left(
         patched.setattr(store, "reserve_epochs", Mock(side_effect=StateError("the disk is full")))
         for epoch in range(epochs.first, last + 1):
             epochs.reserve(epoch)
-        assert len(caplog.messages) == EPOCH_BLOCK // 2 // ASK_AGAIN
+        assert len(caplog.messages) == EPOCH_BLOCK // 2 // RETRY_EPOCHS
         assert caplog.messages[0] == f"protection ends in {EPOCH_BLOCK // 2} epochs: the disk is full"
         with pytest.raises(StateError, match="disk is full"):
             epochs.reserve(last + 1)
@@ -228,7 +227,7 @@ def test_epochs_are_asked_for_while_there_are_some_left(
         lambda data: b"",
         lambda data: data[:-1],
         lambda data: data + b"\n",
-        lambda data: data.replace(b'"term": 3', b'"term": 2'),
+        lambda data: data.replace(b'"term":3', b'"term":2'),
         lambda data: b"\xff" * 100,
         lambda data: b"{}\n" + data.split(b"\n")[1] + b"\n",
     ],
@@ -279,7 +278,7 @@ def test_a_full_disk_does_not_matter_to_a_lock(tmp_path: Path, monkeypatch: pyte
 
 def test_a_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(StateError, match="cannot be used"):
+    with pytest.raises(StateError, match="Cannot use"):
         DaemonLock(tmp_path / "file")
     with pytest.raises(StateError, match="cannot be written"):
         put(OwnershipStore(tmp_path / "file"), OLD)

@@ -42,7 +42,7 @@ from checkpointd.util.errors import (
 )
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
-from checkpointd.wire.messages import CheckReply, CheckRequest
+from checkpointd.wire.messages import CheckReply, CheckRequest, FenceStatus
 from tests.support.fakes.scripts import script
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -65,10 +65,10 @@ CHECK_REPLY = CheckReply(
     256 * MIB,
     "0183fbff:80202001",
     "0000000d:00000002:80000021",
-    "the command fence",
+    FenceStatus.READY,
     guest_here=False,
     starts_at_boot=False,
-    lacking="",
+    fence_detail="the command fence",
     clock_ns=0,
 )
 PEER = Peer(CHECK_REPLY, 1000)
@@ -77,6 +77,10 @@ GOOD = Facts(WANTED, "xen", "0.1.0", ("4.17", "4.20"), domain=GUEST, here=HERE, 
 
 def with_guest(**changes: Any) -> Facts:
     return replace(GOOD, domain=replace(GUEST, **changes))
+
+
+def fence_fields(reply: CheckReply) -> dict[str, object]:
+    return {"fence": reply.fence, "fence_detail": reply.fence_detail}
 
 
 def with_peer(**changes: Any) -> Facts:
@@ -213,7 +217,9 @@ def test_the_other_hosts_device_model_is_no_older(there: str, verdict: str) -> N
 
 
 def test_what_the_other_host_lacks_of_a_guest_is_refused() -> None:
-    item = is_refused(with_peer(lacking="/srv/web.img, bridge xenbr0"), "start there", RefusedError)
+    item = is_refused(
+        with_peer(start_problem=Problem("missing", "/srv/web.img, bridge xenbr0")), "start there", RefusedError
+    )
     assert "/srv/web.img, bridge xenbr0" in item.text
 
 
@@ -239,7 +245,7 @@ def test_a_guest_that_may_have_its_disk_on_the_network_is_told() -> None:
 
 
 def test_a_secondary_that_cannot_tell_its_network_of_the_guest_is_a_warning() -> None:
-    facts = with_peer(unannounced="this host's kernel cannot redirect packets")
+    facts = with_peer(announce_problem=Problem("no-redirect", "this host's kernel cannot redirect packets"))
     assert "cannot redirect packets" in the(facts, "network there").text
     assert exit_code(judge(facts)) == 0
 
@@ -409,9 +415,9 @@ def test_a_pv_dom0_pays_for_page_tables_only() -> None:
 )
 def test_memory_there_depends_on_where_the_image_is(image: str, need: int) -> None:
     enough = need * MIB + BITMAPS
-    facts = with_peer(image=image, memory_free=enough, disk_free=INFO.nr_pfns * PAGE_SIZE)
+    facts = with_peer(replica_storage=image, memory_free=enough, disk_free=INFO.nr_pfns * PAGE_SIZE)
     assert exit_code(judge(facts)) == 0
-    short = with_peer(image=image, memory_free=enough - 1, disk_free=INFO.nr_pfns * PAGE_SIZE)
+    short = with_peer(replica_storage=image, memory_free=enough - 1, disk_free=INFO.nr_pfns * PAGE_SIZE)
     item = is_refused(short, "memory there", RefusedError)
     assert all(f"--replica-storage {choice}" in item.text for choice in ("memory", "disk"))
     assert "an --receive-buffer of 255 MiB at most" in item.hint  # of 256: one byte is missing
@@ -429,8 +435,8 @@ def test_memory_that_xl_may_come_to_hold_is_a_warning() -> None:
 
 def test_memory_there_needs_disk_and_xens_own() -> None:
     image = INFO.nr_pfns * PAGE_SIZE  # holes of the map included
-    assert exit_code(judge(with_peer(image="disk", disk_free=image))) == 0
-    is_refused(with_peer(image="disk", disk_free=image - 1), "memory there", RefusedError)
+    assert exit_code(judge(with_peer(replica_storage="disk", disk_free=image))) == 0
+    is_refused(with_peer(replica_storage="disk", disk_free=image - 1), "memory there", RefusedError)
     # The guest, its page tables (1/128 and 1 MiB a vcpu) and 4 MiB.
     guest = 160 * MIB + 160 * MIB // 128 + MIB + 4 * MIB
     assert exit_code(judge(with_peer(guest_memory_free=guest))) == 0
@@ -463,13 +469,13 @@ def test_a_guest_that_is_there_already() -> None:
 
 
 def test_without_a_fence_there_is_no_failover() -> None:
-    item = is_refused(with_peer(fence=""), "fence", FenceError)
+    item = is_refused(with_peer(fence=FenceStatus.UNAVAILABLE), "fence", FenceError)
     assert "--fence-command" in item.hint
     assert "--unsafe-no-fencing" in item.hint
 
 
 def test_a_fence_that_was_declined_there_is_a_warning() -> None:
-    facts = with_peer(fence="UNSAFE: nothing stops the old guest")
+    facts = with_peer(fence=FenceStatus.DISABLED)
     assert the(facts, "fence").verdict is Verdict.WARNING
     assert exit_code(judge(facts)) == 0
 
@@ -570,7 +576,7 @@ def answered(
 
 def test_a_secondary_says_what_it_has(tmp_path: Path) -> None:
     checked = answered(tmp_path, receive_buffer=7 << 20)
-    assert (checked.image, checked.receive_buffer, checked.disk_free) == ("memory", 7 << 20, 0)
+    assert (checked.replica_storage, checked.receive_buffer, checked.disk_free) == ("memory", 7 << 20, 0)
     assert checked.memory_free == checked.guest_memory_free > 0
     assert not checked.starts_at_boot  # of an embedded guest nobody asks /etc/xen
     disk = answered(tmp_path, replica_storage="disk", replica_dir=tmp_path)
@@ -586,56 +592,58 @@ def test_a_secondary_says_whether_it_could_keep_the_guests_disks(
         raise HypervisorError("there is no /dev/vg/web")
 
     monkeypatch.setattr(EmbeddedHypervisor, "volumes", volumes)
-    assert answered(tmp_path).lacking == ""
-    assert answered(tmp_path, volumes="its disks").lacking == "there is no /dev/vg/web"
+    assert answered(tmp_path).start_problem is None
+    assert str(answered(tmp_path, volumes="its disks").start_problem) == "there is no /dev/vg/web"
     monkeypatch.setattr(EmbeddedHypervisor, "volumes", lambda *_: {})
-    assert answered(tmp_path, volumes="its disks", disk_journal=MIB).lacking == ""
-    assert "set a smaller disk-journal" in answered(tmp_path, volumes="its disks", disk_journal=1 << 60).lacking
+    assert answered(tmp_path, volumes="its disks", disk_journal=MIB).start_problem is None
+    assert "set a smaller disk-journal" in str(
+        answered(tmp_path, volumes="its disks", disk_journal=1 << 60).start_problem
+    )
 
 
 def test_a_secondary_where_the_guest_was_started_has_its_newer_disks(tmp_path: Path) -> None:
     records = EmbeddedHypervisor("secondary", tmp_path).records(tmp_path)
     replica = VolumeRecord("/dev/vg/web", "LVM-1", VolumeContent.REPLICA, "xvda")
     records.update(INFO.uuid, lambda old: old.standing_by("192.0.2.7", Lineage(("first",)), [replica]))
-    assert answered(tmp_path, generations=("first",)).split_brain == ""
+    assert answered(tmp_path, generations=("first",)).split_brain is None
     records.update(INFO.uuid, lambda old: old.failed_over(2))
-    assert "is newer than the primary's" in answered(tmp_path, generations=("first",)).split_brain
+    assert "is newer than the primary's" in str(answered(tmp_path, generations=("first",)).split_brain)
 
 
 def test_a_secondary_says_how_the_old_guest_is_stopped(tmp_path: Path) -> None:
-    assert "on this machine" in answered(tmp_path).fence
-    assert answered(tmp_path, unsafe_no_fencing=True).fence.startswith("UNSAFE")
+    assert "on this machine" in answered(tmp_path).fence_detail
+    assert answered(tmp_path, unsafe_no_fencing=True).fence is FenceStatus.DISABLED
 
 
 def test_a_fence_command_that_cannot_be_run_is_refused_while_the_primary_lives(tmp_path: Path) -> None:
     power = tmp_path / "power"
     power.write_text("#!/bin/sh\n")  # and nobody made it executable
-    said = answered(tmp_path, asks="another", fence_command=(str(power), "off")).fence
-    item = is_refused(with_peer(fence=said), "fence", FenceError)
+    said = fence_fields(answered(tmp_path, asks="another", fence_command=(str(power), "off")))
+    item = is_refused(with_peer(**said), "fence", FenceError)
     assert "not executable" in item.text
     power.chmod(0o700)
-    said = answered(tmp_path, asks="another", fence_command=(str(power), "off")).fence
-    assert the(with_peer(fence=said), "fence").verdict is Verdict.UNKNOWN, "no --fence-check has tested it"
+    said = fence_fields(answered(tmp_path, asks="another", fence_command=(str(power), "off")))
+    assert the(with_peer(**said), "fence").verdict is Verdict.UNKNOWN, "no --fence-check has tested it"
 
 
 def test_what_the_fence_check_finds_is_told_while_the_primary_lives(tmp_path: Path) -> None:
     fence = script(tmp_path / "power-off", f"touch {tmp_path}/off")
     check = script(tmp_path / "power-status", f'echo "$CHECKPOINTD_FENCE_HOST is on"; [ -e {tmp_path}/ipmi ]')
 
-    def said() -> str:
-        return answered(tmp_path, asks="another", fence_command=(fence,), fence_check=(check,)).fence
+    def said() -> dict[str, object]:
+        return fence_fields(answered(tmp_path, asks="another", fence_command=(fence,), fence_check=(check,)))
 
-    item = is_refused(with_peer(fence=said()), "fence", FenceError)
+    item = is_refused(with_peer(**said()), "fence", FenceError)
     assert "192.0.2.7 is on" in item.text
     (tmp_path / "ipmi").touch()
-    assert the(with_peer(fence=said()), "fence").verdict is Verdict.OK
+    assert the(with_peer(**said()), "fence").verdict is Verdict.OK
     assert not (tmp_path / "off").exists(), "a look has switched the machine off"
 
 
 def test_an_embedded_guest_of_another_machine_is_not_stopped_by_its_process(tmp_path: Path) -> None:
     """The guest's process is out of reach from here, as the service itself would find once the guest is protected."""
     power = ("/bin/true", "off")
-    assert answered(tmp_path, asks="another").fence == ""
+    assert answered(tmp_path, asks="another").fence is FenceStatus.UNAVAILABLE
     assert answered(tmp_path, asks="another", fence_command=power).fence.startswith("the command /bin/true, not tried")
     assert "on this machine" in answered(tmp_path, fence_command=power).fence, "as it is chosen"
     for where in ("another", boot_id()):

@@ -22,7 +22,7 @@ from tests.support.processes import until
 MS = 1_000_000
 S = 1000 * MS
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "web", 9, 9, "xen", HostIdentity("a0", 0, 0))
-HELLO_ACK = HelloAck(1, 1, 0, 1, True, 1, HostIdentity("b0/4026532000", 7, 7), silence_ns=1 * S, fence_ns=30 * S)
+HELLO_ACK = HelloAck(1, 1, 0, 1, True, 1, HostIdentity("b0/4026532000", 7, 7), peer_timeout_ns=1 * S, fence_ns=30 * S)
 SAYS = 'echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_BOOT_ID ($CHECKPOINTD_FENCE_DOMID)"'
 WORKS = ("/bin/sh", "-c", SAYS)
 FAILS = ("/bin/sh", "-c", f"{SAYS}; exit 1")
@@ -108,7 +108,7 @@ def test_a_standby_that_is_far_away_has_a_longer_turn() -> None:
     site.link.round_trip_ns = 700 * MS
     standoff = site.fence.standoff()
     assert standoff is not None
-    assert standoff.turns.silence_ns == 2100 * MS
+    assert standoff.turns.peer_timeout_ns == 2100 * MS
 
 
 def test_a_command_that_is_not_there_is_told_beforehand() -> None:

@@ -73,7 +73,7 @@ class Toolstack:
 @pytest.fixture
 def find(tmp_path: Path, records: OwnershipStore, monkeypatch: pytest.MonkeyPatch) -> Callable[..., DomainInfo]:
     """Find the guest as an engine does that comes after one that died."""
-    records.update(UUID, lambda old: replace(old, term=1, standby=Side.PEER))
+    records.update(UUID, lambda old: replace(old, term=1, secondary=Side.PEER))
     monkeypatch.setattr(main, "GAP", 0.5)
 
     def find(hypervisor: Any, **whom: Any) -> DomainInfo:
@@ -111,7 +111,7 @@ def test_one_whose_protection_had_ended_in_order_is_seen_to_as_well(
     find: Callable[..., DomainInfo], records: OwnershipStore
 ) -> None:
     """xl's own process had gone by then, and nobody was left to see it reboot."""
-    records.update(UUID, lambda old: replace(old, standby=None))
+    records.update(UUID, lambda old: replace(old, secondary=None))
     assert find(Toolstack(EndReason.REBOOT, returns=True)).domid == 5
 
 
@@ -150,7 +150,7 @@ def attached(tmp_path: Path, *unsafe: str, before: Ownership | None = None) -> A
 def test_the_first_term_is_one(records: OwnershipStore, tmp_path: Path) -> None:
     attached(tmp_path)
     record = records.load(UUID)
-    assert (record.term, record.owner, record.standby) == (1, Side.LOCAL, Side.PEER)
+    assert (record.term, record.owner, record.secondary) == (1, Side.LOCAL, Side.PEER)
     assert (record.domain, len(record.generations)) == (identity_of(guest("xen")), 1)
 
 
@@ -171,7 +171,7 @@ def test_protect_superseded_domain_keeps_its_term(records: OwnershipStore, tmp_p
 
 def test_protect_another_secondary_while_one_may_have_a_replica_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="checkpointd standalone web --force"):
-        attached(tmp_path, before=Ownership(UUID, 1, standby=Side.PEER, peer=PeerAddress("b", 1, "key")))
+        attached(tmp_path, before=Ownership(UUID, 1, secondary=Side.PEER, peer=PeerAddress("b", 1, "key")))
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_protect_another_secondary_while_one_may_have_a_replica_is_refused(tmp_p
 def test_a_guest_that_has_rebooted_is_silent_while_a_standby_may_start_the_old_one(
     tmp_path: Path, standby: Side | None, domain: str, *, held: bool
 ) -> None:
-    before = Ownership(UUID, 1, standby=standby, next_epoch=10_001, domain=domain)
+    before = Ownership(UUID, 1, secondary=standby, next_epoch=10_001, domain=domain)
     assert attached(tmp_path, before=before).output.plug.called == held
 
 

@@ -135,7 +135,7 @@ def test_encode_free_text_yields_one_bounded_line() -> None:
     ("text", "message"),
     [
         (b'{"a":1,"a":2}', "duplicate field"),
-        (b"[NaN]", "not JSON"),
+        (b"[NaN]", "unsupported number"),
         (b"\xff", "not JSON"),
         (b"1" * 5000, "not JSON"),
         (b"[" * 100_000, "nested too deeply"),

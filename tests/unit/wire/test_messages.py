@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.domain import GENERATIONS_MAX
+from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, FrameError, Header, Kind, pack
 from checkpointd.wire.messages import (
     EVERYTHING,
@@ -26,6 +27,7 @@ from checkpointd.wire.messages import (
     End,
     EngineLost,
     EngineLostAck,
+    FenceStatus,
     GuestCondition,
     Heartbeat,
     HeartbeatAck,
@@ -75,10 +77,10 @@ CHECK_REPLY = CheckReply(
     1 << 29,
     "0183fbff:80202001",
     "0000000d:00000002:80000021",
-    "",
+    FenceStatus.READY,
     guest_here=False,
     starts_at_boot=True,
-    lacking="/srv/web.img",
+    start_problem=Problem("file-missing", "/srv/web.img is missing.", "Copy it."),
     clock_ns=1_700_000_000_000_000_000,
 )
 
@@ -93,6 +95,7 @@ baselines = st.builds(
     st.lists(st.integers(0, 1)).map(bytes),
 )
 generations = st.lists(session_ids, max_size=GENERATIONS_MAX).map(tuple)
+problems = st.none() | st.builds(Problem, st.sampled_from(["stale", "split-brain"]), text, text)
 seeds = st.binary(min_size=32, max_size=32)
 
 
@@ -150,9 +153,9 @@ messages = st.one_of(
         generations,
     ),
     st.builds(StartRequest, st.uuids().map(str), generations, text, st.booleans()),
-    st.builds(StartReply, st.sampled_from(["", "split-brain"]), text),
+    st.builds(StartReply, problems),
     generations.map(lambda each: replace(HELLO, generations=each)),
-    text.map(lambda each: replace(CHECK_REPLY, split_brain=each)),
+    problems.map(lambda each: replace(CHECK_REPLY, split_brain=each)),
     st.builds(
         CheckReply,
         text,
@@ -165,12 +168,12 @@ messages = st.one_of(
         i63,
         text,
         text,
-        text,
+        st.sampled_from(FenceStatus),
         guest_here=st.booleans(),
         starts_at_boot=st.booleans(),
-        lacking=text,
+        start_problem=problems,
         clock_ns=i63,
-        split_brain=text,
+        split_brain=problems,
     ),
     st.builds(
         Hello,
@@ -240,9 +243,9 @@ def test_free_text_loses_what_cannot_travel() -> None:
     lost = EngineLost(INFO.uuid, GuestCondition.STRANDED, "no\nmemory")
     parts = encode(lost, session=1, term=0)
     assert decode(parts, channel(parts))[1] == replace(lost, detail="no memory")
-    checked = replace(CHECK_REPLY, fence="the command " + 300 * "x" + "\n")
+    checked = replace(CHECK_REPLY, fence_detail="the command " + 300 * "x" + "\n")
     parts = encode(checked, session=1, term=0)
-    assert decode(parts, channel(parts))[1] == replace(checked, fence=checked.fence[:256])
+    assert decode(parts, channel(parts))[1] == replace(checked, fence_detail=checked.fence_detail[:256])
     for name, sent in (("web\nserver", "web server"), ("é" * 300, "é" * 256), ("\udcff\0", "")):
         hello = replace(HELLO, info=replace(INFO, name=name))
         parts = encode(hello, session=SESSION, term=TERM)
@@ -380,7 +383,7 @@ def test_a_wrong_word_of_a_lost_engine_is_named(field: str, change: dict[str, ob
     ],
 )
 def test_wrong_ranges_are_named(ranges: str) -> None:
-    assert fault(Kind.MISSING, b'{"ranges":' + ranges.encode() + b"}") == "MISSING.ranges"
+    assert fault(Kind.MISSING, b'{"ranges":' + ranges.encode() + b"}").split(".")[:2] == ["MISSING", "ranges"]
 
 
 def test_everything_is_missing() -> None:
@@ -432,7 +435,7 @@ GOOD: dict[Kind, Message] = {
     Kind.CHECK_REQUEST: CheckRequest(INFO.uuid, INFO.name, INFO.host.boot_id),
     Kind.CHECK_REPLY: CHECK_REPLY,
     Kind.START_REQUEST: StartRequest(INFO.uuid, ("a", "b"), "boot 0 0 4"),
-    Kind.START_REPLY: StartReply("stale", "text"),
+    Kind.START_REPLY: StartReply(Problem("stale", "text")),
 }
 
 

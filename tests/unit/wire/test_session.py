@@ -9,7 +9,7 @@ import pytest
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.wire.frames import FrameError
 from checkpointd.wire.messages import Ack, Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused, encode
-from checkpointd.wire.session import HELLO_AGAIN_NS, ROUND_TRIPS, SILENCE_NS, ControlSession, LoopProgress
+from checkpointd.wire.session import HELLO_RETRY_NS, REPLY_TIMEOUT_NS, ROUND_TRIPS, ControlSession, LoopProgress
 
 MS = 1_000_000  # ns
 BEAT = 100 * MS
@@ -36,8 +36,10 @@ def send_all(session: ControlSession, now: int) -> list[Message]:
     return out
 
 
-def hear(session: ControlSession, message: Message, now: int = 0, *, mark: tuple[int, int] = (7, 2)) -> Message | None:
-    return session.received(encode(message, session=mark[0], term=mark[1]), now)
+def hear(
+    session: ControlSession, message: Message, now: int = 0, *, session_and_term: tuple[int, int] = (7, 2)
+) -> Message | None:
+    return session.received(encode(message, session=session_and_term[0], term=session_and_term[1]), now)
 
 
 def kinds(messages: list[Message]) -> list[str]:
@@ -53,16 +55,16 @@ def test_nothing_is_said_before_there_is_a_session_and_a_connection() -> None:
     session.open(HELLO, 0)
     assert session.due(0, IDLE) is None
     with pytest.raises(RuntimeError):
-        _ = ControlSession(BEAT).mark
+        _ = ControlSession(BEAT).session_and_term
 
 
 def test_hello_comes_first_and_again_until_it_is_answered() -> None:
     session = opened()
     assert kinds(send_all(session, 0)) == ["Hello", "Heartbeat"]
     assert kinds(send_all(session, BEAT)) == ["Heartbeat"]
-    assert kinds(send_all(session, HELLO_AGAIN_NS)) == ["Hello", "Heartbeat"]
+    assert kinds(send_all(session, HELLO_RETRY_NS)) == ["Hello", "Heartbeat"]
     assert hear(session, HELLO_ACK) == HELLO_ACK
-    assert kinds(send_all(session, 3 * HELLO_AGAIN_NS)) == ["Heartbeat"]
+    assert kinds(send_all(session, 3 * HELLO_RETRY_NS)) == ["Heartbeat"]
 
 
 def test_after_a_reconnect_hello_says_whether_it_was_welcomed() -> None:
@@ -116,8 +118,8 @@ def test_a_blocked_message_is_tried_again_soon_and_not_counted() -> None:
 
 def test_frames_of_another_session_or_term_are_dropped_unread() -> None:
     session = opened()
-    assert hear(session, Ack(1, 0, True), mark=(8, 2)) is None
-    assert hear(session, Ack(1, 0, True), mark=(7, 1)) is None
+    assert hear(session, Ack(1, 0, True), session_and_term=(8, 2)) is None
+    assert hear(session, Ack(1, 0, True), session_and_term=(7, 1)) is None
     bad = encode(HELLO_ACK, session=7, term=2)
     bad[1] = b"[" * len(bad[1])
     assert session.received([bad[0].replace(b"\x07" + bytes(7), b"\x08" + bytes(7)), bad[1]], 0) is None
@@ -132,7 +134,7 @@ def test_after_a_refusal_it_is_silent_until_another_session() -> None:
     session = opened()
     send_all(session, 0)
     refused = Refused(7, 9, "term", "a newer term runs this guest")
-    assert hear(session, refused, mark=(7, 9)) == refused
+    assert hear(session, refused, session_and_term=(7, 9)) == refused
     assert session.due(10 * BEAT, IDLE) is None
     assert session.wait_ns(0) is None
     session.disconnect()
@@ -144,42 +146,42 @@ def test_after_a_refusal_it_is_silent_until_another_session() -> None:
 
 def test_a_connection_without_an_echo_is_given_up() -> None:
     session = opened()
-    assert not session.silent(SILENCE_NS - 1)
-    assert session.silent(SILENCE_NS)
-    soon = SILENCE_NS // 2
+    assert not session.timed_out(REPLY_TIMEOUT_NS - 1)
+    assert session.timed_out(REPLY_TIMEOUT_NS)
+    soon = REPLY_TIMEOUT_NS // 2
     hear(session, HeartbeatAck(1, 0, None), now=soon)
-    assert not session.silent(soon + SILENCE_NS - 1)
-    assert session.silent(soon + SILENCE_NS)
+    assert not session.timed_out(soon + REPLY_TIMEOUT_NS - 1)
+    assert session.timed_out(soon + REPLY_TIMEOUT_NS)
     session.disconnect()
-    assert not session.silent(9 * SILENCE_NS)
-    session.connect(9 * SILENCE_NS)
-    assert not session.silent(9 * SILENCE_NS + 1)
-    hear(session, Refused(7, 2, "busy", "no"), now=9 * SILENCE_NS)
-    assert not session.silent(99 * SILENCE_NS)
-    slow = ControlSession(2 * SILENCE_NS)
+    assert not session.timed_out(9 * REPLY_TIMEOUT_NS)
+    session.connect(9 * REPLY_TIMEOUT_NS)
+    assert not session.timed_out(9 * REPLY_TIMEOUT_NS + 1)
+    hear(session, Refused(7, 2, "busy", "no"), now=9 * REPLY_TIMEOUT_NS)
+    assert not session.timed_out(99 * REPLY_TIMEOUT_NS)
+    slow = ControlSession(2 * REPLY_TIMEOUT_NS)
     slow.open(HELLO, 0)
     slow.connect(0)
-    assert not slow.silent(6 * SILENCE_NS - 1)
+    assert not slow.timed_out(6 * REPLY_TIMEOUT_NS - 1)
 
 
 def test_two_hosts_that_answer_late_hear_of_each_other() -> None:
     """Every connection was given up before its first answer came, for ever: two engines on a starved host."""
     session = opened()
-    late, now, connected = 3 * SILENCE_NS, 0, 0
+    late, now, connected = 3 * REPLY_TIMEOUT_NS, 0, 0
     while now - connected < late:  # this one lives long enough to be answered
         now += BEAT
         assert now < 10 * late
-        if session.silent(now):
-            session.give_up()
+        if session.timed_out(now):
+            session.abandon_connection()
             session.connect(now)
             connected = now
     for _ in range(99):  # a host that has stood still answers many at once
         hear(session, HeartbeatAck(1, connected, None), now=now)
-    assert not session.silent(now + late), "the next answer is as late"
+    assert not session.timed_out(now + late), "the next answer is as late"
     for _ in range(1000):  # once they come in time again, so does the verdict
         now += BEAT
         hear(session, HeartbeatAck(1, now, None), now=now)
-    assert session.silent(now + SILENCE_NS)
+    assert session.timed_out(now + REPLY_TIMEOUT_NS)
 
 
 def test_an_echo_gives_the_round_trip() -> None:
@@ -205,9 +207,9 @@ def test_the_first_contact_is_the_answer_to_the_first_hello() -> None:
     """The answer may be to any HELLO that was sent. To count from a later one would put the contact too late."""
     session = opened()
     send_all(session, 5)
-    assert kinds(send_all(session, HELLO_AGAIN_NS + 5)) == ["Hello", "Heartbeat"]
-    hear(session, HELLO_ACK, now=HELLO_AGAIN_NS + 9)
-    assert session.contact == (5, HELLO_AGAIN_NS + 9)
+    assert kinds(send_all(session, HELLO_RETRY_NS + 5)) == ["Hello", "Heartbeat"]
+    hear(session, HELLO_ACK, now=HELLO_RETRY_NS + 9)
+    assert session.contact == (5, HELLO_RETRY_NS + 9)
 
 
 def test_how_far_away_the_secondary_is_follows_from_the_quickest_answer() -> None:
@@ -217,5 +219,5 @@ def test_how_far_away_the_secondary_is_follows_from_the_quickest_answer() -> Non
         assert session.round_trip_ns == 0
         hear(session, HeartbeatAck(count, count * BEAT, None), now=count * BEAT + (700 if count == 9 else 5000) * MS)
     assert session.round_trip_ns == 700 * MS
-    session.connect(10 * SILENCE_NS)
+    session.connect(10 * REPLY_TIMEOUT_NS)
     assert session.round_trip_ns == 0, "another connection may go another way"

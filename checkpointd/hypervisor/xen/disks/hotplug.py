@@ -109,7 +109,7 @@ def _admit(
         incoming=name.endswith(_INCOMING),
         exclusive=exclusive,
         # xl may recreate a guest that reboots while its primary is still having the old replica dropped.
-        patience=start_gate.REBOOT_PATIENCE if has_primary(records.state_dir, uuid) else 0.0,
+        patience=start_gate.REBOOT_TIMEOUT if has_primary(records.state_dir, uuid) else 0.0,
     )
 
 

@@ -142,7 +142,7 @@ class Supervisor:
         match instruction:
             case m.Say(message):
                 for contact in self._contacts:
-                    contact.say(message)
+                    contact.send(message)
             case m.Log(level, text):
                 log.log(level, "domain %d: %s", self._domid, text)
             case m.Look():
@@ -352,7 +352,7 @@ class Supervisor:
         while self._machine.state is not m.SupervisorState.OVER:
             # Read before the poll, because zmq's descriptors tell only of changes.
             for contact in self._contacts:
-                for message in contact.heard():
+                for message in contact.receive():
                     self._tell(m.Answer(message))
             left = deadline - time.monotonic()
             if left <= 0:

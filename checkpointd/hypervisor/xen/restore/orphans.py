@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.failover_log import lost, old_guest
+from checkpointd.ha.failover_log import fence_summary, lost
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.restore import garp
@@ -302,7 +302,7 @@ def _was_let_go(left: FailoverRecord) -> str:
 def _uncertain(left: FailoverRecord, found: DomainEntry) -> str:
     """Say that a paused domain may lack a part of the last acked epoch, and what an operator can do with it."""
     return (
-        f"{old_guest(left)}, and nobody runs {left.name}: the process died that activated epoch {left.epoch}, and "
+        f"{fence_summary(left)}, and nobody runs {left.name}: the process died that activated epoch {left.epoch}, and "
         f"domain {found.domid} ({found.name}), paused, is what xl had taken in by then: that epoch or an earlier one, "
         f"or part of one if its name ends in {INCOMING}; nothing starts it by itself. If it is good enough, "
         f"`xl unpause {found.domid}`; else `xl destroy {found.domid}`, and start the guest anew on this machine"

@@ -198,7 +198,7 @@ def test_p2m_limit_of_ballooned_guest_follows_maxmem(
     monkeypatch.setattr(xl, "configuration", lambda domid: known)
     dom0.guest.nr_pfns = (64 + 4) << 18  # 64 GiB and the largest MMIO hole
     info = hypervisor.find(domid=DOMID)
-    assert (info.ram_pages, info.max_pages, info.p2m_problem) == (RAM, 64 << 18, "")
+    assert (info.ram_pages, info.max_pages, info.p2m_problem) == (RAM, 64 << 18, None)
 
 
 def test_watch_events_of_other_guests_are_drained_between_checkpoints(

@@ -26,7 +26,7 @@ from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES
 BLOCKS = 4  # of the guest's disk
 RECORDED = 2  # blocks of which there is a record at most
 # The shortest that there are, so that turns come within a run.
-TURNS = FenceWindows(silence_ns=100 * MS, fence_ns=100 * MS)
+TURNS = FenceWindows(peer_timeout_ns=100 * MS, fence_ns=100 * MS)
 
 
 @dataclass
@@ -226,7 +226,7 @@ class Driver(RuleBasedStateMachine):
             case e.CheckPeerExit():
                 self.prove_gone += 1
             case e.FenceSecondary():
-                assert self.now - self.heard >= TURNS.standby_ns, "the standby has not had its turn"
+                assert self.now - self.heard >= TURNS.first_window_ns, "the standby has not had its turn"
                 self.fencing = True
             case e.SendInvalidate() | e.SendEnd():
                 self.said_last = True

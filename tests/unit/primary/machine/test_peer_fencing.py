@@ -7,7 +7,7 @@ from checkpointd.primary.machine.peer_fencing import FenceSchedule, PeerFenceTim
 
 MS = 1_000_000
 S = 1000 * MS
-TURNS = FenceWindows(silence_ns=1 * S, fence_ns=5 * S)
+TURNS = FenceWindows(peer_timeout_ns=1 * S, fence_ns=5 * S)
 TICK = 50 * MS
 
 

@@ -28,8 +28,8 @@ from checkpointd.secondary.disk import (
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 from checkpointd.secondary.disk.undo import UndoLog
 from checkpointd.secondary.disk.writes import RUN, Extent, WriteSet
+from checkpointd.util.domain import DISKS_MAX
 from checkpointd.util.errors import StateError
-from checkpointd.wire.messages import DISKS_MAX
 from checkpointd.wire.resync_state import PACKED_MAX
 from tests.support.chaos.power_cuts import (
     DISKS,

@@ -375,7 +375,7 @@ def perform(step: ev.Instruction, notes: FailoverLog) -> ev.SecondaryEvent | Non
         case ev.StartGuest():
             return ev.GuestStarted(7)
         case ev.ClearFailoverRecord():
-            notes.forget(UUID)
+            notes.clear(UUID)
     return None
 
 

@@ -189,7 +189,7 @@ def test_a_device_that_an_earlier_domain_has_left_is_made_anew(dom0: Dom0) -> No
 
 def test_a_replica_is_given_to_nobody(dom0: Dom0) -> None:
     dom0.stand_by()
-    with pytest.raises(OwnershipError, match="is the standby of web"):
+    with pytest.raises(OwnershipError, match="is the secondary of web"):
         dom0.add()
     assert not dom0.mapper.devices
     assert dom0.store.read("hotplug-status") is None
@@ -202,7 +202,7 @@ def test_a_guest_that_comes_from_another_host_comes_by_a_failover(dom0: Dom0) ->
         dom0.add()
     dom0.stand_by()
     activation = FailoverRecord(WEB, "web", "192.0.2.1", 2, 1, FailoverPhase.FEEDING, "boot")
-    dom0.records.update(WEB, lambda old: replace(old, activation=activation))
+    dom0.records.update(WEB, lambda old: replace(old, failover=activation))
     with pytest.raises(OwnershipError):
         dom0.add()  # the term is not stored yet
     dom0.records.update(WEB, lambda old: old.failed_over(2))
@@ -223,7 +223,7 @@ def test_a_boot_loader_reads_the_disk_in_dom0(dom0: Dom0) -> None:
     assert dom0.records.records() == []
     dom0.remove(node)
     dom0.stand_by()
-    with pytest.raises(OwnershipError, match="is the standby of web"):
+    with pytest.raises(OwnershipError, match="is the secondary of web"):
         hotplug.add(node, dom0.state_dir, dom0.run_dir, dom0.root)
 
 
@@ -274,7 +274,7 @@ def test_xl_is_told_why_a_guest_does_not_get_its_disk(dom0: Dom0) -> None:
     )
     assert ended.returncode == 1
     assert dom0.store.read("hotplug-status") == "error"
-    assert "This host is the standby of web" in (dom0.store.read("hotplug-error") or ended.stderr)
+    assert "This host is the secondary of web" in (dom0.store.read("hotplug-error") or ended.stderr)
 
 
 def test_xl_is_told_if_checkpointd_is_missing(dom0: Dom0) -> None:
