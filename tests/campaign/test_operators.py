@@ -73,7 +73,7 @@ def failure(result: dict[str, Any]) -> str:
 
 
 @pytest.fixture(autouse=True)
-def _possible() -> None:
+def _require_namespaces() -> None:
     if reason := unsupported_reason():
         pytest.skip(reason)
 

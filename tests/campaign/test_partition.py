@@ -30,11 +30,11 @@ SCENARIOS = {
     "switch": "the same, and the power switch is temporarily unreachable",
 }
 TIMES = 10  # in the campaign
-OPENING = 2.0  # s from fencing to the guest's next reply, on a busy machine
+REPLY_DELAY = 2.0  # s from fencing to the guest's next reply, on a busy machine
 
 
 @pytest.fixture(autouse=True)
-def _possible() -> None:
+def _require_namespaces() -> None:
     if reason := unsupported_reason():
         pytest.skip(reason)
 
@@ -82,7 +82,7 @@ def test_partition_repeated_ten_times_always_leaves_one_host(tmp_path_factory: p
         results = run(tmp_path_factory.mktemp("s"), scenario, TIMES)
         outages = sorted(result["outage_s"] for result in results)
         if scenario in ("plug", "freeze"):  # timing is checked only here, where no other tests load the machine
-            assert outages[-1] < SECONDARY_WINDOW + 1 + OPENING, results
+            assert outages[-1] < SECONDARY_WINDOW + 1 + REPLY_DELAY, results
         stayed = sum(result["left"] == [result["home"]] for result in results)
         middle = outages[len(outages) // 2]
         rows.append(f"| {text} | {len(results)} of {TIMES} | {stayed} | {middle} s | {outages[-1]} s |")

@@ -42,28 +42,28 @@ for step in sys.argv[2:]:
 
 # What an earlier engine left, this engine's steps, the failpoint of the kill, and the expected result: is the interface
 # blocked, and may it be unblocked?
-FROM_THE_START = ["engine", "hold", "open", "close"]
+FULL_CYCLE = ["engine", "hold", "open", "close"]
 KILLS = [
-    ("nothing", FROM_THE_START, "output.recorded", False, True),
-    ("nothing", FROM_THE_START, "output.tap", False, True),
-    ("nothing", FROM_THE_START, "output.redirected", True, True),
-    ("nothing", FROM_THE_START, "engine", True, True),
-    ("nothing", FROM_THE_START, "output.plug-recorded", True, False),
-    ("nothing", FROM_THE_START, "hold", True, False),
-    ("nothing", FROM_THE_START, "output.unplug-recorded", True, True),
-    ("nothing", FROM_THE_START, "open", True, True),
-    ("nothing", FROM_THE_START, "output.passing", False, True),
-    ("nothing", FROM_THE_START, "output.cleared", False, True),
-    ("nothing", FROM_THE_START, "output.closed", False, True),
+    ("nothing", FULL_CYCLE, "output.recorded", False, True),
+    ("nothing", FULL_CYCLE, "output.tap", False, True),
+    ("nothing", FULL_CYCLE, "output.redirected", True, True),
+    ("nothing", FULL_CYCLE, "engine", True, True),
+    ("nothing", FULL_CYCLE, "output.plug-recorded", True, False),
+    ("nothing", FULL_CYCLE, "hold", True, False),
+    ("nothing", FULL_CYCLE, "output.unplug-recorded", True, True),
+    ("nothing", FULL_CYCLE, "open", True, True),
+    ("nothing", FULL_CYCLE, "output.passing", False, True),
+    ("nothing", FULL_CYCLE, "output.cleared", False, True),
+    ("nothing", FULL_CYCLE, "output.closed", False, True),
     ("nothing", ["engine", "hold", "close"], "close", True, False),
-    ("held output", FROM_THE_START, "output.recorded", True, False),
-    ("held output", FROM_THE_START, "output.blocked", True, False),
-    ("held output", FROM_THE_START, "output.tap", True, False),
-    ("held output", FROM_THE_START, "output.redirected", True, False),
+    ("held output", FULL_CYCLE, "output.recorded", True, False),
+    ("held output", FULL_CYCLE, "output.blocked", True, False),
+    ("held output", FULL_CYCLE, "output.tap", True, False),
+    ("held output", FULL_CYCLE, "output.redirected", True, False),
     ("held output", ["open-left"], "output.orphan-cleared", False, True),
-    ("open output", FROM_THE_START, "output.recorded", True, True),
-    ("open output", FROM_THE_START, "output.tap", True, True),
-    ("open output", FROM_THE_START, "output.redirected", True, True),
+    ("open output", FULL_CYCLE, "output.recorded", True, True),
+    ("open output", FULL_CYCLE, "output.tap", True, True),
+    ("open output", FULL_CYCLE, "output.redirected", True, True),
 ]
 
 
@@ -85,7 +85,7 @@ def engine(path: Path) -> NetworkOutput:
     return NetworkOutput(["vif1.0"], path, LIMIT, uuid="8a5e", domid=1, name="web")
 
 
-def leave(path: Path, what: str) -> None:
+def leave_behind(path: Path, what: str) -> None:
     """Create the state that a killed engine leaves: everything except its tap devices."""
     output = engine(path)
     if what == "held output":
@@ -120,7 +120,7 @@ def test_killed_engine_leaks_no_output_and_leaves_an_accurate_state_file(
     assert vif is not None
     with net.guest.wire() as guest:
         if left != "nothing":
-            leave(path, left)
+            leave_behind(path, left)
         kill_at(path, steps, point, guest)
         assert tc.is_redirected(vif) == blocked
         found = state.load(path)

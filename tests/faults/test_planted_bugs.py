@@ -334,11 +334,11 @@ def _steps(standby: Standby, guest: Guest) -> dict[int, int]:
     worker, steps = standby.driver(guest)._worker, {}
     commit = worker.commit
 
-    def noted(part: Part) -> Any:
+    def recording(part: Part) -> Any:
         steps[part.epoch] = Context.parse(part[CONTEXT]).step
         return commit(part)
 
-    worker.commit = noted  # type: ignore[method-assign]  # the tap
+    worker.commit = recording  # type: ignore[method-assign]  # the tap
     return steps
 
 

@@ -37,7 +37,7 @@ def assert_detected(found: str, planted: bool) -> None:
     assert bool(found) == planted, found or "the planted bug was not found"
 
 
-def let_write(guest: Guest) -> None:
+def wait_writes(guest: Guest) -> None:
     """Wait until the guest has written many blocks. Counts steps, because a busy machine may starve the guest."""
     end = guest.step + STEPS
     until(lambda: guest.step >= end, "the guest's writes")
@@ -51,7 +51,7 @@ def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: b
     def suspend(original: Any, *arguments: Any) -> int:
         if early:
             early.append(recorder.close_epoch())
-            let_write(guest)
+            wait_writes(guest)
         return int(original(*arguments))
 
     guest, standby, engine = pair.protected(LOAD, disk=SIZE, tap=lambda table: table.replace("suspend", suspend))
@@ -126,7 +126,7 @@ def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
 
     def cut_in_a_long_epoch() -> bool:
         with engine.no_epochs():
-            let_write(guest)
+            wait_writes(guest)
         engine.committed()
         return gone.is_set()
 
@@ -156,23 +156,23 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
             GuestDisks, "admit", lambda *arguments, final, alone: admit(*arguments, final=final, alone=True)
         )
 
-    def are_copied() -> bool:
+    def in_resync() -> bool:
         return (disks.status() or {}).get("state") != "consistent"
 
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.recorder
     engine.gate.hold(lambda header: True)
     until(lambda: recorder.lost, "the write log's overflow")
-    engine.gate.hold(lambda header: are_copied())
-    until(are_copied, "the resync")
+    engine.gate.hold(lambda header: in_resync())
+    until(in_resync, "the resync")
     guest.kill()
-    until(lambda: standby.state(guest) in ("failed", "active") or _nothing_to_start(standby, guest), "a decision")
+    until(lambda: standby.state(guest) in ("failed", "active") or _has_no_replica(standby, guest), "a decision")
     found = standby.alarm(guest) if standby.state(guest) == "failed" else ""
     assert standby.state(guest) != "active"
     standby.owe_nobody()
     assert_detected(found, planted)
 
 
-def _nothing_to_start(standby: Standby, guest: Guest) -> bool:
+def _has_no_replica(standby: Standby, guest: Guest) -> bool:
     timed_out = str(standby.driver(guest).status()["reason"]).startswith("the primary is silent")
     return timed_out and standby.state(guest) == "syncing"

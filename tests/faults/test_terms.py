@@ -36,7 +36,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installat
         assert on.close() == [], "processes were left behind"
 
 
-def all_proved(on: Installation) -> list[str]:
+def check_promoted_guest(on: Installation) -> list[str]:
     """Check that the promoted guest replies, has lost no visible state, and equals a replay of its inputs."""
     violations = [] if on.clients.all_served(TIMEOUT) else ["a client receives no replies"]
     places = [place for place, _ in on.hosts()]
@@ -64,7 +64,7 @@ def test_stale_engine_is_refused_across_secondary_restarts(installation: Install
     on.process_of("secondary").kill()
     on.start_secondary()
     assert stale_engine_refused(on) == []
-    assert all_proved(on) == []
+    assert check_promoted_guest(on) == []
 
 
 def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Installation) -> None:
@@ -89,7 +89,7 @@ def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Inst
 
     toolstack.destroy(view.info)
     until(lambda: on.secondary_status()["state"] == "active", "the failover, once the address is free")
-    assert all_proved(on) == []
+    assert check_promoted_guest(on) == []
 
 
 def test_status_with_fencing_disabled_lists_the_unsafe_option(installation: Installation) -> None:

@@ -39,5 +39,5 @@ def test_clients_after_a_guest_restart_detect_lost_writes(tmp_path: Path) -> Non
         old.kill()
         guest(rig, 4, here)
         until(lambda: any("vanished" in text for text in seen.violations()), "the detection of a lost write")
-        until(lambda: any("rolled back" in text for text in seen.violations()), "the detection of the rollback")
+        until(lambda: any("went back" in text for text in seen.violations()), "the detection of the rollback")
         seen.close(guest_replies=True)

@@ -61,7 +61,7 @@ class PartitionedPair(Deployment):
         missing = self.recover(REPAIR)
         assert not missing, missing
         (guest,) = self.guests
-        clients, home = guest.clients, self.runner(guest)
+        clients, home = guest.clients, self.primary_host(guest)
         assert clients is not None
         secondary, engine = self.other(home), self.engine(guest)
         clients.longest_outage()

@@ -114,14 +114,14 @@ def check_blocked_without_acks(wire: Wire, client: Client, secondary: Daemon, ho
     client.wait(3, after=time.monotonic())
 
 
-def check_no_rollback(wire: Wire, lost: str = "a", standby: str = "b") -> None:
+def check_no_rollback(wire: Wire, lost: str = "a", survivor: str = "b") -> None:
     """Check that the lost host released no frame from after the last acknowledged epoch. The guest resumes counting at
     that epoch, so its first number on the secondary must exceed all earlier ones.
     """
-    before, after = numbers(wire, lost), numbers(wire, standby)
+    before, after = numbers(wire, lost), numbers(wire, survivor)
     assert before, f"host {lost} never sent a beacon"
-    assert after, f"host {standby} never sent a beacon"
+    assert after, f"host {survivor} never sent a beacon"
     for last, first in zip(_by_protocol(before), _by_protocol(after), strict=True):
         assert not (last and first) or last[-1] < first[0], (
-            f"{last[-1]} was seen, and host {standby} began with {first[0]}"
+            f"{last[-1]} was seen, and host {survivor} began with {first[0]}"
         )

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from tests.support.lab.paths import LabError
 
-PATIENCE = 60.0  # s; SIGKILL can take this long while the machine writes memory back to disk
+WAIT_LIMIT = 60.0  # s; SIGKILL can take this long while the machine writes memory back to disk
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Process:
         except OSError:
             return False
 
-    def kill(self, patience: float = PATIENCE) -> None:
+    def kill(self, limit: float = WAIT_LIMIT) -> None:
         """Send SIGKILL, and wait for the exit."""
         try:
             handle = os.pidfd_open(self.pid)
@@ -41,24 +41,24 @@ class Process:
             if self.alive():  # checked after pidfd_open, so that the PID cannot have been reused
                 with suppress(ProcessLookupError):
                     signal.pidfd_send_signal(handle, signal.SIGKILL)
-                self._wait(handle, patience)
+                self._wait(handle, limit)
         finally:
             os.close(handle)
 
-    def wait(self, patience: float) -> None:
+    def wait(self, limit: float) -> None:
         try:
             handle = os.pidfd_open(self.pid)
         except ProcessLookupError:
             return
         try:
             if self.alive():
-                self._wait(handle, patience)
+                self._wait(handle, limit)
         finally:
             os.close(handle)
 
-    def _wait(self, handle: int, patience: float) -> None:
-        if not select.select([handle], [], [], patience)[0]:
-            raise LabError(f"process {self.pid} has not exited after {patience:.0f} s")
+    def _wait(self, handle: int, limit: float) -> None:
+        if not select.select([handle], [], [], limit)[0]:
+            raise LabError(f"process {self.pid} has not exited after {limit:.0f} s")
 
 
 def _start_time(pid: int) -> int:

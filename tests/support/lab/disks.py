@@ -42,7 +42,7 @@ def wait_disk_io(console: Console, after: float, limit: float) -> None:
         assert "CORRUPT" not in console.text, console.text
 
 
-def found(console: Console, after: float) -> DiskScan:
+def disk_scan(console: Console, after: float) -> DiskScan:
     """Return the result of the disk scan of the guest that was started at the time `after`."""
     matches = [match for line in console.lines if line.at > after and (match := _FOUND.match(line.text))]
     return DiskScan(int(matches[-1][1]), int(matches[-1][2]))

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import IO, TYPE_CHECKING
 
 from tests.support.lab import fence, image, requirements, switch
-from tests.support.lab.detached import PATIENCE, Process, Record
+from tests.support.lab.detached import WAIT_LIMIT, Process, Record
 from tests.support.lab.paths import HOSTS, LINK_NET, LabError
 from tests.support.lab.requirements import run
 
@@ -38,7 +38,7 @@ DOM0_WEIGHT = 512
 # Xen needs svm and npt for PVH guests. Every real processor has the other features. (`max` crashes dom0's kernel.)
 # No cx16: after cmpxchg16b, QEMU 7.2 may leave an operand in the flags, which crashes Linux (docs/design/lab.md).
 CPU = "qemu64,-cx16,+svm,+npt,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq"
-MORE_OF_CPU = "CHECKPOINTD_LAB_CPU"  # environment variable with additional CPU features (docs/design/lab.md)
+EXTRA_CPU_VARIABLE = "CHECKPOINTD_LAB_CPU"  # environment variable with additional CPU features (docs/design/lab.md)
 TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
 
 XEN_LINE = "dom0_mem=1024M,max:1024M console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"
@@ -124,7 +124,7 @@ class Machine:
             "-accel",
             f"tcg,thread=multi,tb-size={TRANSLATED}",
             "-cpu",
-            ",".join(filter(None, (CPU, os.environ.get(MORE_OF_CPU)))),
+            ",".join(filter(None, (CPU, os.environ.get(EXTRA_CPU_VARIABLE)))),
             "-smp",
             str(cpus),
             "-m",
@@ -312,7 +312,7 @@ class Machine:
     @staticmethod
     def _quietly(*command: str) -> None:
         null = subprocess.DEVNULL
-        subprocess.run(command, stdin=null, stdout=null, stderr=null, timeout=PATIENCE, check=False)
+        subprocess.run(command, stdin=null, stdout=null, stderr=null, timeout=WAIT_LIMIT, check=False)
 
     def _require_on(self) -> Record:
         if not (record := self.record):

@@ -40,7 +40,7 @@ RELAXED_TIMEOUTS = {
 }
 CHECK_LIMIT = 300.0  # s; `check` takes a second on real hosts
 STORE_SIZE = 16  # MiB; large enough to distinguish a full sync from a resync of the guest's writes
-FOLLOWED = 900.0  # s from a reboot until the guest is up and protected again
+REBOOT_LIMIT = 900.0  # s from a reboot until the guest is up and protected again
 EPOCH_MEMORY = "256MiB"  # dom0 has 1 GiB, which includes the replica
 # s after which a failover would have happened: several heartbeat timeouts, plus fencing.
 NO_FAILOVER_WAIT = 45.0
@@ -129,7 +129,7 @@ class Rig(Closing):
         running.host.ssh(f"xl reboot {running.domid}")
         name = shlex.quote(running.guest.name)
         come = f"until id=$(xl domid {name} 2>/dev/null) && [ $id != {running.domid} ]; do sleep 5; done"
-        running.host.ssh(f"timeout {FOLLOWED} sh -c {shlex.quote(come)}", timeout=FOLLOWED + 60)
+        running.host.ssh(f"timeout {REBOOT_LIMIT} sh -c {shlex.quote(come)}", timeout=REBOOT_LIMIT + 60)
         return self.running(running.host, running.guest, running.console)
 
     def uuid(self, host: Machine, name: str) -> str:
@@ -233,12 +233,12 @@ class Rig(Closing):
         """Return whether the guest on this host echoes a datagram from its dom0."""
         return host.ssh(f'python3 -c "{_ASK}"', timeout=120).out.startswith("tick ")
 
-    def runs_on_a(self, running: RunningGuest) -> None:
+    def check_runs_on_a(self, running: RunningGuest) -> None:
         """Wait for several new ticks of the guest. A single tick could come from a buffer."""
         running.console.wait_ticks(3, after=time.monotonic())
         assert "s" not in self.state(self.a, running.guest.name), "suspended"
 
-    def not_started_on_b(self, running: RunningGuest) -> str:
+    def check_not_started_on_b(self, running: RunningGuest) -> str:
         """Check that the guest does not tick on host b for NO_FAILOVER_WAIT seconds, and that any domain of it there is
         paused. Return "paused", or "nothing" if there is no domain.
         """
@@ -289,10 +289,10 @@ _WATCHER = 'python3 -c \'import json; print(json.load(open("/run/checkpointd/xen
 # supervisor removes the engine's state file once the guest runs and no late suspend can follow.
 _KILL_DURING_PAUSE = """
 import os, pathlib, select, signal, time
-from checkpointd.hypervisor.xen.lib import Store, open_libs
+from checkpointd.hypervisor.xen.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 node, state = "/local/domain/{domid}/control/shutdown", pathlib.Path("/run/checkpointd/xen/{domid}.json")
-ops, store = XenDomainOps(), Store(open_libs())
+ops, store = XenDomainOps(), Xenstore(open_libs())
 store.watch(node, "asked")
 poller = select.poll()
 poller.register(store.fileno(), select.POLLIN)
@@ -324,7 +324,7 @@ with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as card:
 _WAIT_PROTECTED = """
 import json, os, pathlib, sys, time
 from checkpointd.daemon import registry
-from checkpointd.daemon.control import ask
+from checkpointd.daemon.control import send_command
 from checkpointd.util.errors import CheckpointdError
 deadline = time.monotonic() + {limit}
 status = None
@@ -334,7 +334,7 @@ while time.monotonic() < deadline:
     try:
         for entry in registry.running(pathlib.Path("/run/checkpointd")):
             if entry.pid == {pid}:
-                status = ask(entry, "status")
+                status = send_command(entry, "status")
                 if status["state"] == "protected" and (status["acked_epoch"] or 0) >= {epochs}:
                     print(json.dumps(status))
                     sys.exit(0)

@@ -231,19 +231,19 @@ def wait_failover(installation: Installation) -> FailoverEpochs | None:
     secondary = installation.process_of("secondary")
 
     def settled() -> bool:
-        standby = installation.secondary_status()
-        return standby.get("state") == "active" or (
-            standby.get("state") == "syncing" and standby["reason"].startswith("the primary is silent")
+        status = installation.secondary_status()
+        return status.get("state") == "active" or (
+            status.get("state") == "syncing" and status["reason"].startswith("the primary is silent")
         )
 
     try:
         until(settled, "the secondary's decision")
     except WaitTimeoutError as error:
         raise WaitTimeoutError(f"{error}: {installation.secondary_status()}\n{secondary.tail()}") from None
-    standby = installation.secondary_status()
-    if standby["state"] != "active":
+    status = installation.secondary_status()
+    if status["state"] != "active":
         return None
-    return FailoverEpochs(int(standby["committed_epoch"]), standby["acked_epoch"])
+    return FailoverEpochs(int(status["committed_epoch"]), status["acked_epoch"])
 
 
 def _violations(what: str, verdict: Verdict) -> list[str]:

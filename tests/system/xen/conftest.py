@@ -66,11 +66,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-_there = pytest.StashKey[dict[str, set[str]]]()  # names of all tests, by file
+_test_names = pytest.StashKey[dict[str, set[str]]]()  # names of all tests, by file
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    there = config.stash.setdefault(_there, {})
+    there = config.stash.setdefault(_test_names, {})
     for item in items:
         if Path(__file__).parent in item.path.parents:
             item.add_marker(pytest.mark.xen)
@@ -159,7 +159,7 @@ def hosts(lab: Place, pytestconfig: pytest.Config, request: pytest.FixtureReques
 
 
 @pytest.fixture
-def power_again(lab: Place, pytestconfig: pytest.Config) -> Callable[[], dict[str, Machine]]:
+def restore_hosts(lab: Place, pytestconfig: pytest.Config) -> Callable[[], dict[str, Machine]]:
     """A function that prepares both hosts again, for a test that loses them repeatedly."""
     return lambda: ready(lab, pytestconfig, keep=True)
 
@@ -189,7 +189,7 @@ class EmulatorFaultError(Exception):
 # restored guest could be wrong just once, so its triple fault counts as a failure unless it shows the hypervisor's
 # state.
 TRIPLE_FAULT = re.compile(r"d(\d+)v\d+ Triple fault.*(?:\n.*){0,8}")
-HYPERVISORS_STATE = re.compile(r"RIP:\s+e008:.*\n.*CONTEXT: hvm guest")
+HYPERVISOR_STATE = re.compile(r"RIP:\s+e008:.*\n.*CONTEXT: hvm guest")
 _log_offsets = pytest.StashKey[dict[Path, int]]()
 
 
@@ -203,7 +203,7 @@ def emulator_fault(item: pytest.Item) -> str:
             text = text.replace("\r", "")
             for found in TRIPLE_FAULT.finditer(text):
                 restored = f"HVM{found[1]} restore: LAPIC" in text  # other "restore" lines come from its creation
-                if not restored or HYPERVISORS_STATE.search(found[0]):
+                if not restored or HYPERVISOR_STATE.search(found[0]):
                     return found[0]
     return ""
 
@@ -254,12 +254,12 @@ def pytest_runtest_makereport(
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     if config.getoption("--within") is not None:
-        _name_the_unfinished(terminalreporter, config.stash[_chosen])
+        _list_unfinished(terminalreporter, config.stash[_chosen])
     if config.getoption("--record"):
         _write_report(terminalreporter, config)
 
 
-def _name_the_unfinished(terminalreporter: pytest.TerminalReporter, chosen: list[str]) -> None:
+def _list_unfinished(terminalreporter: pytest.TerminalReporter, chosen: list[str]) -> None:
     """List the tests that a signal has interrupted or prevented."""
     reports = [one for some in terminalreporter.stats.values() for one in some if isinstance(one, pytest.TestReport)]
     finished = {report.nodeid for report in reports if report.when == "call" or report.outcome != "passed"}
@@ -291,7 +291,7 @@ def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Conf
         "",
         *("| test | Xen | result | s | commit | machine | |", "|---|---|---|---:|---|---|---|"),
     ]
-    there = config.stash[_there]
+    there = config.stash[_test_names]
     named = any("::" in word for word in config.args)
     kept = []
     for line in merge_rows(read_section("runs"), rows):

@@ -14,12 +14,12 @@ from tests.support.lab.paths import LabError
 from tests.support.lab.rig import Rig, RunningGuest
 
 # A guest of 160 MiB has this much free memory. Churning all of it makes the balloon take recently written pages.
-PRESSED = Guest("pressed", pages=1024, rate=500, pressure=48)
+UNDER_PRESSURE = Guest("pressed", pages=1024, rate=500, pressure=48)
 # Larger than the dirty set of one iteration, or the initial sync would never converge.
 ARENA = ("--checkpoint-buffer", "64MiB")
 FULL, SMALL = 160, 130  # MiB
-BACK = 600  # s for the guest's kernel to reach a target
-NEVER_BACK = 120.0  # s; several times what ballooning in normally takes
+RESIZE_LIMIT = 600  # s for the guest's kernel to reach a target
+BALLOON_IN_LIMIT = 120.0  # s; several times what ballooning in normally takes
 SLACK = 2048  # KiB of tolerance: Xen rounds, and keeps some of a guest's pages for itself
 BALLOON_WAKES = 2.0  # s for the balloon thread to see each target
 AFTER = 3  # epochs; at most two can already be in flight
@@ -30,7 +30,7 @@ def mem_set(rig: Rig, running: RunningGuest, size: int) -> None:
     rig.a.ssh(f"xl mem-set {running.domid} {size}m")
 
 
-def protected_as_it_is(rig: Rig, running: RunningGuest, primary: Daemon) -> int:
+def wait_current_epoch(rig: Rig, running: RunningGuest, primary: Daemon) -> int:
     """Return the last acknowledged epoch, once it was taken after this call. During ballooning and shortly afterwards,
     each epoch copies all memory.
     """
@@ -39,7 +39,7 @@ def protected_as_it_is(rig: Rig, running: RunningGuest, primary: Daemon) -> int:
     return acked
 
 
-def memory_is(running: RunningGuest, least: int, most: int, limit: float = BACK) -> None:
+def wait_memory(running: RunningGuest, least: int, most: int, limit: float = RESIZE_LIMIT) -> None:
     """Wait until the guest's kernel reports a memory size in this range of KiB. Raises LabError after `limit` s."""
     running.console.wait(
         lambda _: bool(running.console.ticks) and least <= running.console.ticks[-1][1].mem_kb <= most,
@@ -53,7 +53,7 @@ def test_ballooning_under_protection_returns_memory_and_fails_over(rig: Rig, rou
     """The guest regains its memory, so no mapping of the engine keeps frames charged. After a power failure its
     self-check passes on host b, so no stale frame was replicated.
     """
-    running = rig.create(PRESSED)
+    running = rig.create(UNDER_PRESSURE)
     secondary = rig.secondary()
     rig.check(running)
     primary = rig.primary(running, *ARENA)
@@ -62,11 +62,11 @@ def test_ballooning_under_protection_returns_memory_and_fails_over(rig: Rig, rou
     small = full - (FULL - SMALL) * 1024
     for _ in range(rounds(FULL_ROUNDS)):
         mem_set(rig, running, SMALL)
-        memory_is(running, 0, small + SLACK)
+        wait_memory(running, 0, small + SLACK)
         mem_set(rig, running, FULL)
-        memory_is(running, full - SLACK, full + SLACK)
+        wait_memory(running, full - SLACK, full + SLACK)
     assert all(tick.ok for _, tick in running.console.ticks)
-    lose_host(rig, running, secondary, protected_as_it_is(rig, running, primary), 0)
+    lose_host(rig, running, secondary, wait_current_epoch(rig, running, primary), 0)
 
 
 @pytest.mark.loses_host
@@ -79,8 +79,8 @@ def test_shrunk_guest_keeps_its_size_after_failover(rig: Rig) -> None:
     rig.protected(running, primary)
     small = running.console.ticks[-1][1].mem_kb - (FULL - SMALL) * 1024
     mem_set(rig, running, SMALL)
-    memory_is(running, 0, small + SLACK)
-    lose_host(rig, running, secondary, protected_as_it_is(rig, running, primary), 0)
+    wait_memory(running, 0, small + SLACK)
+    lose_host(rig, running, secondary, wait_current_epoch(rig, running, primary), 0)
     assert rig.memory(rig.b, running.guest.name) <= SMALL + 1
 
 
@@ -88,16 +88,16 @@ def test_ballooning_without_invalidation_does_not_return_memory(rig: Rig) -> Non
     """Negative control for the first test. The engine ignores invalidations, so the frames stay mapped and charged to
     the guest.
     """
-    running = rig.create(PRESSED)
+    running = rig.create(UNDER_PRESSURE)
     rig.secondary()
     primary = rig.primary(running, *ARENA, environment={"CHECKPOINTD_FAULTS": "xen.invalidate=fail"})
     rig.protected(running, primary)
     full = running.console.ticks[-1][1].mem_kb
     mem_set(rig, running, SMALL)
-    memory_is(running, 0, full - (FULL - SMALL) * 1024 + SLACK)
+    wait_memory(running, 0, full - (FULL - SMALL) * 1024 + SLACK)
     mem_set(rig, running, FULL)
     with pytest.raises(LabError, match="not seen within"):
-        memory_is(running, full - SLACK, full + SLACK, NEVER_BACK)
+        wait_memory(running, full - SLACK, full + SLACK, BALLOON_IN_LIMIT)
     # Require ticks, because a dead or hung guest would not report more memory either.
     ticks = running.console.wait_ticks(3, after=time.monotonic())
     assert all(tick.ok and tick.mem_kb < full - SLACK for _, tick in ticks)
@@ -107,27 +107,27 @@ def test_ballooning_without_invalidation_does_not_return_memory(rig: Rig) -> Non
     mem_set(rig, running, SMALL)
     time.sleep(BALLOON_WAKES)
     mem_set(rig, running, FULL)
-    memory_is(running, full - SLACK, full + SLACK)
+    wait_memory(running, full - SLACK, full + SLACK)
 
 
 def test_ballooning_after_the_engine_is_killed_does_not_block_the_guest(rig: Rig) -> None:
     """An orphaned ioreq server would block the guest forever."""
-    running = rig.create(PRESSED)
+    running = rig.create(UNDER_PRESSURE)
     rig.secondary()
     primary = rig.primary(running, *ARENA)
     rig.protected(running, primary)
     full = running.console.ticks[-1][1].mem_kb
     primary.kill()
     mem_set(rig, running, SMALL)
-    memory_is(running, 0, full - (FULL - SMALL) * 1024 + SLACK)
+    wait_memory(running, 0, full - (FULL - SMALL) * 1024 + SLACK)
     mem_set(rig, running, FULL)
-    memory_is(running, full - SLACK, full + SLACK)
-    rig.runs_on_a(running)
+    wait_memory(running, full - SLACK, full + SLACK)
+    rig.check_runs_on_a(running)
 
 
 def test_recover_after_engine_and_supervisor_are_killed_is_idempotent(rig: Rig) -> None:
     """The command must also unblock ballooning."""
-    running = rig.create(PRESSED)
+    running = rig.create(UNDER_PRESSURE)
     secondary = rig.secondary()
     primary = rig.primary(running, *ARENA)
     rig.protected(running, primary)

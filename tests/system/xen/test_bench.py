@@ -32,7 +32,7 @@ def test_bench_measures_a_domain_and_leaves_it_running(rig: Rig, scenario: str, 
         rig.a.ssh(f"printf %s {shlex.quote(place)} >{REPORT} && {command}", timeout=LIMIT)
     finally:
         rig.b.monitor("cont")
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
     section = "\n".join(rig.a.ssh(f"cat {REPORT}").out.splitlines()[1:-1])
     assert section.count("\n|") > 2, section
     if not size:

@@ -81,8 +81,8 @@ if log:
 """
 STOPS = """
 import sys, time
-from checkpointd.bench.xl_remus import Stops
-stops, printed = Stops(int(sys.argv[1])), 0
+from checkpointd.bench.xl_remus import DowntimeProbe
+stops, printed = DowntimeProbe(int(sys.argv[1])), 0
 print("ready", flush=True)
 while True:
     stops.poll()

@@ -11,7 +11,7 @@ from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import Guest
 from tests.support.lab.rig import Rig, RunningGuest
 
-KEPT = Guest("kept", pages=512, rate=100)
+SMALL_GUEST = Guest("kept", pages=512, rate=100)
 # Failpoints of an epoch on each host (checkpointd/util/failpoints.py). This guest has no network, so the failpoints
 # of output release are omitted.
 PRIMARY_STEPS = ["primary.before-pause", "primary.after-pause", "ship.frame", "ship.end", "ship.shipped"]
@@ -24,7 +24,7 @@ SECONDARY_STEPS = [
     "secondary.mid-commit",
     "secondary.after-commit",
 ]
-DEAD = 900  # s from the start of both daemons to the kill; a minute on two idle cores
+KILL_LIMIT = 900  # s from the start of both daemons to the kill; a minute on two idle cores
 # Failpoints that must be passed first, so that the kill hits a regular epoch and not the initial sync. Once a second
 # epoch is sealed, xl on host b has applied one, so the paused domain exists.
 PAUSED, APPLIED = "primary.after-pause@4", "xl.after-seal@2"
@@ -39,13 +39,13 @@ def test_killing_primary_then_secondary_leaves_the_guest_running(
     """The primary is killed during or just before a suspend, and the supervisor resumes the guest. Its time limit is
     tested in inside/test_engine_crashes.py. The secondary is killed after a new primary has protected the guest.
     """
-    running = rig.create(KEPT)
+    running = rig.create(SMALL_GUEST)
     secondary = rig.secondary()
     primary = rig.primary(running)
     rig.protected(running, primary)
     for attempt in range(ATTEMPTS):
         suspended_for = rig.kill_during_pause(running, primary)
-        assert primary.wait(DEAD) == 137, "killed"
+        assert primary.wait(KILL_LIMIT) == 137, "killed"
         killed, primary = primary, restart_engine(rig, running, secondary, name=f"again-{attempt}")
         if RESUMED.search(killed.read_log()):
             break
@@ -59,7 +59,7 @@ def test_killing_primary_then_secondary_leaves_the_guest_running(
 
 @pytest.mark.campaign
 def test_secondary_killed_at_each_step_leaves_the_guest_running(rig: Rig) -> None:
-    running = rig.create(KEPT)
+    running = rig.create(SMALL_GUEST)
     primary = None
     for step in SECONDARY_STEPS:
         primary = kill_secondary_at(rig, running, step, primary)
@@ -69,15 +69,15 @@ def kill_secondary_at(rig: Rig, running: RunningGuest, step: str, primary: Daemo
     """Kill the secondary at this step, check the result, and return the primary."""
     secondary = rig.secondary(environment={"CHECKPOINTD_FAULTS": f"{APPLIED}>{step}=kill"})
     primary = primary or rig.primary(running)
-    assert secondary.wait(DEAD) == 137, "killed"
+    assert secondary.wait(KILL_LIMIT) == 137, "killed"
     check_secondary_lost(rig, running, primary)
     return primary
 
 
 def check_secondary_lost(rig: Rig, running: RunningGuest, primary: Daemon) -> None:
     """Check that, without the secondary, the guest runs on host a, stays paused on host b, and the loss is reported."""
-    assert rig.not_started_on_b(running) == "paused"
-    rig.runs_on_a(running)
+    assert rig.check_not_started_on_b(running) == "paused"
+    rig.check_runs_on_a(running)
     assert primary.alive(), primary.read_log()
     assert rig.domain(rig.a, "primary")["state"] == "holding"
 
@@ -86,17 +86,17 @@ def check_secondary_lost(rig: Rig, running: RunningGuest, primary: Daemon) -> No
 @pytest.mark.parametrize("step", PRIMARY_STEPS)
 def test_primary_killed_at_each_step_causes_no_failover(rig: Rig, step: str) -> None:
     """The guest keeps running on host a. Host b is notified that host a is alive, and waits for a new engine."""
-    running = rig.create(KEPT)
+    running = rig.create(SMALL_GUEST)
     secondary = rig.secondary()
     primary = rig.primary(running, environment={"CHECKPOINTD_FAULTS": f"{PAUSED}>{step}=kill"})
-    assert primary.wait(DEAD) == 137, "killed"
+    assert primary.wait(KILL_LIMIT) == 137, "killed"
     restart_engine(rig, running, secondary)
 
 
 def restart_engine(rig: Rig, running: RunningGuest, secondary: Daemon, *, name: str = "again") -> Daemon:
     """Check that the guest survives the kill of its engine. Start a new engine with this name, and return it."""
-    rig.runs_on_a(running)
-    rig.not_started_on_b(running)
+    rig.check_runs_on_a(running)
+    rig.check_not_started_on_b(running)
     assert secondary.alive()
     assert rig.domain(rig.b, "secondary")["state"] == "engine-lost"
     again = rig.primary(running, name=name)

@@ -120,7 +120,7 @@ def test_database_failover_loses_no_committed_transaction(
     file_system: Path,
     hosts: Mapping[str, Machine],
     wire: Wire,
-    power_again: Callable[[], Mapping[str, Machine]],
+    restore_hosts: Callable[[], Mapping[str, Machine]],
     rounds: Callable[[int], int],
     tmp_path: Path,
     pytestconfig: pytest.Config,
@@ -133,7 +133,7 @@ def test_database_failover_loses_no_committed_transaction(
     os.truncate(drives[1], SIZE)  # empty at first; later iterations find the previous one's outdated disk
     for iteration in range(rounds(FULL_ROUNDS)):
         if iteration:
-            hosts = power_again()
+            hosts = restore_hosts()
         shutil.copyfile(file_system, drives[0])
         with Rig(hosts["a"], hosts["b"]) as rig, plugged_in(rig.a, drives[0]), plugged_in(rig.b, drives[1]):
             rig.assign(UUID, DRIVE, discard=iteration > 0)

@@ -14,10 +14,10 @@ import pytest
 
 from tests.support.lab import daemons, machine
 from tests.support.lab.console import CONSOLES
-from tests.support.lab.disks import STORED, Recorders, found, wait_disk_io
+from tests.support.lab.disks import STORED, Recorders, disk_scan, wait_disk_io
 from tests.support.lab.guests import STORE, STORE_UUID, STORED_TO, Guest
 from tests.support.lab.paths import SUITES
-from tests.support.lab.rig import FAILOVER_LIMIT, FOLLOWED, PROTECT_LIMIT, Rig, RunningGuest
+from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, REBOOT_LIMIT, Rig, RunningGuest
 from tests.support.processes import TIMEOUT, until
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from tests.support.lab.machine import Machine
 
 FULL_ROUNDS = 5  # power failures in a campaign
-ENDED = 600  # s from the operation until the daemon exits
+EXIT_LIMIT = 600  # s from the operation until the daemon exits
 SECOND_DISK = "/root/second.img"
 
 
@@ -43,7 +43,7 @@ def protect(rig: Rig) -> tuple[RunningGuest, Daemon]:
     return running, primary
 
 
-def fails_over(rig: Rig, running: RunningGuest) -> Console:
+def fail_over(rig: Rig, running: RunningGuest) -> Console:
     """Cut the power of host a, check that the guest continues on host b, and return its console there."""
     there = rig.console(rig.b, running.guest.name)
     pulled = time.monotonic()
@@ -52,18 +52,18 @@ def fails_over(rig: Rig, running: RunningGuest) -> Console:
     return there
 
 
-def starts_from_disk(rig: Rig, host: Machine, *, point_in_time: bool = True) -> None:
+def boot_from_disk(rig: Rig, host: Machine, *, point_in_time: bool = True) -> None:
     """Boot the guest from this host's disk. `point_in_time`: the disk must be a point-in-time image."""
     host.ssh(f"rm -f {CONSOLES}/guest-{STORED.name}*.log")  # or its earlier output would count too
     begun = time.monotonic()
     console = rig.create(STORED, host=host).console
     wait_disk_io(console, begun, FAILOVER_LIMIT)
-    was = found(console, begun)
+    was = disk_scan(console, begun)
     assert was.blocks > 0, "the disk is empty"
     assert was.old == 0 or not point_in_time, f"{was.old} blocks are older than other blocks imply"
 
 
-def start_is_refused(rig: Rig, host: Machine, hint: str) -> None:
+def check_start_refused(rig: Rig, host: Machine, hint: str) -> None:
     """Check that `xl create` fails on `host` with this hint, and leaves no domain."""
     created = host.ssh(f"xl create -q {rig.configure(STORED, host)}", check=False, timeout=FAILOVER_LIMIT)
     assert created.code, "the guest has started"
@@ -76,7 +76,7 @@ def shut_down(rig: Rig, host: Machine) -> None:
     until(lambda: not rig.state(host, STORED.name), "xl has not destroyed the domain", TIMEOUT)
 
 
-def sum_of_the_rest(host: Machine) -> str:
+def unwritten_checksum(host: Machine) -> str:
     """Return a checksum of the volume beyond the area that the guest writes to."""
     return host.ssh(f"tail -c +{(STORED_TO << 20) + 1} {STORE} | sha256sum").out
 
@@ -100,7 +100,7 @@ def test_reboot_disk_hotplug_and_save_allow_protection_to_restart(rig: Rig) -> N
     running, primary = protect(rig)
 
     running = rig.reboot(running)
-    rig.protected(running, primary, limit=FOLLOWED)
+    rig.protected(running, primary, limit=REBOOT_LIMIT)
     wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
 
     for host in (rig.a, rig.b):
@@ -109,18 +109,18 @@ def test_reboot_disk_hotplug_and_save_allow_protection_to_restart(rig: Rig) -> N
     second = f"format=raw,vdev=xvdb,access=rw,script=block-checkpointd,target={SECOND_DISK}"
     for command in (f"block-attach {running.domid} {second}", f"block-detach {running.domid} xvdb"):
         rig.a.ssh(f"xl {command}")
-        assert primary.wait(ENDED) == 14, primary.read_log()
+        assert primary.wait(EXIT_LIMIT) == 14, primary.read_log()
         assert "device" in primary.read_log()
         primary = rig.primary(running, name=command.split()[0])
         rig.protected(running, primary)
         wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
 
-    rig.a.ssh(f"xl save {running.domid} /root/saved", timeout=ENDED)
-    code, log = primary.wait(ENDED), primary.read_log()
+    rig.a.ssh(f"xl save {running.domid} /root/saved", timeout=EXIT_LIMIT)
+    code, log = primary.wait(EXIT_LIMIT), primary.read_log()
     assert "the guest has ended: moved" in log, log
     assert code == (1 if "did not confirm" in log else 0), log
     restored = time.monotonic()
-    rig.a.ssh("xl restore /root/saved && rm /root/saved", timeout=ENDED)
+    rig.a.ssh("xl restore /root/saved && rm /root/saved", timeout=EXIT_LIMIT)
     wait_disk_io(running.console, restored, PROTECT_LIMIT)
 
 
@@ -155,21 +155,21 @@ def test_a_guest_never_feels_who_records_its_writes(rig: Rig) -> None:
 @pytest.mark.loses_host
 def test_power_failure_leaves_memory_and_disk_consistent(
     hosts: Mapping[str, Machine],
-    power_again: Callable[[], Mapping[str, Machine]],
+    restore_hosts: Callable[[], Mapping[str, Machine]],
     rounds: Callable[[int], int],
     record_property: Callable[[str, object], None],
 ) -> None:
     """Afterwards the guest is shut down cleanly, and booted from its disk on host b."""
     for iteration in range(rounds(FULL_ROUNDS)):
         if iteration:
-            hosts = power_again()
+            hosts = restore_hosts()
         with Rig(hosts["a"], hosts["b"]) as rig:
             running, _ = protect(rig)
-            rest = sum_of_the_rest(rig.a)
-            fails_over(rig, running)
-            assert sum_of_the_rest(rig.b) == rest
+            rest = unwritten_checksum(rig.a)
+            fail_over(rig, running)
+            assert unwritten_checksum(rig.b) == rest
             shut_down(rig, rig.b)
-            starts_from_disk(rig, rig.b)
+            boot_from_disk(rig, rig.b)
         record_property("failovers", iteration + 1)
 
 
@@ -185,13 +185,13 @@ def test_power_failure_of_both_hosts_needs_an_override_to_boot(rig: Rig) -> None
     machine.boot(rig.a.place, suites, print)
 
     standalone, failover = (f"checkpointd {command} {STORED.name} --force" for command in ("standalone", "failover"))
-    start_is_refused(rig, rig.a, standalone)
-    start_is_refused(rig, rig.b, failover)
+    check_start_refused(rig, rig.a, standalone)
+    check_start_refused(rig, rig.b, failover)
     assert failover in " ".join(rig.b.ssh("checkpointd status").out.split())
 
     report = rig.a.ssh(standalone).out
     assert "NOT verified: whether the secondary has failed over" in report, report
-    starts_from_disk(rig, rig.a, point_in_time=False)
+    boot_from_disk(rig, rig.a, point_in_time=False)
     rig.a.ssh(f"xl destroy {STORED.name}")
 
     # As if host a had never returned.
@@ -199,7 +199,7 @@ def test_power_failure_of_both_hosts_needs_an_override_to_boot(rig: Rig) -> None
     epoch = re.search(r"the disks of epoch (\d+)", report)
     assert epoch, report
     assert int(epoch[1]) >= acked, "an acknowledged epoch is missing from the disk"
-    starts_from_disk(rig, rig.b)
+    boot_from_disk(rig, rig.b)
 
 
 @pytest.mark.loses_host
@@ -208,10 +208,10 @@ def test_failback_of_a_guest_with_a_disk_keeps_all_writes(rig: Rig) -> None:
     it down on host b, force a failover, and boot it on host a.
     """
     running, _ = protect(rig)
-    rest = sum_of_the_rest(rig.a)
-    there = fails_over(rig, running)
+    rest = unwritten_checksum(rig.a)
+    there = fail_over(rig, running)
     machine.boot(rig.a.place, {"a": SUITES[machine.suite_of(rig.a)]}, print)
-    start_is_refused(rig, rig.a, "The guest runs there")
+    check_start_refused(rig, rig.a, "The guest runs there")
     daemons.exchange_keys(rig.b, rig.a)
     with Rig(rig.b, rig.a) as reverse:
         reverse.secondary(name="reverse")
@@ -219,8 +219,8 @@ def test_failback_of_a_guest_with_a_disk_keeps_all_writes(rig: Rig) -> None:
         primary = reverse.primary(moved, name="reverse")
         reverse.protected(moved, primary)
         shut_down(rig, rig.b)
-        assert primary.wait(ENDED) == 0, primary.read_log()
-        assert sum_of_the_rest(rig.a) == rest
+        assert primary.wait(EXIT_LIMIT) == 0, primary.read_log()
+        assert unwritten_checksum(rig.a) == rest
         report = rig.a.ssh(f"checkpointd failover {STORED.name} --force").out
         assert "every write up to that shutdown" in report, report
-        starts_from_disk(rig, rig.a)
+        boot_from_disk(rig, rig.a)

@@ -44,7 +44,7 @@ def test_guest_migrated_back_to_the_repaired_host_is_protected_again(rig: Rig) -
     assert back.uuid == there.uuid
     document = rig.protected(back, rig.primary(back))
     assert document["term"] == 3
-    rig.runs_on_a(back)
+    rig.check_runs_on_a(back)
     assert rig.domain(rig.b, "secondary")["state"] == "standby"
     daemons.clear(rig.b)  # first, or host b would time out and fence host a during its cleanup
 

@@ -27,15 +27,21 @@ FULL_ROUNDS = 10  # power failures at each interval in a campaign
 
 
 def fail_over(
-    rig: Rig, guest: Guest, interval: str, delay: float, *, standby: tuple[str, ...] = (), engine: tuple[str, ...] = ()
+    rig: Rig,
+    guest: Guest,
+    interval: str,
+    delay: float,
+    *,
+    secondary_args: tuple[str, ...] = (),
+    primary_args: tuple[str, ...] = (),
 ) -> Failover:
-    """Protect a new guest on host a, and cut that host's power. `standby` and `engine` are additional arguments for the
-    secondary and the primary.
+    """Protect a new guest on host a, and cut that host's power. `secondary_args` and `primary_args` are additional
+    arguments for the secondary and the primary.
     """
-    secondary = rig.secondary(*standby)  # starts while the guest boots
+    secondary = rig.secondary(*secondary_args)  # starts while the guest boots
     running = rig.create(guest)
     rig.check(running)
-    primary = rig.primary(running, *engine, interval=interval)
+    primary = rig.primary(running, *primary_args, interval=interval)
     acked = rig.protected(running, primary, epochs=5)["acked_epoch"]
     return lose_host(rig, running, secondary, acked, delay)
 
@@ -46,7 +52,7 @@ def moments(config: pytest.Config) -> random.Random:
 
 @pytest.mark.loses_host
 @pytest.mark.parametrize(
-    ("interval", "guest", "standby", "engine"),
+    ("interval", "guest", "secondary_args", "primary_args"),
     [
         pytest.param("500ms", LOAD, (), (), id="500ms"),
         pytest.param("100ms", LOAD, (), (), id="100ms"),
@@ -60,13 +66,13 @@ def test_power_failure_fails_the_guest_over(
     rig: Rig,
     interval: str,
     guest: Guest,
-    standby: tuple[str, ...],
-    engine: tuple[str, ...],
+    secondary_args: tuple[str, ...],
+    primary_args: tuple[str, ...],
     pytestconfig: pytest.Config,
     record_property: Callable[[str, object], None],
 ) -> None:
     delay = moments(pytestconfig).uniform(0, 2)
-    done = fail_over(rig, guest, interval, delay, standby=standby, engine=engine)
+    done = fail_over(rig, guest, interval, delay, secondary_args=secondary_args, primary_args=primary_args)
     record_property("kill_to_tick_s", round(done.kill_to_tick, 1))
 
 
@@ -91,14 +97,14 @@ def test_repeated_power_failures_all_fail_over(
     hosts: Mapping[str, Machine],
     interval: str,
     pytestconfig: pytest.Config,
-    power_again: Callable[[], Mapping[str, Machine]],
+    restore_hosts: Callable[[], Mapping[str, Machine]],
     rounds: Callable[[int], int],
 ) -> None:
     """Repeat the failover FULL_ROUNDS times per interval. The report is updated after each, to survive an interrupt."""
     choose = moments(pytestconfig)
     done: list[Failover] = []
     for pulled in range(1, rounds(FULL_ROUNDS) + 1):
-        hosts = power_again()
+        hosts = restore_hosts()
         releases = " to ".join(SUITES[machine.suite_of(host)].xen for host in hosts.values())
         try:
             with Rig(hosts["a"], hosts["b"]) as rig:

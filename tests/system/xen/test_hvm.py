@@ -49,7 +49,7 @@ def served(guest: Guest) -> Guest:
     return replace(guest, network=True, service=True)
 
 
-def lose_its_host(
+def lose_primary_host(
     rig: Rig, wire: Wire, running: RunningGuest, primary: Daemon, secondary: Daemon, delay: float
 ) -> Failover:
     """Check that the guest's output is buffered, and cut its host's power after `delay`. The guest must continue on the
@@ -97,7 +97,7 @@ def test_hvm_guest_survives_repeated_failovers(
                 running = create(rig, guest)
                 rig.check(running)
             primary = rig.primary(running, interval=INTERVAL)
-            done.append(lose_its_host(rig, wire, running, primary, secondary, choose.uniform(0, 2)))
+            done.append(lose_primary_host(rig, wire, running, primary, secondary, choose.uniform(0, 2)))
         here, there = there, here
     record_property("failovers", len(done))
     record_property("kill_to_tick_s_at_most", round(max(one.kill_to_tick for one in done), 1))
@@ -131,7 +131,7 @@ def test_dma_of_an_emulated_disk_is_replicated(rig: Rig) -> None:
     running = create(rig, EMULATED)
     assert differing_pages(rig, running) == 0
     assert differing_pages(rig, running, "unlogged") > 0
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
 
 
 def test_replica_of_a_booting_guest_stays_exact(rig: Rig) -> None:
@@ -142,4 +142,4 @@ def test_replica_of_a_booting_guest_stays_exact(rig: Rig) -> None:
     rig.make_volumes(guest)
     running = rig.create(guest, ticks=0)
     assert differing_pages(rig, running, "booting") == 0
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)

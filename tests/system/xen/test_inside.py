@@ -18,7 +18,7 @@ from tests.support.lab.provision import put_boot_disk
 
 INSIDE = Path(__file__).parent / "inside"
 # The conformance tests, except those of output buffering. Cases that do not apply to Xen are marked there.
-PORT = [ROOT / f"tests/integration/hypervisor/test_{name}.py" for name in ("lifecycle", "memory")]
+CONFORMANCE = [ROOT / f"tests/integration/hypervisor/test_{name}.py" for name in ("lifecycle", "memory")]
 CHECKOUT = "/root/checkout"  # without the product's sources, so that the tests use what pip has installed
 LIMIT = 5400  # s for one file; the slowest, test_xl_restorer, takes 35 minutes on two idle cores
 SHORT = {"test_memory"}  # for CI
@@ -71,7 +71,7 @@ def test_hvm_guest_resumes_after_its_engine_is_killed(
     run_inside(hosts["a"], record_property, str(path.relative_to(ROOT)), setting=f"STRANDED={config}")
 
 
-@pytest.mark.parametrize("path", [marked(path) for path in PORT])
+@pytest.mark.parametrize("path", [marked(path) for path in CONFORMANCE])
 def test_xen_backend_conformance(
     hosts: dict[str, Machine], path: Path, record_property: Callable[[str, object], None]
 ) -> None:

@@ -8,10 +8,10 @@ import pytest
 
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import Guest
-from tests.support.lab.rig import FAILOVER_LIMIT, FOLLOWED, Rig, RunningGuest
+from tests.support.lab.rig import FAILOVER_LIMIT, REBOOT_LIMIT, Rig, RunningGuest
 
 IDLE = Guest("lived", pages=256, rate=50)
-ENDED = 600  # s from the operation until the daemon exits; a guest alone takes 20 s to power off
+EXIT_LIMIT = 600  # s from the operation until the daemon exits; a guest alone takes 20 s to power off
 
 
 def protect(rig: Rig, guest: Guest) -> tuple[RunningGuest, Daemon, Daemon]:
@@ -25,7 +25,7 @@ def protect(rig: Rig, guest: Guest) -> tuple[RunningGuest, Daemon, Daemon]:
 
 def check_dropped_on_b(rig: Rig, running: RunningGuest, secondary: Daemon) -> None:
     """Check that host b has not started the guest, and has no domain for it."""
-    rig.not_started_on_b(running)
+    rig.check_not_started_on_b(running)
     assert secondary.alive(), secondary.read_log()
     for name in (running.guest.name, f"{running.guest.name}--incoming"):
         assert not rig.state(rig.b, name), f"{name} is still there"
@@ -36,7 +36,7 @@ def test_guest_shutdown_or_destroy_causes_no_failover(rig: Rig, command: str) ->
     """The primary exits cleanly, and the secondary drops its replica."""
     running, primary, secondary = protect(rig, IDLE)
     rig.a.ssh(f"xl {command} {running.domid}")
-    assert primary.wait(ENDED) == 0, primary.read_log()
+    assert primary.wait(EXIT_LIMIT) == 0, primary.read_log()
     assert not rig.state(rig.a, running.guest.name), "the shut-down domain was not destroyed"
     check_dropped_on_b(rig, running, secondary)
 
@@ -47,17 +47,17 @@ def test_guest_reboot_is_protected_under_the_new_domid(rig: Rig) -> None:
     again = rig.reboot(running)
     assert primary.alive(), primary.read_log()
     assert again.uuid == running.uuid
-    document = rig.protected(again, primary, limit=FOLLOWED)
+    document = rig.protected(again, primary, limit=REBOOT_LIMIT)
     assert document["domid"] == again.domid
-    rig.runs_on_a(again)
+    rig.check_runs_on_a(again)
 
 
 def test_guest_crash_is_reported_without_failover(rig: Rig) -> None:
     running, primary, secondary = protect(rig, IDLE)
     rig.a.ssh(f"xl sysrq {running.domid} c")
-    assert primary.wait(ENDED) == 1, primary.read_log()
+    assert primary.wait(EXIT_LIMIT) == 1, primary.read_log()
     assert "crash" in primary.read_log()
-    rig.not_started_on_b(running)
+    rig.check_not_started_on_b(running)
     assert secondary.alive()
 
 
@@ -66,17 +66,17 @@ def test_xl_save_stops_protection(rig: Rig) -> None:
     running, primary, secondary = protect(rig, IDLE)
     rig.a.ssh(f"xl save {running.domid} /root/saved")
     check_exited_for_migration(primary)
-    rig.not_started_on_b(running)
+    rig.check_not_started_on_b(running)
     assert secondary.alive()
     rig.a.ssh("xl restore /root/saved && rm /root/saved")
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
 
 
 def check_exited_for_migration(primary: Daemon) -> None:
     """Check that the primary has exited because another tool migrates the guest. The exit is clean unless host b was
     too slow to confirm the invalidation.
     """
-    code, log = primary.wait(ENDED), primary.read_log()
+    code, log = primary.wait(EXIT_LIMIT), primary.read_log()
     assert "the guest has ended: moved" in log, log
     assert code == (1 if "did not confirm" in log else 0), log
 
@@ -113,12 +113,12 @@ def test_guest_in_migration_is_refused(rig: Rig, way: str) -> None:
     rig.secondary()
     begin_migration(rig, running, way)
     primary = rig.primary(running)
-    code = primary.wait(ENDED)
+    code = primary.wait(EXIT_LIMIT)
     log = primary.read_log()
     abort_migration(rig)
     assert code not in (0, 137), log
     assert "it is being saved or migrated" in log, log
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
 
 
 def test_xl_migrate_stops_protection(rig: Rig) -> None:
@@ -127,9 +127,9 @@ def test_xl_migrate_stops_protection(rig: Rig) -> None:
     begin_migration(rig, running)
     check_exited_for_migration(primary)
     abort_migration(rig)
-    rig.not_started_on_b(running)
+    rig.check_not_started_on_b(running)
     assert secondary.alive()
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
 
 
 def test_completed_migration_leaves_the_guest_intact_and_unprotected(rig: Rig) -> None:
@@ -138,13 +138,13 @@ def test_completed_migration_leaves_the_guest_intact_and_unprotected(rig: Rig) -
     """
     loaded = Guest("lived", pages=4096, rate=1000)
     running, primary, secondary = protect(rig, loaded)
-    rig.a.ssh(f"xl migrate -s '' {running.guest.name} 'xl migrate-receive'", timeout=ENDED)
+    rig.a.ssh(f"xl migrate -s '' {running.guest.name} 'xl migrate-receive'", timeout=EXIT_LIMIT)
     check_exited_for_migration(primary)
     moved = rig.running(rig.a, loaded, running.console)
     assert moved.uuid == running.uuid
     assert moved.domid != running.domid
-    rig.runs_on_a(moved)
-    rig.not_started_on_b(running)
+    rig.check_runs_on_a(moved)
+    rig.check_not_started_on_b(running)
     assert secondary.alive()
 
 
@@ -164,9 +164,9 @@ def test_device_change_stops_protection(rig: Rig, change: str) -> None:
     primary = rig.primary(running)
     rig.protected(running, primary)
     rig.a.ssh(DEVICES[change].format(domid=running.domid))
-    assert primary.wait(ENDED) == 14, primary.read_log()
+    assert primary.wait(EXIT_LIMIT) == 14, primary.read_log()
     assert "device" in primary.read_log()
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
 
 
 @pytest.mark.loses_host
@@ -176,7 +176,7 @@ def test_vcpu_hotplug_keeps_protection(rig: Rig) -> None:
     for count in (1, 2, 1):
         # --ignore-host: the lab's hosts have one processor.
         rig.a.ssh(f"xl vcpu-set --ignore-host {running.domid} {count}")
-        rig.runs_on_a(running)
+        rig.check_runs_on_a(running)
     document = rig.protected(running, primary)
     there = rig.console(rig.b, running.guest.name)
     rig.protected(running, primary, epochs=document["acked_epoch"] + 3)
@@ -193,10 +193,10 @@ def test_xl_pause_aborts_protection_and_the_guest_stays_paused(rig: Rig) -> None
     )
     rig.protected(running, primary)
     rig.a.ssh(f"xl pause {running.domid}")
-    assert primary.wait(ENDED) == 14, primary.read_log()
+    assert primary.wait(EXIT_LIMIT) == 14, primary.read_log()
     assert "p" in rig.state(rig.a, running.guest.name)
     rig.a.ssh(f"xl unpause {running.domid}")
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
 
 
 def test_unreplicated_writable_disk_needs_the_unsafe_option(rig: Rig) -> None:
@@ -204,12 +204,12 @@ def test_unreplicated_writable_disk_needs_the_unsafe_option(rig: Rig) -> None:
     running = rig.create(Guest("lived", pages=256, rate=50, disk=True, writable=True))
     rig.secondary()
     refused = rig.primary(running, name="refused")
-    assert refused.wait(ENDED) not in (0, 137), refused.read_log()
+    assert refused.wait(EXIT_LIMIT) not in (0, 137), refused.read_log()
     assert "--unsafe-disk" in refused.read_log()
     allowed = rig.primary(running, "--unsafe-disk", name="allowed")
     document = rig.protected(running, allowed)
     assert any("disk" in text for text in document["unsafe"]), document
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
 
 
 @pytest.mark.loses_host
@@ -222,7 +222,7 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(rig: Rig) -
     rig.protected(running, rig.primary(running))
     assert rig.domain(rig.b, "secondary")["no_fence"]
     rig.a.pull_plug()
-    rig.not_started_on_b(running)
+    rig.check_not_started_on_b(running)
     assert secondary.alive()
     assert rig.domain(rig.b, "secondary")["state"] in ("failed", "fencing"), "fencing must be retried"
     there = rig.console(rig.b, IDLE.name)

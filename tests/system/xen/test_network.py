@@ -25,7 +25,7 @@ FULL_ROUNDS = 10  # power failures in a campaign
 ANNOUNCED = 10.0  # s under emulation on a busy machine; below 1 s on an idle one. The test records the time
 LATE_MAC = "00:16:3e:00:00:05"
 CUT = 90.0  # s; by then either host would have fenced the other
-DEAD = 60  # s from SIGKILL to the daemon's exit
+KILL_LIMIT = 60  # s from SIGKILL to the daemon's exit
 LEASED = f"lease of {ADDRESS} obtained"  # printed by the guest's DHCP client
 DHCP_SERVER = f"""
 start {ADDRESS}
@@ -38,12 +38,12 @@ pidfile /run/udhcpd.pid
 
 
 def protect(
-    rig: Rig, *argv: str, guest: Guest = SERVED, standby: Sequence[str] = ()
+    rig: Rig, *argv: str, guest: Guest = SERVED, secondary_args: Sequence[str] = ()
 ) -> tuple[RunningGuest, Daemon, Daemon]:
-    """Protect a new guest, and return it with its primary and its secondary. `argv` and `standby` are additional
+    """Protect a new guest, and return it with its primary and its secondary. `argv` and `secondary_args` are additional
     arguments for them.
     """
-    secondary = rig.secondary(*standby)
+    secondary = rig.secondary(*secondary_args)
     running = rig.create(guest)
     primary = rig.primary(running, *argv)
     document = rig.protected(running, primary)
@@ -56,7 +56,7 @@ def protect(
 def test_power_failure_rolls_back_no_visible_output(
     hosts: Mapping[str, Machine],
     wire: Wire,
-    power_again: Callable[[], Mapping[str, Machine]],
+    restore_hosts: Callable[[], Mapping[str, Machine]],
     rounds: Callable[[int], int],
     pytestconfig: pytest.Config,
     record_property: Callable[[str, object], None],
@@ -68,7 +68,7 @@ def test_power_failure_rolls_back_no_visible_output(
     done = []
     for iteration in range(rounds(FULL_ROUNDS)):
         if iteration:
-            hosts = power_again()
+            hosts = restore_hosts()
             wire.forget()
         with Rig(hosts["a"], hosts["b"]) as rig:
             done.append(lose_host_a(rig, wire, choose.uniform(0, 2)))
@@ -78,14 +78,14 @@ def test_power_failure_rolls_back_no_visible_output(
 
 
 @dataclass(frozen=True, slots=True)
-class Moved:
+class FailoverTiming:
     """The timing of a failover, as clients see it."""
 
     kill_to_answer: float  # s
     run_to_announcement: float  # s after the guest runs on host b; negative: it was announced earlier
 
 
-def lose_host_a(rig: Rig, wire: Wire, delay: float) -> Moved:
+def lose_host_a(rig: Rig, wire: Wire, delay: float) -> FailoverTiming:
     """Freeze host b's secondary for a while, then cut host a's power after `delay`."""
     running, primary, secondary = protect(rig)
     with Client(wire) as client:
@@ -105,7 +105,7 @@ def lose_host_a(rig: Rig, wire: Wire, delay: float) -> Moved:
     announced = wire.wait(lambda f: f.host == "b" and f.source == MAC and f.type == RARP, 1, "an announcement")
     began = wire.wait(lambda f: runs in f.data, 1, "the frame that marks the guest's start")
     assert announced.at - began.at < ANNOUNCED
-    return Moved(answered - pulled, announced.at - began.at)
+    return FailoverTiming(answered - pulled, announced.at - began.at)
 
 
 @pytest.mark.loses_host
@@ -115,7 +115,7 @@ def test_output_stays_blocked_after_a_daemon_dies_until_its_restart(rig: Rig, wi
     with Client(wire) as client:
         client.wait(3)
         primary.kill()
-        assert primary.wait(DEAD) == 137
+        assert primary.wait(KILL_LIMIT) == 137
         check_no_output(wire)
         primary = rig.primary(running, name="next-primary")
         rig.protected(running, primary)
@@ -125,7 +125,7 @@ def test_output_stays_blocked_after_a_daemon_dies_until_its_restart(rig: Rig, wi
         client.wait(3, after=time.monotonic())
 
         secondary.kill()
-        assert secondary.wait(DEAD) == 137
+        assert secondary.wait(KILL_LIMIT) == 137
         check_no_output(wire)
         rig.secondary(name="next-secondary")
         client.wait(3, PROTECT_LIMIT, after=time.monotonic())
@@ -190,7 +190,7 @@ def test_replication_link_cut_leaves_exactly_one_host(rig: Rig, wire: Wire) -> N
     fencing window, so the windows are short enough to allow several.
     """
     argv = ("--on-peer-loss", "continue", "--peer-fence-command", "lab-fence")
-    protect(rig, *argv, standby=("--fence-timeout", "20s"))
+    protect(rig, *argv, secondary_args=("--fence-timeout", "20s"))
     with Client(wire) as client:
         client.wait(3)
         rig.a.monitor("set_link link off")

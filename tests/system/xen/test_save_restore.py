@@ -15,7 +15,7 @@ from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
 from tests.support.lab.rig import Rig, RunningGuest
 
-KEPT = Guest("kept", pages=256, rate=50)
+SMALL_GUEST = Guest("kept", pages=256, rate=50)
 FILE = "/root/guest.file"
 EPOCHS = 3
 RECORD_LIMIT = 600.0  # s; a full sync of 160 MiB takes 15 s on two idle cores
@@ -66,7 +66,7 @@ def check_restores(rig: Rig, running: RunningGuest, command: str) -> None:
 
 @pytest.mark.short
 def test_saved_guest_is_restored_by_xl(rig: Rig) -> None:
-    running = rig.create(KEPT)
+    running = rig.create(SMALL_GUEST)
     rig.a.ssh(f"checkpointd save --domid {running.domid} --force {FILE}")
     since = time.monotonic()
     running.console.wait_ticks(TICKS_AFTER, TICK_LIMIT, after=since)  # the guest has resumed
@@ -76,9 +76,9 @@ def test_saved_guest_is_restored_by_xl(rig: Rig) -> None:
 
 
 def test_save_with_destroy_removes_the_domain(rig: Rig) -> None:
-    running = rig.create(KEPT)
+    running = rig.create(SMALL_GUEST)
     rig.a.ssh(f"checkpointd save --domid {running.domid} --destroy --force {FILE}")
-    assert rig.state(rig.a, KEPT.name) == ""
+    assert rig.state(rig.a, SMALL_GUEST.name) == ""
     since = time.monotonic()
     rig.a.ssh(f"xl restore {FILE}")
     assert running.console.wait_ticks(1, TICK_LIMIT, after=since)[0][1].ok
@@ -86,7 +86,7 @@ def test_save_with_destroy_removes_the_domain(rig: Rig) -> None:
 
 @pytest.mark.short
 def test_xen_verifier_accepts_recorded_epochs(rig: Rig) -> None:
-    running = rig.create(KEPT)
+    running = rig.create(SMALL_GUEST)
     python(rig.a, Path(recorder.__file__).read_text(encoding="utf-8"), running.domid, FILE, 1.0, EPOCHS)
     python(rig.a, INNER)
     xen_verifies(rig.a, f"{FILE}.libxc", "libxc")

@@ -9,7 +9,7 @@ import time
 
 from tests.support.lab.disks import STORED, wait_disk_io
 from tests.support.lab.guests import DISK, STORE, STORE_UUID, TSC, Guest
-from tests.support.lab.rig import CHECK_LIMIT, FOLLOWED, PROTECT_LIMIT, STORE_SIZE, Rig
+from tests.support.lab.rig import CHECK_LIMIT, PROTECT_LIMIT, REBOOT_LIMIT, STORE_SIZE, Rig
 
 GROWN = (STORE_SIZE + 4) << 20  # bytes
 
@@ -49,8 +49,8 @@ def test_pygrub_guest_reboots_under_protection(rig: Rig) -> None:
     rig.protected(running, primary)
 
     running = rig.reboot(running)
-    running.console.wait_ticks(2, FOLLOWED, after=time.monotonic())
-    assert rig.protected(running, primary, limit=FOLLOWED)["domid"] == running.domid
+    running.console.wait_ticks(2, REBOOT_LIMIT, after=time.monotonic())
+    assert rig.protected(running, primary, limit=REBOOT_LIMIT)["domid"] == running.domid
 
 
 def test_disk_grown_online_is_protected_again(rig: Rig) -> None:
@@ -67,7 +67,7 @@ def test_disk_grown_online_is_protected_again(rig: Rig) -> None:
     assert "Nothing was changed" in refused.err, refused
 
     rig.b.ssh(f"truncate -s {GROWN} {STORE}")
-    rig.a.ssh(resize, timeout=FOLLOWED)
+    rig.a.ssh(resize, timeout=REBOOT_LIMIT)
     seen = f"store resized to {GROWN}"
     running.console.wait(lambda lines: any(seen in line.text for line in lines), PROTECT_LIMIT, seen)
     assert rig.protected(running, primary)["disks"]["bytes"] == GROWN

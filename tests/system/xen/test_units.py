@@ -18,13 +18,13 @@ from tests.support.lab.paths import MANUAL, ROOT
 from tests.support.lab.rig import FAILOVER_LIMIT, PEER_TIMEOUT, RELAXED_TIMEOUTS, Rig
 
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
-KEPT = Guest("kept", pages=256, rate=50)
-WHOLE = Guest("whole", pages=256, rate=50, network=True, store=True)
+SMALL_GUEST = Guest("kept", pages=256, rate=50)
+WITH_DEVICES = Guest("whole", pages=256, rate=50, network=True, store=True)
 START_LIMIT = "600"  # s; systemd's default of 90 is too short under emulation
 PRIMARY, SECONDARY = "checkpointd-primary@{uuid}", "checkpointd-secondary"
 # The secondary's timeout. It is not notified if an engine is killed with its supervisor, and would fence host a.
 LONG_TIMEOUT = "10m"
-STANDBY = {
+SECONDARY_OPTIONS = {
     "peer-timeout": PEER_TIMEOUT,
     "fence-command": "lab-fence",
     "fence-timeout": "60s",
@@ -87,7 +87,7 @@ def test_primary_unit_recovers_from_a_kill_and_follows_a_reboot(
     stop, the secondary has dropped its replica.
     """
     rig.make_volumes()
-    running = rig.create(WHOLE)
+    running = rig.create(WITH_DEVICES)
     install(
         rig.b,
         "secondary",
@@ -106,7 +106,7 @@ def test_primary_unit_recovers_from_a_kill_and_follows_a_reboot(
     rig.protected(running, first)
 
     rig.a.ssh(f"systemctl kill -s KILL --kill-whom=all {unit}")
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
     wait_disk_io(running.console, time.monotonic(), FAILOVER_LIMIT)  # its disk, too
     deadline = time.monotonic() + float(START_LIMIT)
     while (second := current(rig.a, unit)).pid in (0, first.pid):
@@ -117,12 +117,12 @@ def test_primary_unit_recovers_from_a_kill_and_follows_a_reboot(
     rig.protected(running, second)
 
     rig.a.ssh(f"xl reboot {running.domid}")
-    wait_on(rig.a, f"id=$(xl domid {WHOLE.name} 2>/dev/null) && [ $id != {running.domid} ]")
-    again = rig.running(rig.a, WHOLE, running.console)
+    wait_on(rig.a, f"id=$(xl domid {WITH_DEVICES.name} 2>/dev/null) && [ $id != {running.domid} ]")
+    again = rig.running(rig.a, WITH_DEVICES, running.console)
     rig.protected(again, second)
 
     rig.a.ssh(f"systemctl stop {unit}", timeout=300)
-    rig.runs_on_a(again)
+    rig.check_runs_on_a(again)
     assert rig.a.ssh(f"systemctl show -P Result {unit}").out.strip() == "success"
     assert rig.domain(rig.b, "secondary")["state"] == "invalidated"
 
@@ -131,21 +131,21 @@ def test_documented_discard_lets_a_secondary_with_the_only_copy_restart(
     rig: Rig, install: Callable[[Machine, str, dict[str, str]], None]
 ) -> None:
     """The primary is unresponsive and cannot be fenced. The secondary may hold the only copy, so it refuses to exit."""
-    running = rig.create(KEPT)
-    install(rig.b, "secondary", {"listen": rig.b.address, **STANDBY, "fence-command": "false"})
+    running = rig.create(SMALL_GUEST)
+    install(rig.b, "secondary", {"listen": rig.b.address, **SECONDARY_OPTIONS, "fence-command": "false"})
     started(rig.b, SECONDARY)
     rig.protected(running, rig.primary(running))
     rig.a.ssh("pkill -KILL -f checkpointd")  # the watcher, too
     wait_on(rig.b, f"journalctl -u {SECONDARY} --no-pager | grep -q 'not fenced'")
 
     section = MANUAL.read_text(encoding="utf-8").partition("### Discarding the standby's copy")[2]
-    rig.b.ssh(section.split("```")[1].replace("web", KEPT.name).strip())
-    wait_on(rig.b, f"! xl list | grep -q {KEPT.name}")
+    rig.b.ssh(section.split("```")[1].replace("web", SMALL_GUEST.name).strip())
+    wait_on(rig.b, f"! xl list | grep -q {SMALL_GUEST.name}")
     rig.b.ssh(f"systemctl restart {SECONDARY}", timeout=float(START_LIMIT) + 60)  # it no longer refuses to exit
     (daemon,) = daemons.status(rig.b)["daemons"]
     assert daemon["domains"] == []
     rig.a.ssh(f"checkpointd recover --domid {running.domid}")
-    rig.runs_on_a(running)
+    rig.check_runs_on_a(running)
 
 
 @pytest.mark.loses_host
@@ -154,7 +154,7 @@ def test_failover_under_the_secondary_unit_attaches_disk_and_network(
 ) -> None:
     """xl runs the hotplug scripts only during the failover, so a sandbox that blocks their writes shows only then."""
     running = rig.create(Guest("devices", pages=256, rate=50, network=True, disk=True))
-    install(rig.b, "secondary", {"listen": rig.b.address, **STANDBY})
+    install(rig.b, "secondary", {"listen": rig.b.address, **SECONDARY_OPTIONS})
     started(rig.b, SECONDARY)
     rig.protected(running, rig.primary(running))
     there = rig.console(rig.b, running.guest.name)

@@ -22,7 +22,7 @@ from tests.support.lab.guests import Guest, StallReport, stall_reports, ticks
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import GUEST_FILES, HOSTS, LabError, Place, digest
 
-PATIENCE = 30.0  # s
+WAIT_LIMIT = 30.0  # s
 STOPPED = 0.3  # s
 
 
@@ -49,7 +49,7 @@ def fence_port(place: Place) -> Iterator[int]:
 
 
 def ask(port: int, request: bytes) -> bytes:
-    with socket.create_connection(("127.0.0.1", port), timeout=PATIENCE) as connection:
+    with socket.create_connection(("127.0.0.1", port), timeout=WAIT_LIMIT) as connection:
         connection.sendall(request)
         with connection.makefile("rb") as answer:
             return answer.read()

@@ -9,7 +9,7 @@ from collections import Counter
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from tests.support.chaos.operators.deployment import COPY, DISKS, Deployment
+from tests.support.chaos.operators.deployment import CLONE, DISKS, Deployment
 from tests.support.chaos.operators.machines import DROP_ALL
 from tests.support.chaos.operators.operations import HARMLESS, Action, Operation, bursts
 from tests.support.processes import until
@@ -26,7 +26,7 @@ MOVE_EVERY = 5  # bursts; then a guest is shut down and cold-started on the othe
 TICK = 0.005  # s between two polls of the scheduled actions
 # s within which recovery must leave all guests protected and replying, on a busy machine.
 RECOVERY_TIMEOUT = 90.0
-COPY_DOMID, COPY_PORT = 50, 47200
+CLONE_DOMID, CLONE_PORT = 50, 47200
 REFUSED = 30.0  # s until an engine is refused, on a busy machine
 SLOW = "rate 8mbit burst 20k latency 400ms"
 # Commands that must not affect a protected guest. The guest's UUID is appended to `--uuid`.
@@ -203,8 +203,8 @@ class Campaign:
         deployment = self.deployment
         guest = deployment.guests[operation.guest]
         processes = deployment.processes(guest)
-        runner = processes[0].host if processes else deployment.runner(guest)
-        host = runner if operation.at_primary else deployment.other(runner)
+        primary_host = processes[0].host if processes else deployment.primary_host(guest)
+        host = primary_host if operation.at_primary else deployment.other(primary_host)
         engine, secondary = deployment.engine(guest), deployment.secondary(host)
         match operation.action:
             case Action.KILL_GUEST:
@@ -266,7 +266,7 @@ class Campaign:
                 deployment.died(host, "power cut")
                 self._after(LOSS_DETECTED, lambda: self._force_standalone(host, alone=alone))
             case Action.CLONE_GUEST if first and processes:
-                self._copy(host, guest)
+                self._clone_guest(host, guest)
             case Action.FALSE_OVERRIDE if first and processes:
                 self._override_falsely(host, guest)
             case Action.FALSE_OVERRIDE | Action.CLONE_GUEST | Action.INSPECT:
@@ -312,7 +312,7 @@ class Campaign:
 
     def _override_falsely(self, host: Machine, guest: Guest) -> None:
         """Check that an override is refused while both hosts are healthy."""
-        command = "standalone" if host is self.deployment.runner(guest) else "failover"
+        command = "standalone" if host is self.deployment.primary_host(guest) else "failover"
         code, text = host.call(command, command, guest.uuid, "--force")
         if code == 0:
             self._violation(f"{host.name} accepted an override although its peer is reachable: {text.strip()}")
@@ -340,12 +340,12 @@ class Campaign:
         if alone:
             self._after(RELEASED_WITHIN, check)
 
-    def _copy(self, host: Machine, guest: Guest) -> None:
+    def _clone_guest(self, host: Machine, guest: Guest) -> None:
         """Check that the secondary refuses a clone of a healthy guest."""
-        domid = COPY_DOMID + guest.number
-        which = ("--domid", str(domid), "--namespace", COPY)
+        domid = CLONE_DOMID + guest.number
+        which = ("--domid", str(domid), "--namespace", CLONE)
         argv = ("--name", "copy", *which, "--uuid", guest.uuid, "--memory", "4MiB")
-        copy = host.start(COPY, "guest", *argv, "--listen", f"127.0.0.1:{COPY_PORT + guest.number}")
+        copy = host.start(CLONE, "guest", *argv, "--listen", f"127.0.0.1:{CLONE_PORT + guest.number}")
         until(lambda: " runs: " in copy.text() or copy.code is not None, "a copy of a guest")
         secondary = self.deployment.other(host).link
         engine = host.start("copy-primary", "primary", *which, "--secondary", secondary)
@@ -354,7 +354,7 @@ class Campaign:
         self._log(f"the copy's primary exited with {engine.code}: {engine.text().strip().rpartition(chr(10))[2]}")
         copy.signal(signal.SIGTERM)
         copy.daemon.ended(REFUSED)
-        shutil.rmtree(host.state_dir / "embedded" / COPY, ignore_errors=True)  # the next clone starts without state
+        shutil.rmtree(host.state_dir / "embedded" / CLONE, ignore_errors=True)  # the next clone starts without state
 
     def _inspect(self, host: Machine, guest: Guest, argv: tuple[str, ...]) -> None:
         if host.on:

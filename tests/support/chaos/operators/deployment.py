@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 HOSTS = "ab"
 SECONDARY = "secondary"
 NAMESPACE = "primary"  # for booted and promoted guests: as on Xen, a host has one record and one volume per guest
-COPY = "copy"  # program name and namespace of a clone, which is not counted as the guest
+CLONE = "copy"  # program name and namespace of a clone, which is not counted as the guest
 INTERVAL = "50ms"
 FENCE_TIMEOUT = 1.0  # s
 # s. As the manual recommends, host b's heartbeat timeout exceeds host a's timeout plus its fencing time.
@@ -74,7 +74,7 @@ class Guest:
     clients: ClientGroup | None = None
     copies: Copies = field(default_factory=Copies)
     engine_since: float = 0.0  # time of the last engine start
-    runner: str = ""  # the host on which it was last seen
+    primary_host: str = ""  # the host on which it was last seen
     gone_since: float | None = None  # since when no process runs it
     confirmed: float = 0.0
 
@@ -144,7 +144,7 @@ class Deployment(Closing):
         """Return all processes that run this guest, on any host."""
         found = []
         for machine in self.machines:
-            copies = [program.pid for program in machine.programs if program.name == COPY]
+            copies = [program.pid for program in machine.programs if program.name == CLONE]
             pids = {inner: outer for outer, inner in machine.pids() if outer not in copies}
             for path in machine.files("run/checkpointd/embedded/*/*/domain.json"):
                 with suppress(OSError, ValueError):
@@ -154,10 +154,10 @@ class Deployment(Closing):
                         found.append(GuestProcess(machine, pid, info["domid"], namespace, path.with_name("control")))
         return found
 
-    def runner(self, guest: Guest) -> Machine:
+    def primary_host(self, guest: Guest) -> Machine:
         """Return the host on which the guest runs, or was last seen."""
         processes = self.processes(guest)
-        return processes[0].host if processes else next(m for m in self.machines if m.name == guest.runner)
+        return processes[0].host if processes else next(m for m in self.machines if m.name == guest.primary_host)
 
     def engine(self, guest: Guest) -> Program | None:
         """Return the guest's oldest running primary. Any later one must be refused."""
@@ -180,7 +180,7 @@ class Deployment(Closing):
         self._start_clients(guest)
 
     def _boot(self, guest: Guest, machine: Machine) -> Program:
-        guest.runner = machine.name
+        guest.primary_host = machine.name
         guest.gone_since = None
         guest.copies = Copies()
         return machine.start(
@@ -310,10 +310,10 @@ class Deployment(Closing):
         return ""
 
     def _seen(self, guest: Guest, process: GuestProcess) -> None:
-        if process.host.name != guest.runner:
+        if process.host.name != guest.primary_host:
             self.failovers += 1
-            self.log(f"{guest.name} runs on {process.host.name} now, and was on {guest.runner}")
-        guest.runner = process.host.name
+            self.log(f"{guest.name} runs on {process.host.name} now, and was on {guest.primary_host}")
+        guest.primary_host = process.host.name
         with self.lock:
             guest.copies.runs(process.place, self.secondary_place(process.host))
 
@@ -360,7 +360,7 @@ class Deployment(Closing):
         assert guest.clients is not None
         self._close_clients(guest.clients, guest_replies=False)
         for machine in self.machines:
-            machine.forget_disk(guest.uuid)
+            machine.remove_disk(guest.uuid)
         self.create(guest, self.machines[guest.number % len(self.machines)])
 
     def _close_clients(self, clients: ClientGroup, *, guest_replies: bool) -> None:

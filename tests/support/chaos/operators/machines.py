@@ -102,9 +102,9 @@ class Program:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
                 if number == signal.SIGCONT:
-                    self.collect()
+                    self.continue_nsenter()
 
-    def collect(self) -> None:
+    def continue_nsenter(self) -> None:
         """Continue nsenter, which stops together with its command and must reap it."""
         if self.code is None:
             with suppress(ProcessLookupError):
@@ -180,13 +180,13 @@ class Machine(Closing):
         self._expect("mounted")
         (self._init,) = children(self._power.pid)
         for port, inside in enumerate(("link", "users")):
-            cable = self.cable(inside)
+            interface = self.interface(inside)
             mac = f"02:00:00:00:{self.number:02x}:{port:02x}"  # stable across boots, so that ARP caches stay valid
             peer = ("peer", "name", inside, "address", mac, "netns", str(self._init))
-            run("ip", "link", "add", cable, "type", "veth", *peer)
-            run("ip", "link", "set", cable, "up")
-        run("ip", "link", "set", self.cable("link"), "master", BRIDGE)
-        run("ip", "addr", "add", f"10.78.{self.number}.1/24", "dev", self.cable("users"))
+            run("ip", "link", "add", interface, "type", "veth", *peer)
+            run("ip", "link", "set", interface, "up")
+        run("ip", "link", "set", self.interface("link"), "master", BRIDGE)
+        run("ip", "addr", "add", f"10.78.{self.number}.1/24", "dev", self.interface("users"))
         assert self._power.stdin is not None
         self._power.stdin.write(b"\n")
         self._power.stdin.flush()
@@ -208,7 +208,7 @@ class Machine(Closing):
     def _is_off(self) -> bool:
         """Return whether its init process has exited, which is the last to do so."""
         for program in list(self.programs):
-            program.collect()
+            program.continue_nsenter()
         return is_gone(self._init)
 
     def _clean_up(self) -> None:
@@ -221,7 +221,7 @@ class Machine(Closing):
             program.daemon.notify.close()
         self.programs.clear()
         for kind in ("link", "users"):
-            _try("ip", "link", "del", self.cable(kind))
+            _try("ip", "link", "del", self.interface(kind))
 
     def close(self) -> None:
         self.cut_power()
@@ -328,7 +328,7 @@ class Machine(Closing):
             return list(Path(f"/proc/{self._init}/root").glob(pattern))
         return []
 
-    def forget_disk(self, uuid: str) -> None:
+    def remove_disk(self, uuid: str) -> None:
         """Remove the volume and the disk state of a lost guest."""
         for path in (*self.volumes.glob(f"*/{uuid}.*"), *self.state_dir.glob(f"embedded/*/disks/{uuid}.*")):
             path.unlink(missing_ok=True)
@@ -343,16 +343,16 @@ class Machine(Closing):
 
     # ------------------------------------------------------------ links
 
-    def cable(self, kind: str) -> str:
+    def interface(self, kind: str) -> str:
         """Return the name of the outer interface of a link: `link` or `users`."""
         return f"{kind}{self.number}"
 
     def plug(self, kind: str, *, up: bool) -> None:
-        _try("ip", "link", "set", self.cable(kind), "up" if up else "down")
+        _try("ip", "link", "set", self.interface(kind), "up" if up else "down")
 
     def shape(self, kind: str, bucket: str) -> None:
         """Pass all packets to this host through a token bucket; "" removes it."""
-        where = ("dev", self.cable(kind), "root")
+        where = ("dev", self.interface(kind), "root")
         _try("tc", "qdisc", "del", *where)
         if bucket:
             _try("tc", "qdisc", "add", *where, "tbf", *bucket.split())

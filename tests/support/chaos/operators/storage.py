@@ -15,7 +15,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from tests.support.chaos.operators.deployment import COPY, NAMESPACE
+from tests.support.chaos.operators.deployment import CLONE, NAMESPACE
 from tests.support.chaos.operators.machines import is_gone
 from tests.support.chaos.operators.site import (
     DISK_MAX,
@@ -356,7 +356,7 @@ class StorageCampaign:
         site, origin = self.site, self._random.choice(self.site.machines)
         if not host.on:
             return False
-        volumes, state = host.volumes / COPY, site.state(host) / COPY
+        volumes, state = host.volumes / CLONE, site.state(host) / CLONE
         volumes.mkdir(mode=0o700, exist_ok=True)
         copied = self._random.randrange(3)
         with suppress(OSError):  # the operator has removed the original
@@ -364,9 +364,9 @@ class StorageCampaign:
                 shutil.copy(site.volume(origin), volumes)
             if copied > 1:
                 shutil.copytree(site.state(origin) / NAMESPACE, state)
-        clone = site.start_guest(host, COPY, COPY, site.guest.port + 1)
+        clone = site.start_guest(host, CLONE, CLONE, site.guest.port + 1)
         if clone.code is None:
-            primary = site.start_primary(host, "copy-primary", COPY)
+            primary = site.start_primary(host, "copy-primary", CLONE)
             site.settle(primary)
             if primary.code is None:
                 site.ambiguity = "a clone that was not refused"

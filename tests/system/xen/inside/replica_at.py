@@ -27,7 +27,7 @@ BOOT_LIMIT: Final = 900.0  # s; a third of that on a slow machine
 READS: Final = 4  # blocks; two for each of the two buffers that the guest reads into
 
 
-def forget_writes(domid: int) -> None:
+def disable_device_model_log(domid: int) -> None:
     """Disable the device model's dirty log through libxl's QMP socket."""
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile("r") as answers:
         connection.connect(f"/var/run/xen/qmp-libxl-{domid}")
@@ -77,7 +77,7 @@ def main(domid: int, console: Path, *, logged: bool, booting: bool) -> None:
             engine.epoch()
             time.sleep(BETWEEN)
         if not logged:
-            forget_writes(domid)  # until the next checkpoint, which enables the log again
+            disable_device_model_log(domid)  # until the next checkpoint, which enables the log again
             engine.precopy()  # the guest always reads into the same two pages, and these are still in Xen's log
             wait_for_reads(console)
         engine.epoch(stay=True)

@@ -28,7 +28,7 @@ SOCKETS = "/var/run/xen"
 LIMIT = 300.0  # s for any operation; emulation next to other hosts is slow
 # s from the engine's death until the guest runs (docs/design/xen.md). An HVM guest's device model must resume first, on
 # the host's only processor: that took 1.4 s on a fast machine, and 8 s on a slow one.
-RUNS_AGAIN = 20.0 if "STRANDED" in os.environ else 1.0
+RESUME_LIMIT = 20.0 if "STRANDED" in os.environ else 1.0
 POLL_INTERVAL = 0.02  # s between two polls
 MAX_POLL_TIME = 0.1  # s; several times the normal duration of one poll and its sleep
 ENGINE = Path(__file__).parent / "engine_at.py"
@@ -146,7 +146,7 @@ def test_guest_resumes_after_its_engine_is_killed(
     took += guest.eventually(lambda: not guest.suspended, "resume")
     record_property("stranded_s", time.monotonic() - killed)
     record_property("stranded_while_the_host_ran_s", took)
-    assert took < RUNS_AGAIN
+    assert took < RESUME_LIMIT
     process.wait(LIMIT)
     guest.check_suspend_works(tmp_path)
     assert recover(tmp_path, guest.domid, guest.ops) == []

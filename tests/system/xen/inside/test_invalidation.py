@@ -205,7 +205,7 @@ def test_ballooned_out_frames_are_uncharged_within_a_second(attach: Callable[...
 
 
 HOLES = range(0x20000, 0xA0000)  # 512 MiB to 2.5 GiB: a small guest has nothing there
-AT_ONCE = 1024  # maximum pfns per call
+BATCH = 1024  # maximum pfns per call
 
 
 def test_holes_are_queried_only_once(
@@ -219,12 +219,12 @@ def test_holes_are_queried_only_once(
 
     def listing() -> float:
         took = 0.0
-        for first in HOLES[::AT_ONCE]:
-            words = ffi.new("uint64_t[]", list(range(first, first + AT_ONCE)))
+        for first in HOLES[::BATCH]:
+            words = ffi.new("uint64_t[]", list(range(first, first + BATCH)))
             begin = time.monotonic()
-            assert table.types(table.domain, words, AT_ONCE) == 0
+            assert table.types(table.domain, words, BATCH) == 0
             took += time.monotonic() - begin
-            assert words[0] >> 60 == words[AT_ONCE - 1] >> 60 == XTAB
+            assert words[0] >> 60 == words[BATCH - 1] >> 60 == XTAB
         return took
 
     xl("pause", NAME)  # its activity would distort the times
