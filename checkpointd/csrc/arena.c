@@ -7,7 +7,7 @@
 
 #define WORDS_SIZE (CK_SLOT_PAGES * sizeof(uint64_t))
 
-static uint64_t whole_pages(uint64_t nbytes)
+static uint64_t page_align(uint64_t nbytes)
 {
     return (nbytes + CK_PAGE_SIZE - 1) / CK_PAGE_SIZE * CK_PAGE_SIZE;
 }
@@ -21,14 +21,13 @@ static uint8_t *slot_data(const struct ck_arena *arena, uint64_t slot)
 
 uint64_t ck_arena_size(uint64_t pages, uint64_t context_bytes, uint32_t audit_pages)
 {
-    return nr_slots(pages) * CK_SLOT_SIZE + 2 * whole_pages(pages * sizeof(uint64_t))
-           + whole_pages(context_bytes) + CK_DEVICES_SIZE + whole_pages(audit_pages * sizeof(struct ck_audit));
+    return nr_slots(pages) * CK_SLOT_SIZE + 2 * page_align(pages * sizeof(uint64_t))
+           + page_align(context_bytes) + CK_DEVICES_SIZE + page_align(audit_pages * sizeof(struct ck_audit));
 }
 
-void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_t context_bytes,
-                   uint32_t audit_pages)
+void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_t context_bytes, uint32_t audit_pages)
 {
-    uint64_t words = whole_pages(pages * sizeof(uint64_t));
+    uint64_t words = page_align(pages * sizeof(uint64_t));
     uint8_t *at = memory;
 
     memset(memory, 0, ck_arena_size(pages, context_bytes, audit_pages));
@@ -43,7 +42,7 @@ void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_
     arena->gone = (uint64_t *)at;
     at += words;
     arena->context = at;
-    at += whole_pages(context_bytes);
+    at += page_align(context_bytes);
     arena->devices = at;
     at += CK_DEVICES_SIZE;
     arena->audit = (struct ck_audit *)at;
@@ -56,8 +55,7 @@ void ck_arena_clear(struct ck_arena *arena)
     arena->audited = 0;
 }
 
-/* Where the word of page i is until the arena is sealed, as if its slot were full; seal moves those of
- * the one that is not. */
+/* Address of the word of page i before sealing, as if its slot were full. Sealing moves the words of a partial slot. */
 static uint8_t *word_at(const struct ck_arena *arena, uint64_t i)
 {
     return slot_data(arena, i / CK_SLOT_PAGES) - WORDS_SIZE + i % CK_SLOT_PAGES * sizeof(uint64_t);

@@ -8,11 +8,11 @@
 #include <time.h>
 #include <unistd.h>
 
-#define LOOK_EVERY_NS 100000    /* a queue of 256 frames is emptied in about a millisecond */
-#define LOOKS 100
-/* The number in each processor's line that counts the frames in its queue, from Linux 5.10 on; the first one is 0. */
+#define POLL_INTERVAL_NS 100000 /* a queue of 256 frames drains in about a millisecond */
+#define MAX_POLLS 100
+/* Zero-based column of the queue length in each CPU's line (Linux 5.10 and later). */
 #define COLUMN 11
-#define CHUNK 4096  /* bytes; the kernel gives whole lines up to this size */
+#define CHUNK 4096  /* bytes; the kernel returns complete lines up to this size */
 
 int ck_backlog_open(void)
 {
@@ -53,8 +53,8 @@ uint32_t ck_backlog_longest(int fd)
 
 void ck_backlog_wait(int fd)
 {
-    struct timespec moment = { .tv_nsec = LOOK_EVERY_NS };
+    struct timespec interval = { .tv_nsec = POLL_INTERVAL_NS };
 
-    for (int i = 0; i < LOOKS && ck_backlog_longest(fd) > CK_BACKLOG_FRAMES; i++)
-        nanosleep(&moment, NULL);
+    for (int i = 0; i < MAX_POLLS && ck_backlog_longest(fd) > CK_BACKLOG_FRAMES; i++)
+        nanosleep(&interval, NULL);
 }

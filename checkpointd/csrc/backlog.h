@@ -1,10 +1,10 @@
 /*
- * The kernel's queues of received frames, one for each processor.
+ * Flow control for the kernel's per-CPU receive backlog.
  *
- * A frame that is written to a tap, and redirected to an interface as if it had been received there, goes through such
- * a queue. It takes 1000 frames by default (net.core.netdev_max_backlog), and the kernel drops what comes beyond. The
- * queue is mostly emptied at once, but not if its processor is busy, or if frames are handed to another one (rps_cpus):
- * of 50,000 frames written in a row, 3,000 were lost.
+ * A frame that is written to a tap and redirected to an interface's ingress passes through this queue. It holds 1000
+ * frames by default (net.core.netdev_max_backlog), and the kernel drops the excess. The queue normally drains
+ * immediately, but not if its CPU is busy or frames are steered to another CPU (rps_cpus). In one measurement, 3,000
+ * of 50,000 consecutive frames were lost.
  */
 #ifndef CHECKPOINTD_BACKLOG_H
 #define CHECKPOINTD_BACKLOG_H
@@ -14,11 +14,11 @@
 /* Frames that may be written before the next ck_backlog_wait(). */
 #define CK_BACKLOG_FRAMES 256u
 
-/* A descriptor for the calls below, -1 if the kernel does not tell. */
+/* Return a descriptor for the calls below, or -1 if the statistics are unavailable. */
 int ck_backlog_open(void);
-/* How many frames wait in the longest queue. 0 if it cannot be told. */
+/* Return the length of the longest queue, or 0 if it is unknown. */
 uint32_t ck_backlog_longest(int fd);
-/* Wait until every queue has room for CK_BACKLOG_FRAMES more, 10 ms at most: then the queue is full of others' frames. */
+/* Wait until every queue can take CK_BACKLOG_FRAMES more. Returns after 10 ms if other traffic fills a queue. */
 void ck_backlog_wait(int fd);
 
 #endif

@@ -91,8 +91,7 @@ void ck_bitmap_add(struct ck_bitmap *b, uint64_t first, uint64_t count)
         uint64_t shift = first % 64, room = 64 - shift;
         uint64_t here = count < room ? count : room;
 
-        /* `here` ones; a shift by 64 is undefined, and here >= 1 makes 64 - here the safe way
-         * round. */
+        /* `here` ones. here >= 1, so the shift is below 64, which would be undefined. */
         b->words[first / 64] |= UINT64_MAX >> (64 - here) << shift;
         set_block(b, first / 64 / CK_BLOCK_WORDS);
         first += here;
@@ -134,8 +133,7 @@ void ck_bitmap_loaded(struct ck_bitmap *b)
     ck_bitmap_count(b);
 }
 
-uint32_t ck_word_list(uint64_t word, uint64_t first, uint64_t end, uint64_t base, uint64_t *bits,
-                      uint32_t max)
+uint32_t ck_word_list(uint64_t word, uint64_t first, uint64_t end, uint64_t base, uint64_t *bits, uint32_t max)
 {
     uint32_t found = 0;
 
@@ -147,8 +145,7 @@ uint32_t ck_word_list(uint64_t word, uint64_t first, uint64_t end, uint64_t base
     return found;
 }
 
-uint32_t ck_bitmap_list(const struct ck_bitmap *b, uint64_t first, uint64_t end, uint64_t *bits,
-                        uint32_t max)
+uint32_t ck_bitmap_list(const struct ck_bitmap *b, uint64_t first, uint64_t end, uint64_t *bits, uint32_t max)
 {
     uint32_t found = 0;
 

@@ -1,10 +1,10 @@
 /*
- * Bitmaps: one bit for each pfn, in u64 words; bit p is bit (p % 64) of word (p / 64). Above them, one
- * bit for each block of 64 words, so that what is mostly empty is gone through in no time: of a guest
- * of 64 GiB with nothing dirty, 512 bytes are looked at in place of 2 MiB.
+ * Two-level bitmaps. The first level has one bit per pfn: bit p is bit (p % 64) of word (p / 64). The second has one
+ * summary bit per block of 64 words, so that sparse bitmaps are scanned quickly: 512 bytes instead of 2 MiB for a
+ * clean guest of 64 GiB.
  *
- * A block whose bit is not set has no bit set; one whose bit is set may have none. Bits at and above
- * nr_bits are zero; whoever lets a stranger write a bitmap trims it afterwards.
+ * A block with a clear summary bit is empty; a block with a set one may be empty too. Bits at and above nr_bits are
+ * zero. Call ck_bitmap_trim() after external code has written to a bitmap.
  */
 #ifndef CHECKPOINTD_BITMAP_H
 #define CHECKPOINTD_BITMAP_H
@@ -16,8 +16,8 @@
 
 struct ck_bitmap {
     uint64_t nr_bits;
-    uint64_t *words;  /* whole blocks of them */
-    uint64_t *blocks; /* bit b: of words 64 b to 64 b + 63 */
+    uint64_t *words;  /* padded to complete blocks */
+    uint64_t *blocks; /* bit b summarises words 64 b to 64 b + 63 */
 };
 
 static inline uint64_t ck_bitmap_words(uint64_t nr_bits) { return (nr_bits + 63) / 64; }
@@ -45,8 +45,8 @@ static inline void ck_bit_clear(struct ck_bitmap *bitmap, uint64_t bit)
     bitmap->words[bit / 64] &= ~(UINT64_C(1) << (bit % 64));
 }
 
-/* Add the bits of a hypervisor's own plain bitmap of the same size, and with `clear` empty that. Returns how
- * many bits it had. An adapter's harvest() uses it. */
+/* Merge a hypervisor's flat bitmap of the same size, and optionally clear it. Returns its number of set bits. For a
+ * backend's harvest(). */
 static inline uint64_t ck_bitmap_take(struct ck_bitmap *into, uint64_t *from, bool clear)
 {
     uint64_t nr_words = ck_bitmap_words(into->nr_bits), found = 0;
@@ -82,11 +82,11 @@ static inline void ck_bitmap_fill(struct ck_bitmap *bitmap)
         bitmap->blocks[block / 64] |= UINT64_C(1) << (block % 64);
 }
 
-/* Lay one out over zeroed memory of ck_bitmap_size() bytes, aligned to 8. */
+/* Initialise a bitmap in zeroed memory of ck_bitmap_size() bytes, aligned to 8. */
 uint64_t ck_bitmap_size(uint64_t nr_bits);
 void ck_bitmap_init(struct ck_bitmap *bitmap, void *memory, uint64_t nr_bits);
 
-/* Count the bits, or say whether there are any. Both also note empty blocks, so that later calls skip them. */
+/* Count the set bits, or test for any. Both clear the summary bits of empty blocks. */
 uint64_t ck_bitmap_count(struct ck_bitmap *bitmap);
 bool ck_bitmap_any(struct ck_bitmap *bitmap);
 
@@ -97,21 +97,19 @@ void ck_bitmap_clear(struct ck_bitmap *bitmap);
 /* Add all bits of `from`, which has the same size. */
 void ck_bitmap_or(struct ck_bitmap *into, const struct ck_bitmap *from);
 
-/* The words have been written by others: clear what lies above nr_bits, and look at all of it. */
+/* Trim the bitmap and rebuild its summary, after the words were written directly. */
 void ck_bitmap_loaded(struct ck_bitmap *bitmap);
 
-/* Clear what lies above nr_bits. */
+/* Clear the bits at and above nr_bits. */
 void ck_bitmap_trim(struct ck_bitmap *bitmap);
 
 /* The first block from `block` on that may have a bit set; ck_bitmap_blocks() if there is none. */
 uint64_t ck_bitmap_next_block(const struct ck_bitmap *bitmap, uint64_t block);
 
-/* Write the set bits of [first, end) to `bits`, ascending, `max` at most; returns how many. */
-uint32_t ck_bitmap_list(const struct ck_bitmap *bitmap, uint64_t first, uint64_t end,
-                        uint64_t *bits, uint32_t max);
+/* Write up to `max` set bits of [first, end) to `bits`, in ascending order. Returns their number. */
+uint32_t ck_bitmap_list(const struct ck_bitmap *bitmap, uint64_t first, uint64_t end, uint64_t *bits, uint32_t max);
 
-/* Do that for the bits [first, end) of one word, end at most 64. Each is written as its place plus `base`. */
-uint32_t ck_word_list(uint64_t word, uint64_t first, uint64_t end, uint64_t base, uint64_t *bits,
-                      uint32_t max);
+/* The same for the bits [first, end) of one word, end <= 64. Each is written as its position plus `base`. */
+uint32_t ck_word_list(uint64_t word, uint64_t first, uint64_t end, uint64_t base, uint64_t *bits, uint32_t max);
 
 #endif

@@ -21,13 +21,12 @@ ffi.set_source(
     f'#define CK_SOURCE_HASH "{tools["source_hash"](HERE)}"\n'
     + "".join(f'#include "{path.name}"\n' for path in headers),
     sources=[str(path) for path in tools["sources"](HERE) if path.suffix == ".c"],
-    # Headers and helpers reach an sdist, and a change of one a rebuild, only by being named here.
+    # Listed so that they are included in an sdist, and so that a change triggers a rebuild.
     depends=[
         *(str(path) for path in tools["sources"](HERE) if path.suffix != ".c"),
         *(str(HERE / name) for name in ("declared.py", "source_hash.py")),
     ],
     include_dirs=[str(HERE)],
-    # -Wconversion and the like: strict.h asks for them in our own files; in the binding they are
-    # noise.
+    # strict.h enables further warnings for the hand-written files only.
     extra_compile_args=["-O3", "-std=gnu11", "-Wall", "-Wextra"],
 )

@@ -1,4 +1,4 @@
-/* The clock of all times that the native half measures. */
+/* The clock for all measurements in native code. */
 #ifndef CHECKPOINTD_CLOCK_H
 #define CHECKPOINTD_CLOCK_H
 

@@ -18,25 +18,24 @@
 #define relax() ((void)0)
 #endif
 
-/* A helper that is not done after so many looks may have lost its processor to us: a part takes some 20 us. */
-#define LOOKS 256u
-/* Looks of a helper for a job before it offers its processor to others: some 1 us. */
-#define PEEKS 16
-/* Waiting for helpers in a pause is accepted for so long, and beyond that for a third of the pause: with one
- * helper nothing is gained any more then. */
-#define BEARABLE_NS 200000
-/* After a pause that waited too long the next one does without help, then two, four and so on, up to this many.
- * The number is halved after each pause that went well. */
-#define LONGEST_ALONE 1024u
+/* Spins before the caller yields: a chunk takes about 20 us, so the worker may be waiting for this CPU. */
+#define CALLER_SPINS 256u
+/* Spins before an idle worker yields: about 1 us. */
+#define WORKER_SPINS 16
+/* Waiting for workers is tolerated up to this time or a third of the pause, whichever is longer. Beyond a third, one
+ * worker gains nothing. */
+#define MAX_WAIT_NS 200000
+/* Exponential backoff: after excessive waiting, 1, 2, 4, ... pauses run without workers, up to this number. Each good
+ * pause halves the backoff. */
+#define MAX_BACKOFF 1024u
 
 struct ck_copy_threads {
     pthread_mutex_t lock;
     pthread_cond_t changed;
     atomic_bool awake, stop; /* become true under the lock */
 
-    /* The number of the open job, 0 if there is none; no number comes twice. Threads that are inside may read
-     * the fields below. The caller changes these only when nobody is inside: it closes the job first, and then
-     * waits for the last thread to leave. */
+    /* The number of the open job, never reused; 0: none. Threads counted in `inside` may read the fields below. Before
+     * the caller changes them, it closes the job and waits until `inside` is 0. */
     atomic_uint open;
     atomic_uint inside;
     unsigned number;
@@ -45,157 +44,156 @@ struct ck_copy_threads {
     uint32_t n, grain;
     atomic_uint next;
 
-    /* Only the caller uses these: */
-    int64_t woken, waited; /* when the helpers were woken in this pause, and how long they were waited for; ns */
-    uint32_t alone, next_alone;
+    /* Used by the caller only. */
+    int64_t woken, waited; /* ns: when the workers were woken in this pause, and the time spent waiting for them */
+    uint32_t backoff, next_backoff;
 
     uint32_t count;
     pthread_t threads[];
 };
 
-static void take_parts(struct ck_copy_threads *h)
+static void run_chunks(struct ck_copy_threads *pool)
 {
     uint32_t first;
 
-    while ((first = atomic_fetch_add(&h->next, h->grain)) < h->n)
-        h->work(h->context, first, h->n - first < h->grain ? h->n : first + h->grain);
+    while ((first = atomic_fetch_add(&pool->next, pool->grain)) < pool->n)
+        pool->work(pool->context, first, pool->n - first < pool->grain ? pool->n : first + pool->grain);
 }
 
-/* Look for a job, and help with it. *last: the last job that this thread has helped with. */
-static void help(struct ck_copy_threads *h, unsigned *last)
+/* Poll for a job and work on it. *last: the last job that this thread joined. */
+static void join_job(struct ck_copy_threads *pool, unsigned *last)
 {
-    unsigned job = atomic_load(&h->open);
+    unsigned job = atomic_load(&pool->open);
 
-    for (int i = 0; (!job || job == *last) && i < PEEKS; i++, job = atomic_load(&h->open))
+    for (int i = 0; (!job || job == *last) && i < WORKER_SPINS; i++, job = atomic_load(&pool->open))
         relax();
     if (!job || job == *last) {
-        sched_yield(); /* on a busy machine this may be the caller's processor */
+        sched_yield(); /* on a busy host this may be the caller's CPU */
         return;
     }
     *last = job;
-    atomic_fetch_add(&h->inside, 1);
-    if (atomic_load(&h->open) == job) /* the job may have been closed meanwhile, and another one be in the making */
-        take_parts(h);
-    atomic_fetch_sub(&h->inside, 1);
+    atomic_fetch_add(&pool->inside, 1);
+    if (atomic_load(&pool->open) == job) /* the job may have been closed meanwhile, and the next one be half set up */
+        run_chunks(pool);
+    atomic_fetch_sub(&pool->inside, 1);
 }
 
 static void *run(void *argument)
 {
-    struct ck_copy_threads *h = argument;
+    struct ck_copy_threads *pool = argument;
     unsigned last = 0;
 
-    while (!atomic_load(&h->stop)) {
-        while (atomic_load(&h->awake))
-            help(h, &last);
-        pthread_mutex_lock(&h->lock);
-        while (!h->awake && !h->stop)
-            pthread_cond_wait(&h->changed, &h->lock);
-        pthread_mutex_unlock(&h->lock);
+    while (!atomic_load(&pool->stop)) {
+        while (atomic_load(&pool->awake))
+            join_job(pool, &last);
+        pthread_mutex_lock(&pool->lock);
+        while (!pool->awake && !pool->stop)
+            pthread_cond_wait(&pool->changed, &pool->lock);
+        pthread_mutex_unlock(&pool->lock);
     }
     return NULL;
 }
 
-static void tell(struct ck_copy_threads *h, atomic_bool *what, bool value)
+static void broadcast(struct ck_copy_threads *pool, atomic_bool *what, bool value)
 {
-    pthread_mutex_lock(&h->lock);
+    pthread_mutex_lock(&pool->lock);
     atomic_store(what, value);
-    pthread_cond_broadcast(&h->changed);
-    pthread_mutex_unlock(&h->lock);
+    pthread_cond_broadcast(&pool->changed);
+    pthread_mutex_unlock(&pool->lock);
 }
 
 int ck_copy_threads_new(uint32_t count, struct ck_copy_threads **out)
 {
-    struct ck_copy_threads *h = calloc(1, sizeof *h + count * sizeof h->threads[0]);
+    struct ck_copy_threads *pool = calloc(1, sizeof *pool + count * sizeof pool->threads[0]);
     sigset_t all, before;
 
-    if (!h)
+    if (!pool)
         return -ENOMEM;
-    h->next_alone = 1;
-    pthread_mutex_init(&h->lock, NULL);
-    pthread_cond_init(&h->changed, NULL);
+    pool->next_backoff = 1;
+    pthread_mutex_init(&pool->lock, NULL);
+    pthread_cond_init(&pool->changed, NULL);
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    while (h->count < count && pthread_create(&h->threads[h->count], NULL, run, h) == 0)
-        pthread_setname_np(h->threads[h->count++], "pause-helper");
+    while (pool->count < count && pthread_create(&pool->threads[pool->count], NULL, run, pool) == 0)
+        pthread_setname_np(pool->threads[pool->count++], "pause-copy");
     pthread_sigmask(SIG_SETMASK, &before, NULL);
-    *out = h;
+    *out = pool;
     return 0;
 }
 
-void ck_copy_threads_free(struct ck_copy_threads *h)
+void ck_copy_threads_free(struct ck_copy_threads *pool)
 {
-    if (!h)
+    if (!pool)
         return;
-    ck_copy_threads_sleep(h);
-    tell(h, &h->stop, true);
-    for (uint32_t i = 0; i < h->count; i++)
-        pthread_join(h->threads[i], NULL);
-    pthread_cond_destroy(&h->changed);
-    pthread_mutex_destroy(&h->lock);
-    free(h);
+    ck_copy_threads_sleep(pool);
+    broadcast(pool, &pool->stop, true);
+    for (uint32_t i = 0; i < pool->count; i++)
+        pthread_join(pool->threads[i], NULL);
+    pthread_cond_destroy(&pool->changed);
+    pthread_mutex_destroy(&pool->lock);
+    free(pool);
 }
 
-void ck_copy_threads_wake(struct ck_copy_threads *h)
+void ck_copy_threads_wake(struct ck_copy_threads *pool)
 {
-    if (!h)
+    if (!pool)
         return;
-    if (h->alone) {
-        h->alone--;
+    if (pool->backoff) {
+        pool->backoff--;
         return;
     }
-    h->woken = ck_now_ns();
-    h->waited = 0;
-    tell(h, &h->awake, true);
+    pool->woken = ck_now_ns();
+    pool->waited = 0;
+    broadcast(pool, &pool->awake, true);
 }
 
-void ck_copy_threads_sleep(struct ck_copy_threads *h)
+void ck_copy_threads_sleep(struct ck_copy_threads *pool)
 {
-    if (!h || !atomic_load(&h->awake))
+    if (!pool || !atomic_load(&pool->awake))
         return;
-    atomic_store(&h->awake, false);
-    if (h->next_alone > 1)
-        h->next_alone /= 2;
+    atomic_store(&pool->awake, false);
+    if (pool->next_backoff > 1)
+        pool->next_backoff /= 2;
 }
 
-/* Wait for the helpers that are inside. One that has lost its processor comes back after milliseconds, while the
- * guest stands still. On such a busy machine the next pauses are done alone. */
-static void see_out(struct ck_copy_threads *h)
+/* Wait for the workers inside the job. A preempted worker adds milliseconds of downtime, so back off on a busy host. */
+static void wait_for_workers(struct ck_copy_threads *pool)
 {
     int64_t since, now;
-    uint32_t looks = 0;
+    uint32_t spins = 0;
 
-    if (!atomic_load(&h->inside))
+    if (!atomic_load(&pool->inside))
         return;
     since = ck_now_ns();
-    while (atomic_load(&h->inside))
-        if (++looks < LOOKS)
+    while (atomic_load(&pool->inside))
+        if (++spins < CALLER_SPINS)
             relax();
         else
             sched_yield();
     now = ck_now_ns();
-    h->waited += now - since;
-    if (h->waited < BEARABLE_NS || h->waited < (now - h->woken) / 3)
+    pool->waited += now - since;
+    if (pool->waited < MAX_WAIT_NS || pool->waited < (now - pool->woken) / 3)
         return;
-    atomic_store(&h->awake, false);
-    h->alone = h->next_alone;
-    h->next_alone = 2 * h->alone < LONGEST_ALONE ? 2 * h->alone : LONGEST_ALONE;
+    atomic_store(&pool->awake, false);
+    pool->backoff = pool->next_backoff;
+    pool->next_backoff = 2 * pool->backoff < MAX_BACKOFF ? 2 * pool->backoff : MAX_BACKOFF;
 }
 
-void ck_copy_threads_run(struct ck_copy_threads *h, ck_work *work, void *context, uint32_t n, uint32_t grain)
+void ck_copy_threads_run(struct ck_copy_threads *pool, ck_work *work, void *context, uint32_t n, uint32_t grain)
 {
-    if (!h || n <= grain) {
+    if (!pool || n <= grain) {
         if (n)
             work(context, 0, n);
         return;
     }
-    h->work = work;
-    h->context = context;
-    h->n = n;
-    h->grain = grain;
-    atomic_store(&h->next, 0);
-    h->number += 1u + (h->number == UINT32_MAX); /* 0 means none */
-    atomic_store(&h->open, h->number);
-    take_parts(h);
-    atomic_store(&h->open, 0);
-    see_out(h);
+    pool->work = work;
+    pool->context = context;
+    pool->n = n;
+    pool->grain = grain;
+    atomic_store(&pool->next, 0);
+    pool->number += 1u + (pool->number == UINT32_MAX); /* 0 means none */
+    atomic_store(&pool->open, pool->number);
+    run_chunks(pool);
+    atomic_store(&pool->open, 0);
+    wait_for_workers(pool);
 }

@@ -1,10 +1,8 @@
 /*
- * Threads that help with the copying of a pause: the guest stands still, so the processors that it had
- * are free.
+ * Worker threads that copy pages during a pause, on the CPUs that the suspended guest leaves idle.
  *
- * They sleep except in the pauses in which they are wanted. Between ck_copy_threads_wake() and
- * ck_copy_threads_sleep() they look for work without sleeping, for waking a thread takes as long as copying
- * fifty pages.
+ * They spin between ck_copy_threads_wake() and ck_copy_threads_sleep(), because waking a thread takes as long as
+ * copying fifty pages. Otherwise they sleep.
  */
 #ifndef CHECKPOINTD_COPY_THREADS_H
 #define CHECKPOINTD_COPY_THREADS_H
@@ -13,22 +11,20 @@
 
 struct ck_copy_threads;
 
-/* `count` threads, or as many as there is room for, to which no signal is delivered: those are for
- * Python's. 0 or -ENOMEM. */
+/* Start up to `count` threads, with all signals blocked so that Python's threads receive them. 0 or -ENOMEM. */
 int ck_copy_threads_new(uint32_t count, struct ck_copy_threads **out);
 
-/* Ends them. NULL is allowed. */
-void ck_copy_threads_free(struct ck_copy_threads *helpers);
+/* Stop the threads. NULL is allowed. */
+void ck_copy_threads_free(struct ck_copy_threads *threads);
 
-/* For one pause. Nobody wakes for some pauses after one in which helpers were mostly waited for. */
-void ck_copy_threads_wake(struct ck_copy_threads *helpers);
-void ck_copy_threads_sleep(struct ck_copy_threads *helpers);
+/* Bracket one pause. After a pause that mostly waited for the workers, the next few do not wake them. */
+void ck_copy_threads_wake(struct ck_copy_threads *threads);
+void ck_copy_threads_sleep(struct ck_copy_threads *threads);
 
 typedef void ck_work(void *context, uint32_t first, uint32_t end);
 
-/* Do work(context, first, end) for parts of [0, n), `grain` at a time, by the caller and by whoever is
- * awake. It returns when all is done; without helpers (NULL) the caller does it alone. */
-void ck_copy_threads_run(struct ck_copy_threads *helpers, ck_work *work, void *context, uint32_t n,
-                   uint32_t grain);
+/* Call work(context, first, end) on chunks of [0, n) of size `grain`, in the caller and in the workers that are awake.
+ * Returns when all chunks are done. With `threads` NULL the caller does all the work. */
+void ck_copy_threads_run(struct ck_copy_threads *threads, ck_work *work, void *context, uint32_t n, uint32_t grain);
 
 #endif

@@ -1,4 +1,4 @@
-"""Reads declarations out of our C headers for cffi, so that they are written in one place.
+"""Extracts declarations from the C headers for cffi, so that they are written only once.
 
 Not part of any package: build scripts run this file by its path.
 """
@@ -25,8 +25,8 @@ def everything(headers: Iterable[Path]) -> str:
 
 
 def constants(text: str) -> str:
-    """Return the constants of a header: plain numbers, which cffi needs for the sizes of arrays, and the names of all
-    others, whose values the compiler tells.
+    """Return the constants of a header. Plain numbers keep their values, which cffi needs for array sizes; the compiler
+    supplies the others.
     """
     found = re.findall(r"^#define (\w+) +(\(|\d\w*)", text, re.MULTILINE)
     return "".join(f"#define {name} {'...' if value == '(' else value}\n" for name, value in found)
@@ -44,8 +44,8 @@ def functions(text: str) -> str:
 
 
 def struct(name: str, header: Path) -> str:
-    """Return the definition of a struct as its header has it, with comments, which cffi accepts. No other struct may be
-    defined inside it. Raises ValueError if the header does not define the struct.
+    """Return the definition of a struct, with its comments. It must not contain another struct definition. Raises
+    ValueError if the header does not define it.
     """
     text = header.read_text(encoding="ascii")
     begin = text.index(f"struct {name} {{")
@@ -53,13 +53,11 @@ def struct(name: str, header: Path) -> str:
 
 
 def table() -> str:
-    """Return the definitions of `struct ck_hypervisor`, the port's table of functions, and of its bitmaps."""
+    """Return the definitions of `struct ck_hypervisor` and `struct ck_bitmap`."""
     return struct("ck_bitmap", HERE / "bitmap.h") + struct("ck_hypervisor", HERE / "hypervisor.h")
 
 
-def port() -> str:
-    """Return what table() returns, and the modes of harvest(), so that tests can call the table as the native pause
-    does.
-    """
+def table_and_modes() -> str:
+    """Return table() and the modes of harvest(), so that tests can call the table as the native pause does."""
     modes = "".join(f"#define CK_HARVEST_{mode} ...\n" for mode in ("PEEK", "CLEAN", "FINAL"))
     return modes + table()

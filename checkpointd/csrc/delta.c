@@ -10,38 +10,37 @@
 
 #define WORD sizeof(uint64_t)
 
-/* Whole sets of the history are looked at, or not: those that are have as many pages to keep as they would have if
- * all were. Fibonacci hashing: neighbours fall on different sides of any `every`, and set 0 is always in. */
-static bool looked_at(const struct ck_page_cache *history, uint64_t pfn, uint32_t every)
+/* Sample entire cache sets, so that a sampled set is under the same pressure as without sampling. Fibonacci hashing
+ * separates neighbours for any `every`, and always includes set 0. */
+static bool is_sampled(const struct ck_page_cache *cache, uint64_t pfn, uint32_t every)
 {
-    return (pfn % history->nr_sets * UINT64_C(0x9e3779b97f4a7c15) >> 32) % every == 0;
+    return (pfn % cache->nr_sets * UINT64_C(0x9e3779b97f4a7c15) >> 32) % every == 0;
 }
 
-/* One page; returns how many bytes it takes at `out`, and whether they are its changes. */
-static uint64_t reduce_page(struct ck_page_cache *history, uint64_t pfn, const uint8_t *page,
-                            uint8_t *out, bool *changes)
+/* Encode one page. Returns its encoded size; *changes is set for a delta. */
+static uint64_t encode_page(struct ck_page_cache *cache, uint64_t pfn, const uint8_t *page, uint8_t *out, bool *changes)
 {
-    uint8_t *held = ck_page_cache_find(history, pfn), scratch[CK_CHANGES_BUFFER];
+    uint8_t *base = ck_page_cache_find(cache, pfn), scratch[CK_CHANGES_BUFFER];
     uint64_t length;
 
     *changes = false;
-    if (held) {
-        length = ck_simd->changes(held, page, out ? out : scratch);
+    if (base) {
+        length = ck_simd->changes(base, page, out ? out : scratch);
         if (length) {
             *changes = true;
             return length;
         }
     } else {
-        held = ck_page_cache_add(history, pfn);
+        base = ck_page_cache_add(cache, pfn);
     }
-    ck_simd->copy_page(held, page);
+    ck_simd->copy_page(base, page);
     if (out)
         memcpy(out, page, CK_PAGE_SIZE);
     return CK_PAGE_SIZE;
 }
 
-uint64_t ck_delta_encode(struct ck_page_cache *history, const uint8_t *record, uint32_t every, uint8_t *out,
-                   struct ck_delta_result *result)
+uint64_t ck_delta_encode(struct ck_page_cache *cache, const uint8_t *record, uint32_t every, uint8_t *out,
+                         struct ck_delta_result *result)
 {
     const uint8_t *words = record + CK_RECORD_HEAD, *page;
     uint8_t *bits = NULL, *to = NULL;
@@ -62,12 +61,12 @@ uint64_t ck_delta_encode(struct ck_page_cache *history, const uint8_t *record, u
         uint64_t word = ck_word_at(words, i), pfn = word & CK_PFN_MASK, nbytes;
         bool changes;
 
-        if (!ck_word_has_data(word) || !looked_at(history, pfn, every)) {
-            ck_page_cache_invalidate(history, pfn);
+        if (!ck_word_has_data(word) || !is_sampled(cache, pfn, every)) {
+            ck_page_cache_invalidate(cache, pfn);
             page += ck_word_has_data(word) ? CK_PAGE_SIZE : 0;
             continue;
         }
-        nbytes = reduce_page(history, pfn, page, to, &changes);
+        nbytes = encode_page(cache, pfn, page, to, &changes);
         page += CK_PAGE_SIZE;
         result->seen++;
         result->changes += changes;
@@ -81,7 +80,7 @@ uint64_t ck_delta_encode(struct ck_page_cache *history, const uint8_t *record, u
     return out ? (uint64_t)(to - out) : 0;
 }
 
-/* The rest of the body. take() gives NULL if it is shorter than what is asked for. */
+/* The unread part of the body. take() returns NULL if it is too short. */
 struct rest {
     const uint8_t *at;
     uint64_t nbytes;
@@ -118,15 +117,15 @@ static bool apply(struct rest *rest, uint8_t *page)
     return true;
 }
 
-static const uint8_t *held_page(const struct ck_delta_base *held, uint64_t pfn)
+static const uint8_t *base_page(const struct ck_delta_base *base, uint64_t pfn)
 {
-    if (held->overlay && ck_bit_test(held->overlaid, pfn))
-        return held->overlay + pfn * CK_PAGE_SIZE;
-    return ck_bit_test(held->populated, pfn) ? held->image + pfn * CK_PAGE_SIZE : NULL;
+    if (base->overlay && ck_bit_test(base->overlaid, pfn))
+        return base->overlay + pfn * CK_PAGE_SIZE;
+    return ck_bit_test(base->populated, pfn) ? base->image + pfn * CK_PAGE_SIZE : NULL;
 }
 
-enum ck_fault ck_delta_decode(const struct ck_delta_base *held, uint64_t nr_pfns, const uint8_t *body,
-                        uint64_t length, uint8_t *out, uint64_t out_length, uint64_t *at)
+enum ck_fault ck_delta_decode(const struct ck_delta_base *base, uint64_t nr_pfns, const uint8_t *body, uint64_t length,
+                              uint8_t *out, uint64_t out_length, uint64_t *at)
 {
     struct rest rest = {body, length};
     const uint8_t *head = take(&rest, CK_RECORD_HEAD), *words, *bits;
@@ -156,7 +155,7 @@ enum ck_fault ck_delta_decode(const struct ck_delta_base *held, uint64_t nr_pfns
                 return CK_FAULT_KIND;
             continue;
         }
-        page = changes ? held_page(held, word & CK_PFN_MASK) : take(&rest, CK_PAGE_SIZE);
+        page = changes ? base_page(base, word & CK_PFN_MASK) : take(&rest, CK_PAGE_SIZE);
         if (!page)
             return changes ? CK_FAULT_BASE : CK_FAULT_DATA;
         memcpy(out, page, CK_PAGE_SIZE);

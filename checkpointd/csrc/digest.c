@@ -20,44 +20,41 @@ static uint64_t step(uint64_t h, uint64_t r, uint64_t x)
     return folded >= PRIME ? folded - PRIME : folded;
 }
 
-static void add_block(const struct ck_simd *kernel, const struct ck_digest_key *key,
-                      const uint8_t *block, uint64_t h[2])
+static void add_block(const struct ck_simd *simd, const struct ck_digest_key *key, const uint8_t *block, uint64_t h[2])
 {
     uint64_t sums[2];
 
-    kernel->nh(key->words, block, sums);
+    simd->nh(key->words, block, sums);
     for (int j = 0; j < 2; j++) {
         h[j] = step(h[j], key->points[j], sums[j] >> 32);
         h[j] = step(h[j], key->points[j], sums[j] & UINT32_MAX);
     }
 }
 
-void ck_digest_with(const struct ck_simd *kernel, const struct ck_digest_key *key,
-                    const uint8_t *data, uint64_t length, uint8_t digest[CK_DIGEST_SIZE])
+void ck_digest_with(const struct ck_simd *simd, const struct ck_digest_key *key, const uint8_t *data, uint64_t length,
+                    uint8_t digest[CK_DIGEST_SIZE])
 {
     uint64_t h[2] = {1, 1}, at = 0;
 
     for (; length - at >= CK_NH_BLOCK; at += CK_NH_BLOCK)
-        add_block(kernel, key, data + at, h);
+        add_block(simd, key, data + at, h);
     if (at < length) {
         uint8_t last[CK_NH_BLOCK] = {0};
 
         memcpy(last, data + at, length - at);
-        add_block(kernel, key, last, h);
+        add_block(simd, key, last, h);
     }
     for (int j = 0; j < 2; j++)
         h[j] = step(h[j], key->points[j], length % PRIME);
     memcpy(digest, h, CK_DIGEST_SIZE);
 }
 
-void ck_digest(const struct ck_digest_key *key, const uint8_t *data, uint64_t length,
-               uint8_t digest[CK_DIGEST_SIZE])
+void ck_digest(const struct ck_digest_key *key, const uint8_t *data, uint64_t length, uint8_t digest[CK_DIGEST_SIZE])
 {
     ck_digest_with(ck_simd, key, data, length, digest);
 }
 
-void ck_digest_pages(const struct ck_digest_key *key, const uint8_t *pages, uint64_t nr,
-                     uint8_t *digests)
+void ck_digest_pages(const struct ck_digest_key *key, const uint8_t *pages, uint64_t nr, uint8_t *digests)
 {
     for (uint64_t i = 0; i < nr; i++)
         ck_digest(key, pages + i * CK_PAGE_SIZE, CK_PAGE_SIZE, digests + i * CK_DIGEST_SIZE);

@@ -1,11 +1,11 @@
-/* Eventfds, by which one thread or process wakes another. They are non-blocking. */
+/* Helpers for non-blocking eventfds. */
 #ifndef CHECKPOINTD_EVENT_H
 #define CHECKPOINTD_EVENT_H
 
 #include <stdint.h>
 #include <unistd.h>
 
-/* Wake whoever polls this eventfd. */
+/* Make the eventfd readable. */
 static inline void event_signal(int fd)
 {
     uint64_t one = 1;
@@ -14,12 +14,12 @@ static inline void event_signal(int fd)
     if (write(fd, &one, sizeof one) < 0) { }
 }
 
-/* Make it unreadable again. */
+/* Reset the eventfd. */
 static inline void event_drain(int fd)
 {
     uint64_t count;
 
-    if (read(fd, &count, sizeof count) < 0) { } /* EAGAIN: nobody signalled */
+    if (read(fd, &count, sizeof count) < 0) { } /* EAGAIN: not signalled */
 }
 
 #endif

@@ -21,8 +21,7 @@ static uint32_t extent_pages(const struct ck_mappings *cache, uint32_t extent)
     return rest < CK_EXTENT_PAGES ? (uint32_t)rest : CK_EXTENT_PAGES;
 }
 
-int ck_mappings_new(void *table, uint64_t nr_pfns, uint32_t budget_extents,
-                    struct ck_mappings **out)
+int ck_mappings_new(void *table, uint64_t nr_pfns, uint32_t budget_extents, struct ck_mappings **out)
 {
     const struct ck_hypervisor *hypervisor = table;
     uint64_t extents = nr_extents(nr_pfns);
@@ -33,7 +32,7 @@ int ck_mappings_new(void *table, uint64_t nr_pfns, uint32_t budget_extents,
     if (hypervisor->abi != CK_HYPERVISOR_ABI || hypervisor->size != sizeof *hypervisor)
         return -EPROTONOSUPPORT;
 
-    /* One zeroed block, present from the start: nothing here may fault in the pause. */
+    /* One zeroed, prefaulted block, so that the pause takes no page faults. */
     void *block = mmap(NULL, size, PROT_READ | PROT_WRITE,
                        MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
     if (block == MAP_FAILED)
@@ -45,13 +44,13 @@ int ck_mappings_new(void *table, uint64_t nr_pfns, uint32_t budget_extents,
     ck_bitmap_init(&cache->changed, at, nr_pfns);
     ck_bitmap_init(&cache->fresh, at + bitmap, nr_pfns);
     ck_bitmap_init(&cache->populated, at + 2 * bitmap, nr_pfns);
-    ck_bitmap_init(&cache->theirs, at + 3 * bitmap, nr_pfns);
+    ck_bitmap_init(&cache->in_replica, at + 3 * bitmap, nr_pfns);
     cache->mapped = (uint32_t *)(at + 4 * bitmap);
     cache->hypervisor = hypervisor;
     cache->nr_pfns = nr_pfns;
     cache->budget = budget_extents;
     cache->allocated = size;
-    ck_bitmap_fill(&cache->theirs);
+    ck_bitmap_fill(&cache->in_replica);
     *out = cache;
     return 0;
 }
@@ -75,16 +74,15 @@ static int unmap_extent(struct ck_mappings *cache, uint32_t extent)
         return rc < 0 ? rc : -EPROTO;
 
     uint32_t last = cache->mapped[--cache->stats.mapped_extents];
-    cache->mapped[gone->place] = last;
-    cache->extents[last].place = gone->place;
+    cache->mapped[gone->index] = last;
+    cache->extents[last].index = gone->index;
     cache->stats.mapped_pages -= extent_pages(cache, extent);
     gone->base = NULL;
     gone->stale = false;
     return 0;
 }
 
-/* The least recently used one. A linear search: it stands beside a system call that changes page
- * tables. */
+/* Evict the least recently used extent. The linear search is cheap compared with the unmap call. */
 static int evict(struct ck_mappings *cache)
 {
     uint32_t oldest = cache->mapped[0];
@@ -118,7 +116,7 @@ static int map_extent(struct ck_mappings *cache, uint32_t extent)
         return rc < 0 ? rc : -EPROTO;
 
     entry->base = base;
-    entry->place = (uint32_t)cache->stats.mapped_extents;
+    entry->index = (uint32_t)cache->stats.mapped_extents;
     cache->mapped[cache->stats.mapped_extents++] = extent;
     cache->stats.mapped_pages += extent_pages(cache, extent);
     return 0;
@@ -144,7 +142,7 @@ int ck_mappings_extent(struct ck_mappings *cache, uint64_t pfn, const uint8_t **
     return 0;
 }
 
-/* Every mapped extent that `fresh` touches; with fresh NULL, all of them. */
+/* Mark each mapped extent that overlaps `fresh` as stale; all of them if `fresh` is NULL. */
 static void make_stale(struct ck_mappings *cache, const struct ck_bitmap *fresh)
 {
     for (uint64_t i = 0; i < cache->stats.mapped_extents; i++) {
@@ -169,7 +167,7 @@ int ck_mappings_drop_stale(struct ck_mappings *cache)
     if (!cache->any_stale)
         return 0;
     cache->any_stale = false;
-    /* Downwards: unmapping fills the gap with the last one, which has been looked at already. */
+    /* Iterate downwards: unmapping moves the last entry, which is already processed, into the gap. */
     for (uint64_t i = cache->stats.mapped_extents; i-- > 0;) {
         uint32_t extent = cache->mapped[i];
         int rc = cache->extents[extent].stale ? unmap_extent(cache, extent) : 0;
@@ -217,14 +215,14 @@ int ck_mappings_invalidate_all(struct ck_mappings *cache)
     return ck_mappings_drop_stale(cache);
 }
 
-void ck_mappings_reset_replica(struct ck_mappings *cache) { ck_bitmap_fill(&cache->theirs); }
+void ck_mappings_reset_replica(struct ck_mappings *cache) { ck_bitmap_fill(&cache->in_replica); }
 
 void ck_mappings_set_replica(struct ck_mappings *cache, const uint8_t *digests)
 {
     static const uint8_t none[CK_DIGEST_SIZE];
 
-    ck_bitmap_clear(&cache->theirs);
+    ck_bitmap_clear(&cache->in_replica);
     for (uint64_t pfn = 0; digests && pfn < cache->nr_pfns; pfn++)
         if (memcmp(digests + pfn * CK_DIGEST_SIZE, none, sizeof none) != 0)
-            ck_bit_set(&cache->theirs, pfn);
+            ck_bit_set(&cache->in_replica, pfn);
 }

@@ -1,16 +1,14 @@
 /*
- * The mapping cache: guest memory is mapped in whole extents, once, and kept mapped from epoch to
- * epoch, since mapping costs far more than copying. It is bounded (a mapping may cost the host a
- * page frame a page) and it keeps invariant 8, "a page is never read through a mapping that no
- * longer shows that page", by this order:
+ * The mapping cache keeps extents of guest memory mapped across epochs, because mapping costs far more than copying.
+ * Its size is bounded, because a mapping may cost the host one page frame per page. The following order preserves
+ * invariant 8, "a page is never read through a mapping that no longer shows that page":
  *
- *   1. ck_mappings_refresh() learns which pfns have other frames behind them, and unmaps every
- *      extent that has one, before
- *   2. types() says which pages have anything behind them, before
- *   3. ck_mappings_extent() gives an address, valid until the next call of a function here.
+ *   1. ck_mappings_refresh() finds the pfns whose frames have changed, and unmaps their extents.
+ *   2. types() reports which pages are populated.
+ *   3. ck_mappings_extent() returns an address, valid until the next call of a function in this file.
  *
- * While the guest runs its frames may change between 1 and 3: live rounds refresh once more after 3
- * and leave alone any extent that is no longer valid.
+ * The frames of a running guest may change between 1 and 3. Pre-copy therefore refreshes again after 3, and skips
+ * extents that have become invalid.
  *
  * Not thread safe: the caller serialises. Nothing here allocates after ck_mappings_new().
  */
@@ -25,8 +23,8 @@
 struct ck_extent {
     void *base;     /* NULL: not mapped */
     uint64_t stamp; /* last use, by the cache's clock; 0 if stale, so that it is evicted first */
-    uint32_t place; /* in mapped[] */
-    bool stale;     /* mapped still, but not to be read: it is unmapped before any other use */
+    uint32_t index; /* index in mapped[] */
+    bool stale;     /* still mapped, but must not be read; it is unmapped before any other use */
 };
 
 struct ck_mappings_stats {
@@ -42,33 +40,31 @@ struct ck_mappings {
     bool any_stale;           /* else ck_mappings_drop_stale() has nothing to do */
     uint32_t *mapped;         /* numbers of the mapped extents, stats.mapped_extents of them, in no order */
     struct ck_extent *extents;
-    struct ck_bitmap changed;   /* got other frames since ck_mappings_take_changed() */
-    struct ck_bitmap fresh;     /* scratch of refresh, empty outside of it */
-    struct ck_bitmap populated; /* had memory behind them when last staged */
-    struct ck_bitmap theirs;    /* the other side may have a page here; at first it may have any */
+    struct ck_bitmap changed;   /* pfns whose frames have changed since ck_mappings_take_changed() */
+    struct ck_bitmap fresh;     /* scratch space of ck_mappings_detect_changes(), otherwise empty */
+    struct ck_bitmap populated; /* pfns that were populated when last staged */
+    struct ck_bitmap in_replica;    /* pfns for which the replica may have a page; initially all */
     struct ck_mappings_stats stats;
     uint64_t allocated;       /* bytes, of this struct and all arrays */
 };
 
 /* For `table`, a struct ck_hypervisor that outlives the cache. 0, -EPROTONOSUPPORT (another ABI),
  * -ENOMEM. */
-int ck_mappings_new(void *table, uint64_t nr_pfns, uint32_t budget_extents,
-                    struct ck_mappings **out);
+int ck_mappings_new(void *table, uint64_t nr_pfns, uint32_t budget_extents, struct ck_mappings **out);
 
 /* Frees the memory only; unmap first, with ck_mappings_invalidate_all(). NULL is allowed. */
 void ck_mappings_free(struct ck_mappings *cache);
 
-/* Where the extent that contains `pfn` is mapped; maps it, evicting others as needed. 0 or negative
- * errno. */
+/* Get the address of the extent that contains `pfn`. Maps it, evicting others as needed. 0 or a negative errno. */
 int ck_mappings_extent(struct ck_mappings *cache, uint64_t pfn, const uint8_t **base);
 
-/* Where that extent is mapped, or NULL. A hint: it neither maps the extent nor counts as a use. */
+/* Return the address of that extent, or NULL. Neither maps the extent nor counts as a use. */
 static inline const uint8_t *ck_mappings_peek(const struct ck_mappings *cache, uint64_t pfn)
 {
     return cache->extents[pfn >> CK_EXTENT_SHIFT].base;
 }
 
-/* Is the extent of `pfn` mapped, so that ck_mappings_extent() need not unmap another one? */
+/* Return whether the extent of `pfn` is mapped and valid, so that ck_mappings_extent() evicts nothing. */
 static inline bool ck_mappings_ready(const struct ck_mappings *cache, uint64_t pfn)
 {
     const struct ck_extent *extent = &cache->extents[pfn >> CK_EXTENT_SHIFT];
@@ -76,27 +72,26 @@ static inline bool ck_mappings_ready(const struct ck_mappings *cache, uint64_t p
     return extent->base && !extent->stale;
 }
 
-/* Ask which pfns have other frames now, make their extents stale, and remember the pfns in `changed`.
- * Returns how many, or a negative errno. After any error except -EAGAIN every extent is stale and every pfn
- * in `changed`. */
+/* Query the pfns whose frames have changed, mark their extents stale, and add the pfns to `changed`. Returns their
+ * number, or a negative errno. After any error except -EAGAIN, all extents are stale and all pfns are in `changed`. */
 int64_t ck_mappings_detect_changes(struct ck_mappings *cache);
 
-/* Unmap what is stale. Not while the guest stands still, because that takes seconds for a large guest; but
- * before ck_mappings_detect_changes() is called again, because frames that the guest gave up count as its own while
- * we map them. 0, or the first error; an extent that cannot be unmapped stays stale. */
+/* Unmap the stale extents. Do not call this during a pause: it takes seconds for a large guest. Call it before the next
+ * ck_mappings_detect_changes(), because frames that the guest has released are accounted to it while they are mapped.
+ * Returns 0 or the first error; an extent that cannot be unmapped stays stale. */
 int ck_mappings_drop_stale(struct ck_mappings *cache);
 
-/* Learn, then drop. */
+/* ck_mappings_detect_changes(), then ck_mappings_drop_stale(). */
 int64_t ck_mappings_refresh(struct ck_mappings *cache);
 
-/* OR what changed into the dirty set and forget it here. */
+/* Move `changed` into the dirty set. */
 void ck_mappings_take_changed(struct ck_mappings *cache, struct ck_bitmap *pending);
 
-/* The other side has only the pages whose digest is not zero (CK_DIGEST_SIZE bytes a pfn), or with NULL none.
- * A hole is not sent for a page that it never had: most of a PVH guest's p2m is holes. */
+/* Record that the replica has only the pages with a non-zero digest (CK_DIGEST_SIZE bytes per pfn); NULL: none. Holes
+ * are then sent only for those pages. Most of a PVH guest's p2m is holes. */
 void ck_mappings_set_replica(struct ck_mappings *cache, const uint8_t *digests);
 
-/* Another secondary has taken the place of the last one, and may have any page. */
+/* Record that the replica may have any page, because the secondary has changed. */
 void ck_mappings_reset_replica(struct ck_mappings *cache);
 
 /* Unmap everything. 0, or the first error; what could not be unmapped stays stale. */

@@ -17,19 +17,19 @@
 
 #include "clock.h"
 
-#define WRITE_ZEROES 6u             /* NBD_CMD_WRITE_ZEROES, which older headers lack */
-#define COMMAND 0xffffu             /* bits of a request's type that say what it asks for; the others are flags */
-/* Bytes: a socket buffer has 208 KiB by default, so that one read empties it, behind the beginning of one piece. */
-#define ROOM (2 * CK_WRITE_MAX)
-#define REPLIES 256u                /* sent by one call; more requests of 4 KiB find no room in a socket buffer */
+#define WRITE_ZEROES 6u             /* NBD_CMD_WRITE_ZEROES, missing from older headers */
+#define COMMAND 0xffffu             /* mask of the command in a request's type; the other bits are flags */
+/* Bytes. One read can drain a socket buffer (208 KiB by default) behind a partly received piece. */
+#define BUFFER_BYTES (2 * CK_WRITE_MAX)
+#define REPLIES 256u                /* per send(); a socket buffer holds no more requests of 4 KiB than this */
 
 struct disk {
     int socket;
     uint32_t number;
-    uint8_t *data;                  /* ROOM bytes */
-    size_t begin, end;              /* of what has come and is not served */
-    int64_t since;                  /* what has come is no older than this */
-    /* The write whose data are on their way. */
+    uint8_t *data;                  /* BUFFER_BYTES bytes */
+    size_t begin, end;              /* the range that was received but not served yet */
+    int64_t since;                  /* earliest possible arrival time of that range */
+    /* The write whose data is being received. */
     uint64_t offset, left;          /* left 0: there is none */
     char handle[8];
     struct nbd_reply replies[REPLIES];
@@ -81,19 +81,19 @@ static int reply_with_zeros(struct disk *disk, const char *handle, uint64_t byte
     return rc;
 }
 
-static void record(struct ck_write_log *recorder, struct disk *disk, uint64_t offset, uint64_t bytes, const void *data,
-                   int64_t patience_ns)
+static void record(struct ck_write_log *wlog, struct disk *disk, uint64_t offset, uint64_t bytes, const void *data,
+                   int64_t timeout_ns)
 {
-    int64_t left = patience_ns - (ck_now_ns() - disk->since);
+    int64_t left = timeout_ns - (ck_now_ns() - disk->since);
 
-    ck_write_log_put(recorder, disk->number, offset, bytes, data, left > 0 ? left : 0);
+    ck_write_log_put(wlog, disk->number, offset, bytes, data, left > 0 ? left : 0);
 }
 
-/* Serve one request, whose data may still be on their way. */
-static int begin(struct ck_write_log *recorder, struct disk *disk, const struct nbd_request *request, uint64_t margin,
-                 int64_t patience_ns)
+/* Serve one request. The data of a write may not have arrived yet. */
+static int handle_request(struct ck_write_log *wlog, struct disk *disk, const struct nbd_request *request,
+                          uint64_t margin, int64_t timeout_ns)
 {
-    const struct ck_write_log_state *state = ck_write_log_state(recorder);
+    const struct ck_write_log_state *state = ck_write_log_state(wlog);
     uint64_t offset = be64toh(request->from), bytes = be32toh(request->len), size = state->disk_bytes[disk->number];
 
     if (request->magic != htobe32(NBD_REQUEST_MAGIC))
@@ -119,29 +119,29 @@ static int begin(struct ck_write_log *recorder, struct disk *disk, const struct 
         return bytes ? 0 : reply(disk, request->handle, 0);
     case NBD_CMD_TRIM:                      /* zeros, so that both hosts read the same there */
     case WRITE_ZEROES:
-        record(recorder, disk, offset, bytes, NULL, patience_ns);
+        record(wlog, disk, offset, bytes, NULL, timeout_ns);
         return reply(disk, request->handle, 0);
     default:
         return reply(disk, request->handle, EINVAL);
     }
 }
 
-/* Serve all that has come whole. Returns 0; 1 if the kernel disconnects the disk; or a negative errno. */
-static int serve(struct ck_write_log *recorder, struct disk *disk, uint64_t margin, int64_t patience_ns)
+/* Serve all completely received requests. Returns 0, 1 if the kernel disconnects the disk, or a negative errno. */
+static int serve(struct ck_write_log *wlog, struct disk *disk, uint64_t margin, int64_t timeout_ns)
 {
     int rc = 0;
 
     while (rc == 0) {
-        size_t come = disk->end - disk->begin;
+        size_t available = disk->end - disk->begin;
         const uint8_t *next = disk->data + disk->begin;
 
         if (disk->left) {
-            /* Cut a write as the recorder does, so that a later write of the same bytes finds their records. */
+            /* Split a write as the write log does, so that a later write of the same range overwrites its records. */
             uint64_t piece = disk->left < CK_WRITE_MAX ? disk->left : CK_WRITE_MAX;
 
-            if (come < piece)
+            if (available < piece)
                 break;
-            record(recorder, disk, disk->offset, piece, next, patience_ns);
+            record(wlog, disk, disk->offset, piece, next, timeout_ns);
             disk->begin += piece;
             disk->offset += piece;
             disk->left -= piece;
@@ -150,11 +150,11 @@ static int serve(struct ck_write_log *recorder, struct disk *disk, uint64_t marg
         } else {
             struct nbd_request request;
 
-            if (come < sizeof request)
+            if (available < sizeof request)
                 break;
             memcpy(&request, next, sizeof request);
             disk->begin += sizeof request;
-            rc = begin(recorder, disk, &request, margin, patience_ns);
+            rc = handle_request(wlog, disk, &request, margin, timeout_ns);
         }
     }
     if (disk->nr_replies && rc >= 0) {
@@ -164,49 +164,49 @@ static int serve(struct ck_write_log *recorder, struct disk *disk, uint64_t marg
     return rc;
 }
 
-/* When the last wait for requests ended, and for how long before it others were served. */
+/* When the last wait for requests ended, and how long requests were served before that wait. */
 struct waited {
     int64_t until, served;
 };
 
-/* Read what has come for a disk, and serve it. `wait`: until something comes. Returns what serve() does. */
-static int hear(struct ck_write_log *recorder, struct disk *disk, struct waited *waited, bool wait,
-                uint64_t margin, int64_t patience_ns)
+/* Receive and serve a disk's requests. `wait`: block until data arrives. Returns the result of serve(). */
+static int receive(struct ck_write_log *wlog, struct disk *disk, struct waited *waited, bool wait, uint64_t margin,
+                   int64_t timeout_ns)
 {
     bool fresh = disk->begin == disk->end && !disk->left;
 
     if (disk->begin == disk->end) {
         disk->begin = disk->end = 0;
-    } else if (ROOM - disk->begin < CK_WRITE_MAX) {     /* the piece that has begun would not fit */
+    } else if (BUFFER_BYTES - disk->begin < CK_WRITE_MAX) {     /* the partly received piece would not fit */
         memmove(disk->data, disk->data + disk->begin, disk->end - disk->begin);
         disk->end -= disk->begin;
         disk->begin = 0;
     }
-    ssize_t n = recv(disk->socket, disk->data + disk->end, ROOM - disk->end, wait ? 0 : MSG_DONTWAIT);
+    ssize_t n = recv(disk->socket, disk->data + disk->end, BUFFER_BYTES - disk->end, wait ? 0 : MSG_DONTWAIT);
 
     if (wait)
         waited->until = ck_now_ns();
-    if (fresh)                              /* this came while others were served, or has just ended the wait */
+    if (fresh)                              /* the data arrived while other disks were served, or ended the wait */
         disk->since = waited->until - waited->served;
     if (n < 0)
         return errno == EAGAIN || errno == EINTR ? 0 : -errno;
     if (n == 0)
         return -EPIPE;
     disk->end += (size_t)n;
-    return serve(recorder, disk, margin, patience_ns);
+    return serve(wlog, disk, margin, timeout_ns);
 }
 
-/* Say that this process is ready, and take the sockets of `nr` disks. */
+/* Report readiness to the parent, and receive the sockets of `nr` disks. */
 static int take_sockets(int parent, int *sockets, uint32_t nr)
 {
     union {
         struct cmsghdr head;
-        uint8_t room[CMSG_SPACE(CK_DISKS_MAX * sizeof *sockets)];
+        uint8_t space[CMSG_SPACE(CK_DISKS_MAX * sizeof *sockets)];
     } control;
     char byte = 0;
-    struct iovec word = { .iov_base = &byte, .iov_len = 1 };
+    struct iovec iov = { .iov_base = &byte, .iov_len = 1 };
     struct msghdr message = {
-        .msg_iov = &word, .msg_iovlen = 1, .msg_control = &control, .msg_controllen = sizeof control,
+        .msg_iov = &iov, .msg_iovlen = 1, .msg_control = &control, .msg_controllen = sizeof control,
     };
 
     if (send(parent, &byte, 1, MSG_NOSIGNAL) < 0 || recvmsg(parent, &message, 0) < 0)
@@ -218,25 +218,25 @@ static int take_sockets(int parent, int *sockets, uint32_t nr)
 }
 
 /* Returns 0 once the kernel has disconnected all disks, and a negative errno if a connection is broken. */
-static int serve_all(struct ck_write_log *recorder, int parent, uint64_t margin, int64_t patience_ns)
+static int serve_all(struct ck_write_log *wlog, int parent, uint64_t margin, int64_t timeout_ns)
 {
-    uint32_t nr = (uint32_t)ck_write_log_state(recorder)->nr_disks, open = nr;
+    uint32_t nr = (uint32_t)ck_write_log_state(wlog)->nr_disks, open = nr;
     struct disk *disks = calloc(nr, sizeof *disks);
-    uint8_t *data = malloc(nr * (size_t)ROOM);
+    uint8_t *data = malloc(nr * (size_t)BUFFER_BYTES);
     struct pollfd ready[CK_DISKS_MAX];
     int sockets[CK_DISKS_MAX];
 
     if (!disks || !data)
         return -ENOMEM;
-    memset(data, 0, nr * (size_t)ROOM);
-    mlockall(MCL_CURRENT | MCL_ONFAULT);    /* the parent has locked the recorder's memory */
-    ck_write_log_replace_writer(recorder);
+    memset(data, 0, nr * (size_t)BUFFER_BYTES);
+    mlockall(MCL_CURRENT | MCL_ONFAULT);    /* the parent has locked the write log's memory */
+    ck_write_log_replace_writer(wlog);
 
     struct waited waited = { .until = ck_now_ns() };    /* no request is older */
     int rc = take_sockets(parent, sockets, nr);
 
     for (uint32_t i = 0; rc == 0 && i < nr; i++) {
-        disks[i] = (struct disk){ .socket = sockets[i], .number = i, .data = data + i * (size_t)ROOM };
+        disks[i] = (struct disk){ .socket = sockets[i], .number = i, .data = data + i * (size_t)BUFFER_BYTES };
         ready[i] = (struct pollfd){ .fd = sockets[i], .events = POLLIN };
     }
     while (rc == 0 && open) {
@@ -248,7 +248,7 @@ static int serve_all(struct ck_write_log *recorder, int parent, uint64_t margin,
         for (uint32_t i = 0; rc == 0 && i < nr; i++) {
             if (nr > 1 && !ready[i].revents)
                 continue;
-            rc = hear(recorder, &disks[i], &waited, nr == 1, margin, patience_ns);
+            rc = receive(wlog, &disks[i], &waited, nr == 1, margin, timeout_ns);
             if (rc == 1) {                  /* disconnected */
                 ready[i].fd = -1;
                 open--;
@@ -256,17 +256,17 @@ static int serve_all(struct ck_write_log *recorder, int parent, uint64_t margin,
             }
         }
     }
-    return rc;                              /* the process ends now, and its memory with it */
+    return rc;                              /* the process exits now, so nothing is freed */
 }
 
-int ck_nbd_server_start(struct ck_write_log *recorder, int parent, uint64_t margin, int64_t patience_ns)
+int ck_nbd_server_start(struct ck_write_log *wlog, int parent, uint64_t margin, int64_t timeout_ns)
 {
     pid_t starter = getpid(), pid = fork();
 
     if (pid != 0)
         return pid > 0 ? pid : -errno;
     prctl(PR_SET_PDEATHSIG, SIGKILL);
-    if (getppid() != starter)               /* it has died before that call */
+    if (getppid() != starter)               /* the parent died before prctl() */
         _exit(0);
-    _exit(-serve_all(recorder, parent, margin, patience_ns));
+    _exit(-serve_all(wlog, parent, margin, timeout_ns));
 }

@@ -1,13 +1,12 @@
 /*
- * Serves disks over NBD, and records what is written to them. It keeps no data, so the disks cannot be read.
+ * A write-only NBD server that appends all writes to the write log. It stores no data.
  *
- * The kernel mirrors the disk of a protected guest: each write goes to the guest's own volume, and to the NBD device
- * whose server this is. The guest learns that a write has ended once both have answered. So when a pause ends an epoch,
- * all that the guest knows to be written is recorded (write_log.h).
+ * The kernel mirrors a protected guest's disk: each write goes to the guest's volume and to the NBD device, and
+ * completes only when both have replied. When a pause closes an epoch, every write that the guest has seen complete is
+ * therefore in the write log (write_log.h).
  *
- * The kernel gets one end of a socket pair, and so there is no handshake, only requests and replies. One thread serves
- * all disks of a guest. It allocates nothing once it runs, and touches no file: the host may be short of memory because
- * it waits for this very disk.
+ * The kernel gets one end of a socket pair, so there is no handshake. One thread serves all disks of a guest. Once
+ * running it allocates no memory and accesses no file, because the host's memory reclaim may be waiting for this disk.
  */
 #ifndef CHECKPOINTD_NBD_SERVER_H
 #define CHECKPOINTD_NBD_SERVER_H
@@ -16,22 +15,20 @@
 
 #include "write_log.h"
 
-/* Start a process that serves all disks, as the recorder's only writer. It dies with this process.
+/* Fork a process that serves all disks, as the only writer of the write log. It is killed when this process exits.
  *
- * `parent`: one end of a pair of Unix sockets (SOCK_SEQPACKET). The process sends a byte there once it is ready. Then
- * it takes one message that carries as many stream sockets as there are disks, in the recorder's order, and serves disk
- * i at the i-th. So no request has to wait until a process has begun.
+ * `parent`: one end of a Unix socket pair (SOCK_SEQPACKET). The server sends one byte when it is ready. It then
+ * receives one message with a stream socket for each disk, in the order of the write log. No request waits for process
+ * startup.
  *
- * `margin`: bytes before and after each disk on its NBD device. They read as zeros, so that programs that probe block
- * devices find an empty one. A read of the disk itself fails with EIO: the mirror reads here only if it has lost the
- * guest's own volume, and the guest must not get zeros then.
+ * `margin`: bytes before and after each disk on its NBD device. They read as zeros, so that block device probes find an
+ * empty device. A read of the disk itself fails with EIO: the mirror reads here only after losing the guest's volume,
+ * and the guest must not receive zeros then.
  *
- * `patience_ns`: how old a write may get while the ring is full. Half of the kernel's own timeout, after which it would
- * take this server for dead.
+ * `timeout_ns`: the maximum age of a write that waits for space in the ring. Use half of the kernel's NBD timeout.
  *
- * Returns the process's number, or a negative errno. The process exits with 0 once the kernel has disconnected all
- * disks, and with an errno if a connection is broken: EPIPE if it just ended, EPROTO if something else than NBD has
- * come. */
-int ck_nbd_server_start(struct ck_write_log *recorder, int parent, uint64_t margin, int64_t patience_ns);
+ * Returns the pid, or a negative errno. The server exits with 0 when the kernel has disconnected all disks, with EPIPE
+ * if a connection was closed, with EPROTO after a protocol violation, and with the errno of any other failure. */
+int ck_nbd_server_start(struct ck_write_log *wlog, int parent, uint64_t margin, int64_t timeout_ns);
 
 #endif

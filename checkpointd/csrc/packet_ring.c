@@ -18,29 +18,28 @@
 #define ADD(word, value) __atomic_fetch_add(&(word), (value), __ATOMIC_SEQ_CST)
 
 /*
- * Positions grow from lap to lap: position % lap is the place in memory, and a lap ends where a frame of the greatest size
- * would not fit any more. Frames between `tail` and `head` are held. After 2^64 positions begin again at 0, which is the
- * beginning of a lap, too.
+ * Positions increase monotonically, and position % lap is the offset in memory. A lap ends where a frame of maximum
+ * size would no longer fit. The frames between `tail` and `head` are buffered. Positions wrap at 2^64, a lap boundary.
  *
- * There always is room for one more frame of the greatest size, because the ring has twice that size more than its
- * limit: one for the end of a lap that is left over, and one for the room itself.
+ * A frame of maximum size can always be reserved, because the capacity exceeds the limit by twice that size: once for
+ * the unused end of a lap, and once for the reservation.
  */
 struct ck_packet_ring {
     struct ck_packet_ring_state *state;
     uint8_t *memory;
     uint64_t capacity, limit;   /* bytes */
     uint64_t lap;               /* positions from one lap to the next: a power of two, and no less than `capacity` */
-    uint64_t most;              /* bytes of the greatest frame with its struct ck_frame */
-    int leaves, waits;
+    uint64_t most;              /* maximum size of a frame in bytes, including its struct ck_frame */
+    int wake_fd, pending_fd;
 
-    /* The writer's. The reader looks at `head` first, and then at `left`. */
+    /* Owned by the writer. The reader loads `head` first, then `left`. */
     uint64_t head;
     uint64_t left;              /* the frame after this position is at the start of the next lap */
-    uint64_t place;             /* position of the room that was given out last */
-    uint64_t told;              /* the last epoch of which `waits` has told */
+    uint64_t reserved;             /* position of the last reservation */
+    uint64_t signalled;              /* the last epoch for which `pending_fd` was signalled */
 
-    /* The reader's. */
-    uint64_t tail __attribute__((aligned(64)));     /* a cache line of its own: both threads write all the time */
+    /* Owned by the reader. */
+    uint64_t tail __attribute__((aligned(64)));     /* in a separate cache line: both threads write constantly */
     uint32_t asleep;            /* the reader has to be woken */
 };
 
@@ -49,14 +48,14 @@ static uint64_t size_of(uint64_t bytes)
     return (sizeof(struct ck_frame) + bytes + 15) / 16 * 16;
 }
 
-static struct ck_frame *frame_at(const struct ck_packet_ring *hold, uint64_t position)
+static struct ck_frame *frame_at(const struct ck_packet_ring *ring, uint64_t position)
 {
-    return (struct ck_frame *)(hold->memory + position % hold->lap);
+    return (struct ck_frame *)(ring->memory + position % ring->lap);
 }
 
-static uint64_t next_lap(const struct ck_packet_ring *hold, uint64_t position)
+static uint64_t next_lap(const struct ck_packet_ring *ring, uint64_t position)
 {
-    return (position / hold->lap + 1) * hold->lap;
+    return (position / ring->lap + 1) * ring->lap;
 }
 
 /* ---- the state ---- */
@@ -89,8 +88,8 @@ void ck_packet_ring_release(struct ck_packet_ring_state *state, uint64_t closed)
                                            __ATOMIC_SEQ_CST)) { }
 }
 
-/* The writer reads the epoch first, and then whether the output is shut. So a frame that gets the new epoch finds the
- * output open, and one that finds it shut has an epoch that is released here. */
+/* The writer loads the epoch first, then `plugged`. A frame that gets the new epoch therefore finds the ring unplugged,
+ * and a frame that finds it plugged has an epoch that is released here. */
 void ck_packet_ring_unplug(struct ck_packet_ring_state *state)
 {
     STORE(state->plugged, 0);
@@ -101,83 +100,83 @@ void ck_packet_ring_unplug(struct ck_packet_ring_state *state)
 
 int ck_packet_ring_new(struct ck_packet_ring_state *state, uint32_t most, struct ck_packet_ring **out)
 {
-    struct ck_packet_ring *hold = aligned_alloc(64, (sizeof *hold + 63) / 64 * 64);
+    struct ck_packet_ring *ring = aligned_alloc(64, (sizeof *ring + 63) / 64 * 64);
 
-    if (!hold)
+    if (!ring)
         return -ENOMEM;
-    memset(hold, 0, sizeof *hold);
-    hold->state = state;
-    hold->most = size_of(most);
-    hold->limit = state->limit_bytes;
-    hold->capacity = (hold->limit + 15) / 16 * 16 + 2 * hold->most;
-    for (hold->lap = 1; hold->lap < hold->capacity; hold->lap *= 2) { }
-    hold->left = UINT64_MAX;
-    hold->leaves = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    hold->waits = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    /* Pages take memory only once a frame has been there. */
-    hold->memory = mmap(NULL, hold->capacity, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE,
+    memset(ring, 0, sizeof *ring);
+    ring->state = state;
+    ring->most = size_of(most);
+    ring->limit = state->limit_bytes;
+    ring->capacity = (ring->limit + 15) / 16 * 16 + 2 * ring->most;
+    for (ring->lap = 1; ring->lap < ring->capacity; ring->lap *= 2) { }
+    ring->left = UINT64_MAX;
+    ring->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    ring->pending_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    /* Pages are populated on first use. */
+    ring->memory = mmap(NULL, ring->capacity, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE,
                         -1, 0);
-    if (hold->leaves < 0 || hold->waits < 0 || hold->memory == MAP_FAILED) {
+    if (ring->wake_fd < 0 || ring->pending_fd < 0 || ring->memory == MAP_FAILED) {
         int error = errno;
-        ck_packet_ring_free(hold);
+        ck_packet_ring_free(ring);
         return -error;
     }
-    *out = hold;
+    *out = ring;
     return 0;
 }
 
-void ck_packet_ring_free(struct ck_packet_ring *hold)
+void ck_packet_ring_free(struct ck_packet_ring *ring)
 {
-    if (!hold)
+    if (!ring)
         return;
-    if (hold->memory != MAP_FAILED)
-        munmap(hold->memory, hold->capacity);
-    if (hold->leaves >= 0)
-        close(hold->leaves);
-    if (hold->waits >= 0)
-        close(hold->waits);
-    free(hold);
+    if (ring->memory != MAP_FAILED)
+        munmap(ring->memory, ring->capacity);
+    if (ring->wake_fd >= 0)
+        close(ring->wake_fd);
+    if (ring->pending_fd >= 0)
+        close(ring->pending_fd);
+    free(ring);
 }
 
-int ck_packet_ring_wake_fd(const struct ck_packet_ring *hold)
+int ck_packet_ring_wake_fd(const struct ck_packet_ring *ring)
 {
-    return hold->leaves;
+    return ring->wake_fd;
 }
 
-int ck_packet_ring_pending_fd(const struct ck_packet_ring *hold)
+int ck_packet_ring_pending_fd(const struct ck_packet_ring *ring)
 {
-    return hold->waits;
+    return ring->pending_fd;
 }
 
-void ck_packet_ring_wake(struct ck_packet_ring *hold)
+void ck_packet_ring_wake(struct ck_packet_ring *ring)
 {
-    event_signal(hold->leaves);
+    event_signal(ring->wake_fd);
 }
 
 /* ---- the writer ---- */
 
-void *ck_packet_ring_reserve(struct ck_packet_ring *hold)
+void *ck_packet_ring_reserve(struct ck_packet_ring *ring)
 {
-    uint64_t head = hold->head;
+    uint64_t head = ring->head;
 
     /* An empty ring starts over at its beginning, so that a guest that sends little touches little memory. */
-    if (hold->capacity - head % hold->lap < hold->most || LOAD(hold->tail) == head)
-        hold->place = head % hold->lap ? next_lap(hold, head) : head;
+    if (ring->capacity - head % ring->lap < ring->most || LOAD(ring->tail) == head)
+        ring->reserved = head % ring->lap ? next_lap(ring, head) : head;
     else
-        hold->place = head;
-    return frame_at(hold, hold->place)->data;
+        ring->reserved = head;
+    return frame_at(ring, ring->reserved)->data;
 }
 
-bool ck_packet_ring_put(struct ck_packet_ring *hold, uint32_t bytes, uint32_t source)
+bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t source)
 {
-    struct ck_packet_ring_state *state = hold->state;
-    struct ck_frame *frame = frame_at(hold, hold->place);
+    struct ck_packet_ring_state *state = ring->state;
+    struct ck_frame *frame = frame_at(ring, ring->reserved);
     uint64_t size = size_of(bytes);
-    uint64_t epoch = LOAD(state->open_epoch);   /* before `shut`, see ck_packet_ring_unplug() */
+    uint64_t epoch = LOAD(state->open_epoch);   /* before `plugged`, see ck_packet_ring_unplug() */
 
     if (!LOAD(state->plugged))
         epoch = 0;
-    if (LOAD(state->buffered_bytes) + size > hold->limit) {
+    if (LOAD(state->buffered_bytes) + size > ring->limit) {
         ADD(state->dropped_frames, 1);
         return false;
     }
@@ -186,57 +185,57 @@ bool ck_packet_ring_put(struct ck_packet_ring *hold, uint32_t bytes, uint32_t so
     frame->source = source;
     ADD(state->buffered_frames, 1);
     ADD(state->buffered_bytes, size);
-    if (hold->place != hold->head)
-        STORE(hold->left, hold->head);
-    STORE(hold->head, hold->place + size);
+    if (ring->reserved != ring->head)
+        STORE(ring->left, ring->head);
+    STORE(ring->head, ring->reserved + size);
     if (epoch <= LOAD(state->released)) {
-        if (LOAD(hold->asleep))
-            ck_packet_ring_wake(hold);
-    } else if (epoch != hold->told) {
-        hold->told = epoch;
-        event_signal(hold->waits);
+        if (LOAD(ring->asleep))
+            ck_packet_ring_wake(ring);
+    } else if (epoch != ring->signalled) {
+        ring->signalled = epoch;
+        event_signal(ring->pending_fd);
     }
     return true;
 }
 
 /* ---- the reader ---- */
 
-/* Position of the oldest frame. There is one. */
-static uint64_t oldest(const struct ck_packet_ring *hold)
+/* Position of the oldest frame. The ring must not be empty. */
+static uint64_t oldest(const struct ck_packet_ring *ring)
 {
-    return hold->tail == LOAD(hold->left) ? next_lap(hold, hold->tail) : hold->tail;
+    return ring->tail == LOAD(ring->left) ? next_lap(ring, ring->tail) : ring->tail;
 }
 
-const struct ck_frame *ck_packet_ring_peek(struct ck_packet_ring *hold)
+const struct ck_frame *ck_packet_ring_peek(struct ck_packet_ring *ring)
 {
-    if (LOAD(hold->head) == hold->tail)
+    if (LOAD(ring->head) == ring->tail)
         return NULL;
-    const struct ck_frame *frame = frame_at(hold, oldest(hold));
+    const struct ck_frame *frame = frame_at(ring, oldest(ring));
 
-    /* Each frame is judged alone. So a later version can release single ones. */
-    return frame->epoch <= LOAD(hold->state->released) ? frame : NULL;
+    /* Checked per frame, so that releasing single frames can be added later. */
+    return frame->epoch <= LOAD(ring->state->released) ? frame : NULL;
 }
 
-void ck_packet_ring_pop(struct ck_packet_ring *hold, bool sent)
+void ck_packet_ring_pop(struct ck_packet_ring *ring, bool sent)
 {
-    struct ck_packet_ring_state *state = hold->state;
-    uint64_t at = oldest(hold);
-    uint64_t size = size_of(frame_at(hold, at)->bytes);
+    struct ck_packet_ring_state *state = ring->state;
+    uint64_t at = oldest(ring);
+    uint64_t size = size_of(frame_at(ring, at)->bytes);
 
-    STORE(hold->tail, at + size);
-    /* After `tail`: the writer relies on the room that this gives back. */
+    STORE(ring->tail, at + size);
+    /* After `tail`: the writer relies on the space that this frees. */
     ADD(state->buffered_bytes, -size);
     ADD(state->buffered_frames, -1ull);
     ADD(*(sent ? &state->released_frames : &state->dropped_frames), 1);
 }
 
-void ck_packet_ring_wait(struct ck_packet_ring *hold)
+void ck_packet_ring_wait(struct ck_packet_ring *ring)
 {
-    struct pollfd wake = { .fd = hold->leaves, .events = POLLIN };
+    struct pollfd wake = { .fd = ring->wake_fd, .events = POLLIN };
 
-    STORE(hold->asleep, 1);
-    if (!ck_packet_ring_peek(hold))    /* looked at again, because the writer may have seen us awake */
+    STORE(ring->asleep, 1);
+    if (!ck_packet_ring_peek(ring))    /* check again: the writer may have seen `asleep` clear */
         poll(&wake, 1, -1);
-    STORE(hold->asleep, 0);
-    event_drain(hold->leaves);
+    STORE(ring->asleep, 0);
+    event_drain(ring->wake_fd);
 }

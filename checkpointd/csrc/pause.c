@@ -8,8 +8,8 @@
 #include "clock.h"
 #include "stage.h"
 
-/* With fewer dirty pages it is not worth it to wake the helpers. */
-#define HELPED 512u
+/* The smallest dirty set for which waking the copy threads pays off. */
+#define MIN_PARALLEL_PAGES 512u
 
 /* Returns the time since *mark, and moves the mark. */
 static int64_t lap(int64_t *mark)
@@ -20,8 +20,8 @@ static int64_t lap(int64_t *mark)
     return *mark - then;
 }
 
-/* Give back everything that was taken, as if the round had not been. */
-static void give_back(const struct ck_capture_request *q, struct ck_capture_result *out)
+/* Return all staged pages to `pending`, and clear the arena. */
+static void roll_back(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     ck_bitmap_or(q->pending, q->carried);
     ck_bitmap_clear(q->carried);
@@ -30,7 +30,7 @@ static void give_back(const struct ck_capture_request *q, struct ck_capture_resu
     out->cursor = q->cursor;
 }
 
-/* Drop mappings that are not true any more, and bring every dirty bit of the hypervisor's into `pending`. */
+/* Invalidate stale mappings, and merge the hypervisor's dirty log into `pending`. */
 static bool harvest(const struct ck_capture_request *q, struct ck_capture_result *out, int mode)
 {
     struct ck_mappings *cache = q->mappings;
@@ -107,9 +107,8 @@ static uint32_t list_clean(const struct ck_capture_request *q, uint64_t first, u
     return found;
 }
 
-/* Digests of clean pages, a few each epoch, so that dirt nobody reported does not stay hidden
- * (invariant 10). Bounded work: no more pages are looked at than can be audited, whatever they turn
- * out to be. */
+/* Take the digests of a few clean pages in each epoch, to detect writes that the dirty log has missed (invariant 10).
+ * At most audit_capacity pages are examined, whatever their types. */
 static bool audit(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     struct ck_mappings *cache = q->mappings;
@@ -156,7 +155,7 @@ static void close_outputs(const struct ck_capture_request *q, struct ck_capture_
     }
 }
 
-/* All that is done while the guest stands still. */
+/* The work that is done while the guest is suspended. */
 static void checkpoint(const struct ck_capture_request *q, struct ck_capture_result *out, int64_t mark)
 {
     uint64_t end;
@@ -169,7 +168,7 @@ static void checkpoint(const struct ck_capture_request *q, struct ck_capture_res
         out->status = CK_TOO_MANY;
         return;
     }
-    if (out->dirty >= HELPED)
+    if (out->dirty >= MIN_PARALLEL_PAGES)
         ck_copy_threads_wake(q->copy_threads);
     ok = ck_stage_range(q, out, 0, q->mappings->nr_pfns, false, &end);
     ck_copy_threads_sleep(q->copy_threads);
@@ -178,8 +177,8 @@ static void checkpoint(const struct ck_capture_request *q, struct ck_capture_res
     out->stage_ns = lap(&mark);
     if (!ok)
         return;
-    /* After the pages: Xen answers for the log of a dying domain with success and an old bitmap, and such an epoch
-     * fails by its registers alone. */
+    /* After the pages: for a dying domain Xen returns success and an old dirty bitmap, so only reading the registers
+     * fails such an epoch. */
     ok = write_context(q, out);
     out->context_ns = lap(&mark);
     if (!ok)
@@ -188,8 +187,7 @@ static void checkpoint(const struct ck_capture_request *q, struct ck_capture_res
     out->audit_ns = lap(&mark);
     if (!ok)
         return;
-    /* The device model's state comes last, because the device model has been saving it since the guest stopped, on a
-     * processor of its own. */
+    /* Last, because the device model has been saving its state in parallel since the guest was suspended. */
     ok = write_devices(q, out);
     out->devices_ns = lap(&mark);
     if (!ok)
@@ -220,7 +218,7 @@ void ck_pause(const struct ck_capture_request *q, struct ck_capture_result *out)
     out->suspend_ns = lap(&mark);
     stopped = mark;
     if (rc)
-        ck_fail(out, CK_STEP_SUSPEND, rc); /* the guest may still have stopped: it is resumed below */
+        ck_fail(out, CK_STEP_SUSPEND, rc); /* the guest may have suspended anyway: it is resumed below */
     else
         checkpoint(q, out, mark);
 
@@ -228,17 +226,16 @@ void ck_pause(const struct ck_capture_request *q, struct ck_capture_result *out)
     if (!q->keep_suspended || out->status) {
         out->resume_status = hypervisor->resume(hypervisor->domain);
         if (out->resume_status > 0)
-            out->resume_status = 0; /* it had stopped late */
+            out->resume_status = 0; /* it had suspended late */
     }
     mark = ck_now_ns();
     out->resume_ns = mark - resuming;
     out->pause_ns = mark - stopped;
 
-    /* The guest runs: what follows costs it nothing. What cannot be unmapped is not read, and tried
-     * again. */
+    /* The guest is running again, so this adds no downtime. An extent that cannot be unmapped is retried later. */
     ck_mappings_drop_stale(q->mappings);
     if (out->status)
-        give_back(q, out);
+        roll_back(q, out);
     else if (out->resume_status)
         out->step = CK_STEP_RESUME;
     out->remaining = ck_bitmap_count(q->pending);
@@ -260,9 +257,9 @@ void ck_precopy(const struct ck_capture_request *q, struct ck_capture_result *ou
     if (ok)
         seal(q, out);
     else
-        give_back(q, out);
+        roll_back(q, out);
     out->stage_ns = lap(&mark);
-    ck_mappings_take_changed(q->mappings, q->pending); /* what changed while the round went on */
+    ck_mappings_take_changed(q->mappings, q->pending); /* changes during this iteration */
     out->remaining = ck_bitmap_count(q->pending);
 }
 

@@ -10,8 +10,8 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-/* Instructions, as bpf(2) wants them. A program begins with r1 = its struct __sk_buff, and returns r0. A call takes
- * its arguments in r1 to r5, and destroys them. */
+/* Instructions for bpf(2). A program starts with its struct __sk_buff in r1, and returns r0. A call takes its arguments
+ * in r1 to r5, and clobbers them. */
 #define SET(reg, value) {.code = BPF_ALU64 | BPF_MOV | BPF_K, .dst_reg = (reg), .imm = (int32_t)(value)}
 #define LOAD(reg, field) \
     {.code = BPF_LDX | BPF_MEM | BPF_W, .dst_reg = (reg), .src_reg = BPF_REG_1, .off = offsetof(struct __sk_buff, field)}
@@ -31,7 +31,7 @@ static int load(const struct bpf_insn *program, uint32_t length, char *log, uint
     union bpf_attr attr;
     long fd;
 
-    memset(&attr, 0, sizeof attr); /* fields that an older kernel does not know must be 0 */
+    memset(&attr, 0, sizeof attr); /* fields unknown to an older kernel must be 0 */
     attr.prog_type = BPF_PROG_TYPE_SCHED_CLS;
     attr.insns = (uintptr_t)program;
     attr.insn_cnt = length;
@@ -51,16 +51,16 @@ int ck_redirect_to_tap(uint32_t tap, char *log, uint32_t log_size)
     const struct bpf_insn program[] = {
         LOAD(BPF_REG_2, mark),
         SKIP_UNLESS(BPF_REG_2, CK_REDIRECT_MARK, 4),
-        /* It comes back from us. */
+        /* A released frame. */
         SET(BPF_REG_2, 0),
         STORE(mark, BPF_REG_2),
-        SET(BPF_REG_0, TC_ACT_UNSPEC), /* go on with the next filter */
+        SET(BPF_REG_0, TC_ACT_UNSPEC), /* continue with the next filter */
         RETURN,
-        /* The guest has sent it. */
+        /* A newly sent frame. */
         SET(BPF_REG_2, CK_REDIRECT_MARK), /* for ck_redirect_tap_egress */
         STORE(mark, BPF_REG_2),
         SET(BPF_REG_1, tap),
-        SET(BPF_REG_2, 0), /* the tap sends it */
+        SET(BPF_REG_2, 0), /* to the tap's egress */
         CALL(BPF_FUNC_redirect),
         RETURN,
     };
@@ -86,7 +86,7 @@ int ck_redirect_return(uint32_t guest, char *log, uint32_t log_size)
         SET(BPF_REG_2, CK_REDIRECT_MARK),
         STORE(mark, BPF_REG_2),
         SET(BPF_REG_1, guest),
-        SET(BPF_REG_2, BPF_F_INGRESS), /* the interface receives it */
+        SET(BPF_REG_2, BPF_F_INGRESS), /* to the interface's ingress */
         CALL(BPF_FUNC_redirect),
         RETURN,
     };
@@ -113,9 +113,9 @@ int ck_redirect_count_tcx(uint32_t guest)
     union bpf_attr attr;
 
     memset(&attr, 0, sizeof attr);
-    attr.query.target_fd = guest; /* the index has the same place as a descriptor */
+    attr.query.target_fd = guest; /* target_ifindex shares this field */
     attr.query.attach_type = TCX_INGRESS;
     if (syscall(SYS_bpf, BPF_PROG_QUERY, &attr, sizeof attr) == 0)
         return (int)attr.query.prog_cnt;
-    return errno == ENOENT || errno == EINVAL ? 0 : -errno; /* there never was one; the kernel is older */
+    return errno == ENOENT || errno == EINVAL ? 0 : -errno; /* none was ever attached, or the kernel has no tcx */
 }

@@ -28,8 +28,7 @@ static enum ck_fault check_word(uint64_t word, uint64_t nr_pfns)
     return (word & CK_PFN_MASK) < nr_pfns ? CK_FAULT_NONE : CK_FAULT_PFN;
 }
 
-enum ck_fault ck_head_check(const uint8_t *head, uint64_t length, const uint8_t *words,
-                            uint64_t nr_pfns, uint64_t *at)
+enum ck_fault ck_head_check(const uint8_t *head, uint64_t length, const uint8_t *words, uint64_t nr_pfns, uint64_t *at)
 {
     uint32_t fields[4]; /* type, length, count, reserved */
     uint64_t data = 0;
@@ -59,8 +58,7 @@ enum ck_fault ck_head_check(const uint8_t *head, uint64_t length, const uint8_t 
     return CK_FAULT_NONE;
 }
 
-enum ck_fault ck_record_check(const uint8_t *record, uint64_t length, uint64_t nr_pfns,
-                              uint64_t *at)
+enum ck_fault ck_record_check(const uint8_t *record, uint64_t length, uint64_t nr_pfns, uint64_t *at)
 {
     *at = 0;
     if (length < CK_RECORD_HEAD)
@@ -68,8 +66,7 @@ enum ck_fault ck_record_check(const uint8_t *record, uint64_t length, uint64_t n
     return ck_head_check(record, length, record + CK_RECORD_HEAD, nr_pfns, at);
 }
 
-enum ck_fault ck_words_check(const uint8_t *words, uint64_t count, int with_data, uint64_t nr_pfns,
-                             uint64_t *at)
+enum ck_fault ck_words_check(const uint8_t *words, uint64_t count, int with_data, uint64_t nr_pfns, uint64_t *at)
 {
     enum ck_fault fault;
 
@@ -90,8 +87,7 @@ void ck_mark(struct ck_bitmap *pfns, const uint8_t *words, uint64_t count)
         ck_bit_set(pfns, ck_word_at(words, i) & CK_PFN_MASK);
 }
 
-void ck_mark_extents(struct ck_bitmap *missing, const struct ck_bitmap *reserved,
-                     const uint8_t *words, uint64_t count)
+void ck_mark_extents(struct ck_bitmap *missing, const struct ck_bitmap *reserved, const uint8_t *words, uint64_t count)
 {
     for (uint64_t i = 0; i < count; i++) {
         uint64_t word = ck_word_at(words, i), extent = (word & CK_PFN_MASK) >> CK_EXTENT_SHIFT;
@@ -101,8 +97,7 @@ void ck_mark_extents(struct ck_bitmap *missing, const struct ck_bitmap *reserved
     }
 }
 
-/* Memory of a page that is not populated is zero already, and touching it would take a frame for
- * nothing. */
+/* An unpopulated page is already zero, and writing to it would allocate a frame. */
 static void zero_page(uint8_t *image, const struct ck_bitmap *populated, uint64_t pfn)
 {
     if (ck_bit_test(populated, pfn))
@@ -151,8 +146,7 @@ void ck_drop_pages(uint8_t *image, struct ck_bitmap *populated, const uint8_t *w
     }
 }
 
-void ck_merge(uint8_t *image, const uint8_t *overlay, const struct ck_bitmap *overlaid,
-              struct ck_bitmap *populated)
+void ck_merge(uint8_t *image, const uint8_t *overlay, const struct ck_bitmap *overlaid, struct ck_bitmap *populated)
 {
     for (uint64_t i = 0; i < ck_bitmap_words(overlaid->nr_bits); i++)
         for (uint64_t bits = overlaid->words[i]; bits; bits &= bits - 1) {
@@ -171,8 +165,8 @@ int ck_prefault(uint8_t *image, uint64_t length)
 
 void ck_unmap_in_steps(uint8_t *image, uint64_t length)
 {
-    const uint64_t at_once = 64ull << 20; /* bytes: milliseconds, in a PV dom0 */
+    const uint64_t step = 64ull << 20; /* bytes; takes milliseconds in a PV dom0 */
 
-    for (uint64_t at = 0; at < length; at += at_once)
-        madvise(image + at, length - at < at_once ? length - at : at_once, MADV_DONTNEED);
+    for (uint64_t at = 0; at < length; at += step)
+        madvise(image + at, length - at < step ? length - at : step, MADV_DONTNEED);
 }

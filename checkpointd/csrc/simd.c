@@ -72,7 +72,7 @@ static unsigned scalar_line(const uint8_t *was, const uint8_t *now)
     return mask;
 }
 
-/* One mask for each line, by `line`; inlined into each kernel. */
+/* `line` computes the mask of one line. Inlined into each implementation. */
 static inline __attribute__((always_inline)) uint32_t changes_by(
     unsigned (*line)(const uint8_t *was, const uint8_t *now), uint8_t *was, const uint8_t *now,
     uint8_t *out)
@@ -119,7 +119,7 @@ AVX2 static __m256i load256(const void *at) { return _mm256_loadu_si256(at); }
 
 AVX2 static bool avx2_page_is_zero(const uint8_t *page)
 {
-    /* Two cache lines a step: most pages that hold anything hold something early. */
+    /* Two cache lines per step: most non-zero pages have data near the start. */
     for (size_t at = 0; at < CK_PAGE_SIZE; at += 128) {
         __m256i any = _mm256_or_si256(
             _mm256_or_si256(load256(page + at), load256(page + at + 32)),
@@ -146,8 +146,7 @@ AVX2 static uint64_t sum_lanes(__m256i lanes)
     return (uint64_t)_mm_cvtsi128_si64(two) + (uint64_t)_mm_extract_epi64(two, 1);
 }
 
-AVX2 static void avx2_nh(const uint32_t key[CK_NH_KEY_WORDS], const uint8_t *block,
-                         uint64_t sums[2])
+AVX2 static void avx2_nh(const uint32_t key[CK_NH_KEY_WORDS], const uint8_t *block, uint64_t sums[2])
 {
     __m256i first = _mm256_setzero_si256(), second = _mm256_setzero_si256();
 
@@ -171,9 +170,8 @@ AVX2 static uint64_t avx2_count(const uint64_t *words, uint64_t nr_words)
     return count;
 }
 
-/* Past the caches: nothing of `to` is read in for being overwritten, and what the guest is about to
- * use again stays where it was. Measured on pages that are in no cache: a quarter less time than
- * memcpy, scattered or not. */
+/* Non-temporal stores: `to` is not read into the cache, and the guest's working set is not evicted. On uncached pages,
+ * scattered or not, this measured 25% faster than memcpy. */
 AVX2 static void avx2_copy_page(uint8_t *to, const uint8_t *from)
 {
     for (size_t at = 0; at < CK_PAGE_SIZE; at += 128) {
@@ -187,7 +185,7 @@ AVX2 static void avx2_copy_page(uint8_t *to, const uint8_t *from)
     }
 }
 
-/* Streaming stores are ordered with no others until here. */
+/* Streaming stores are weakly ordered until this fence. */
 static void sse_copied(void) { _mm_sfence(); }
 
 AVX2 static inline unsigned avx2_same(const uint8_t *was, const uint8_t *now)
@@ -212,18 +210,18 @@ static const struct ck_simd avx2 = {
     avx2_copy_page, sse_copied,        avx2_changes,
 };
 
-static bool avx2_runs(void)
+static bool avx2_supported(void)
 {
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("popcnt");
 }
 
-static const struct ck_simd *const kernels[] = {&scalar, &avx2};
+static const struct ck_simd *const implementations[] = {&scalar, &avx2};
 
-bool ck_simd_supported(unsigned index) { return index == 0 || (index == 1 && avx2_runs()); }
+bool ck_simd_supported(unsigned index) { return index == 0 || (index == 1 && avx2_supported()); }
 
 #else
 
-static const struct ck_simd *const kernels[] = {&scalar};
+static const struct ck_simd *const implementations[] = {&scalar};
 
 bool ck_simd_supported(unsigned index) { return index == 0; }
 
@@ -233,14 +231,14 @@ const struct ck_simd *ck_simd = &scalar;
 
 const struct ck_simd *ck_simd_at(unsigned index)
 {
-    return index < sizeof kernels / sizeof *kernels ? kernels[index] : NULL;
+    return index < sizeof implementations / sizeof *implementations ? implementations[index] : NULL;
 }
 
 const char *ck_simd_name(unsigned index)
 {
-    const struct ck_simd *kernel = ck_simd_at(index);
+    const struct ck_simd *simd = ck_simd_at(index);
 
-    return kernel ? kernel->name : NULL;
+    return simd ? simd->name : NULL;
 }
 
 void ck_simd_select(unsigned index) { ck_simd = ck_simd_at(index); }

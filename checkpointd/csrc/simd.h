@@ -1,10 +1,8 @@
 /*
- * Kernels: the inner loops worth vector instructions, once in plain C (the reference) and
- * once for each instruction set. All kernels give bit-identical results; self_test() and the tests
- * compare them.
+ * SIMD implementations of the inner loops: a scalar reference, and one for each instruction set. All return
+ * bit-identical results, which self_test() and the tests verify.
  *
- * A kernel is chosen once, at import, by ck_simd_select(); the rest of the code calls through
- * ck_simd.
+ * ck_simd_select() selects one at import time. All other code calls through ck_simd.
  */
 #ifndef CHECKPOINTD_SIMD_H
 #define CHECKPOINTD_SIMD_H
@@ -18,9 +16,8 @@
 #define CK_NH_BLOCK 4096u
 #define CK_NH_KEY_WORDS 1028u
 
-/* All in bytes. Changes are looked for in units of a cache line (CK_LINE). If the changes of a page take more than
- * CK_CHANGES_MAX, half of it, the page itself travels: the codec behind gains more then. A last line may
- * overrun that limit, so the memory for changes is CK_CHANGES_BUFFER. */
+/* All in bytes. Pages are compared by cache line (CK_LINE). If a delta exceeds CK_CHANGES_MAX, half a page, the page is
+ * sent in full, because it compresses better. The last line may overrun the limit, hence CK_CHANGES_BUFFER. */
 #define CK_LINE 64u
 #define CK_CHANGES_MAX 2048u
 #define CK_CHANGES_BUFFER (CK_CHANGES_MAX + 1 + CK_LINE)
@@ -28,33 +25,31 @@
 struct ck_simd {
     const char *name;
 
-    /* One page (4096 bytes, any alignment) all zero? */
+    /* Return whether a page (4096 bytes, any alignment) is all zero. */
     bool (*page_is_zero)(const uint8_t *page);
 
-    /* Both NH sums of one whole block of any alignment. */
+    /* Compute both NH sums of one full block of any alignment. */
     void (*nh)(const uint32_t key[CK_NH_KEY_WORDS], const uint8_t *block, uint64_t sums[2]);
 
-    /* Set bits in nr_words words. */
+    /* Count the set bits in nr_words words. */
     uint64_t (*count)(const uint64_t *words, uint64_t nr_words);
 
-    /* One page to where this thread does not read it soon; `to` is page aligned. Others see it
-     * after the next copied(). */
+    /* Copy a page that this thread will not read soon. `to` is page aligned. The copy is visible to other threads after
+     * the next copied(). */
     void (*copy_page)(uint8_t *to, const uint8_t *from);
     void (*copied)(void);
 
-    /* The changes from `was` to `now`, as delta.h says, to `out` (CK_CHANGES_BUFFER bytes); returns how many
-     * bytes, and `was` is as `now` then. 0: more than CK_CHANGES_MAX, and `was` is neither. Both are page
-     * aligned or not. */
+    /* Write the delta (delta.h) from `was` to `now` to `out` (CK_CHANGES_BUFFER bytes), update `was`, and return the
+     * delta's size. Returns 0 if it exceeds CK_CHANGES_MAX; `was` is then partly updated. Any alignment. */
     uint32_t (*changes)(uint8_t *was, const uint8_t *now, uint8_t *out);
 };
 
-/* Kernel 0 is the scalar reference; NULL beyond the last. A kernel listed here may still be more
- * than this CPU can run: ask ck_simd_supported(). */
+/* Index 0 is the scalar reference; NULL beyond the last. Use ck_simd_supported() to check this CPU. */
 const struct ck_simd *ck_simd_at(unsigned index);
 bool ck_simd_supported(unsigned index);
 const char *ck_simd_name(unsigned index);
 
-/* The one in use; the scalar one until ck_simd_select(), whose index must be one that runs. */
+/* The implementation in use: scalar until ck_simd_select(), whose index must be supported. */
 extern const struct ck_simd *ck_simd;
 void ck_simd_select(unsigned index);
 

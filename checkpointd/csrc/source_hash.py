@@ -1,4 +1,4 @@
-"""The hash of the C sources that a compiled module carries, so that a stale one is noticed.
+"""Hashes the C sources of a compiled module, to detect a stale build.
 
 Not part of any package: the build scripts and checkpointd.native run this file by its path.
 """
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def sources(path: Path) -> list[Path]:
-    """List the sources of a compiled module in a directory: C files, headers, the build script. Or give one file."""
+    """List the C files, headers and build script in a directory. For a file, return that file."""
     if path.is_file():
         return [path]
     return sorted(found for kind in ("*.c", "*.h", "build_*.py") for found in path.glob(kind))

@@ -5,12 +5,11 @@
 
 #include "simd.h"
 
-#define GROUP CK_BATCH /* pages that are found before they are copied */
-#define GRAIN 32u  /* pages that one thread copies before it looks for more: some 20 us */
+#define GROUP CK_BATCH /* pages collected before they are copied */
+#define GRAIN 32u  /* pages per chunk of a copy thread: about 20 us */
 
-/* Ask for the types of pfns[0..n), into words, and check that the answer is about them. */
 bool ck_query_types(const struct ck_capture_request *q, struct ck_capture_result *out, enum ck_step step,
-                      const uint64_t *pfns, uint64_t *words, uint32_t n)
+                    const uint64_t *pfns, uint64_t *words, uint32_t n)
 {
     const struct ck_hypervisor *hypervisor = q->mappings->hypervisor;
     int rc;
@@ -25,60 +24,59 @@ bool ck_query_types(const struct ck_capture_request *q, struct ck_capture_result
     return true;
 }
 
-/* Does the secondary have this page as it is now? */
+/* Return whether the secondary has the current version of this page. */
 static bool is_known(const struct ck_capture_request *q, uint64_t pfn, const uint8_t *page)
 {
     static const uint8_t none[CK_DIGEST_SIZE];
-    const uint8_t *theirs;
-    uint8_t ours[CK_DIGEST_SIZE];
+    const uint8_t *remote;
+    uint8_t local[CK_DIGEST_SIZE];
 
     if (!q->known)
         return false;
-    theirs = q->known + pfn * CK_DIGEST_SIZE;
-    if (memcmp(theirs, none, sizeof none) == 0)
+    remote = q->known + pfn * CK_DIGEST_SIZE;
+    if (memcmp(remote, none, sizeof none) == 0)
         return false;
-    ck_digest(q->key, page, CK_PAGE_SIZE, ours);
-    return memcmp(theirs, ours, sizeof ours) == 0;
+    ck_digest(q->key, page, CK_PAGE_SIZE, local);
+    return memcmp(remote, local, sizeof local) == 0;
 }
 
-/* The secondary will get another version, so this one must not count as known if it comes back. A digest that is zero
- * already is only read, which takes no memory where no digest has come. */
-static void forget_known(const struct ck_capture_request *q, uint64_t pfn)
+/* The secondary will receive another version, so the old one must not count as known if the page reverts to it. A zero
+ * digest is not rewritten, so that untouched parts of the table stay unallocated. */
+static void invalidate_known(const struct ck_capture_request *q, uint64_t pfn)
 {
     static const uint8_t none[CK_DIGEST_SIZE];
-    uint8_t *theirs;
+    uint8_t *remote;
 
     if (!q->known)
         return;
-    theirs = q->known + pfn * CK_DIGEST_SIZE;
-    if (memcmp(theirs, none, sizeof none) != 0)
-        memset(theirs, 0, sizeof none);
+    remote = q->known + pfn * CK_DIGEST_SIZE;
+    if (memcmp(remote, none, sizeof none) != 0)
+        memset(remote, 0, sizeof none);
 }
 
-/* Pages that are found and not copied yet. The thread that pauses and its helpers look at them and copy them in
- * groups. What a group leaves in the arena is the same, however many threads there are. */
+/* Pages collected for copying. The pausing thread and the copy threads classify and copy them together. The arena's
+ * content does not depend on the number of threads. */
 struct group {
     const struct ck_capture_request *request;
     uint32_t n;
     struct {
         uint64_t word;
         const uint8_t *page;
-        uint64_t place; /* in the arena */
+        uint64_t index; /* index in the arena */
         enum { IS_DATA, IS_ZERO, IS_KNOWN } what;
     } entries[GROUP];
 };
 
-/* Bring the first lines of a page on their way while the one before it is copied. Most of the gain
- * is the address translation, which the processor's own prefetcher never begins for a page that it
- * was not led to. Measured: scattered pages take a quarter less time with 2 to 16 lines, and hardly
- * less with all 64. */
+/* Prefetch the first lines of a page while the previous one is copied. Most of the gain is the address translation,
+ * which the hardware prefetcher does not start across pages. Measured on scattered pages: 25% less time with 2 to 16
+ * lines, and hardly any gain with all 64. */
 static void prefetch(const uint8_t *page)
 {
     for (unsigned line = 0; line < 8; line++)
         __builtin_prefetch(page + line * 64);
 }
 
-static void look_at(void *context, uint32_t first, uint32_t end)
+static void classify(void *context, uint32_t first, uint32_t end)
 {
     struct group *group = context;
     const struct ck_capture_request *q = group->request;
@@ -105,7 +103,7 @@ static void copy(void *context, uint32_t first, uint32_t end)
         if (i + 1 < end)
             prefetch(group->entries[i + 1].page);
         if (group->entries[i].what == IS_DATA)
-            ck_arena_put(group->request->arena, group->entries[i].place, group->entries[i].word,
+            ck_arena_put(group->request->arena, group->entries[i].index, group->entries[i].word,
                          group->entries[i].page);
     }
     ck_simd->copied();
@@ -117,48 +115,46 @@ static void flush(struct group *group, struct ck_capture_result *out)
     const struct ck_capture_request *q = group->request;
     struct ck_arena *arena = q->arena;
 
-    ck_copy_threads_run(q->copy_threads, look_at, group, group->n, GRAIN);
+    ck_copy_threads_run(q->copy_threads, classify, group, group->n, GRAIN);
     for (uint32_t i = 0; i < group->n; i++) {
         uint64_t word = group->entries[i].word;
 
         switch (group->entries[i].what) {
         case IS_KNOWN: out->known++; continue;
         case IS_ZERO: arena->zero[arena->zeros++] = word; break;
-        case IS_DATA: group->entries[i].place = arena->pages++; break;
+        case IS_DATA: group->entries[i].index = arena->pages++; break;
         }
-        forget_known(q, word & CK_PFN_MASK);
+        invalidate_known(q, word & CK_PFN_MASK);
     }
     ck_copy_threads_run(q->copy_threads, copy, group, group->n, GRAIN);
     group->n = 0;
 }
 
-static void stage_page(struct group *group, struct ck_capture_result *out, uint64_t word,
-                       const uint8_t *base)
+static void stage_page(struct group *group, struct ck_capture_result *out, uint64_t word, const uint8_t *base)
 {
     const struct ck_capture_request *q = group->request;
     uint64_t pfn = word & CK_PFN_MASK;
 
     if (ck_content(word) == CK_NOTHING) {
         ck_bit_clear(&q->mappings->populated, pfn);
-        /* `theirs` keeps its bit: nobody knows yet whether this part will arrive. */
-        if (ck_bit_test(&q->mappings->theirs, pfn))
+        /* `in_replica` keeps its bit, because this part may never arrive. */
+        if (ck_bit_test(&q->mappings->in_replica, pfn))
             q->arena->gone[q->arena->nr_gone++] = word;
-        forget_known(q, pfn);
+        invalidate_known(q, pfn);
         return;
     }
     ck_bit_set(&q->mappings->populated, pfn);
-    ck_bit_set(&q->mappings->theirs, pfn);
+    ck_bit_set(&q->mappings->in_replica, pfn);
     group->entries[group->n].word = word;
     group->entries[group->n].page = ck_page_of(base, pfn);
     if (++group->n == GROUP)
         flush(group, out);
 }
 
-/* Live only: are words[0..n), of the one extent that is mapped at `base`, still what their types said?
- * Frames may have changed between the types and the mapping, and
- * a page that has gone is a hole now. The news of it may have come while another extent of the same
- * batch was looked at: what this round has heard so far is in `changed`. */
-static bool still_true(const struct ck_capture_request *q, struct ck_capture_result *out, const uint64_t *words,
+/* Pre-copy only: check that the types in words[0..n), of the extent mapped at `base`, are still valid. Frames may have
+ * changed between types() and map(), leaving holes. Such a change may have been reported while another extent of the
+ * batch was processed; `changed` has all changes reported during this iteration. */
+static bool revalidate(const struct ck_capture_request *q, struct ck_capture_result *out, const uint64_t *words,
                        uint32_t n, const uint8_t *base, bool *same)
 {
     const struct ck_mappings *cache = q->mappings;
@@ -172,10 +168,10 @@ static bool still_true(const struct ck_capture_request *q, struct ck_capture_res
     return true;
 }
 
-/* Stage words[0..n), whose pfns lie in one extent. *same, live: false if they are not what they were
- * any more, and nothing is done. */
+/* Stage words[0..n), whose pfns are in one extent. In pre-copy, clears *same and stages nothing if they have
+ * changed. */
 static bool stage_run(struct group *group, struct ck_capture_result *out, const uint64_t *words, uint32_t n,
-                      bool live, bool *same)
+                      bool precopy, bool *same)
 {
     const struct ck_capture_request *q = group->request;
     const uint8_t *base = NULL;
@@ -188,12 +184,12 @@ static bool stage_run(struct group *group, struct ck_capture_result *out, const 
         uint64_t pfn = words[with_data] & CK_PFN_MASK;
         int rc;
 
-        if (live || !ck_mappings_ready(q->mappings, pfn))
-            flush(group, out); /* before any extent goes, also one that those pages are in */
+        if (precopy || !ck_mappings_ready(q->mappings, pfn))
+            flush(group, out); /* before an extent with collected pages can be evicted */
         rc = ck_mappings_extent(q->mappings, pfn, &base);
         if (rc)
             return ck_fail(out, CK_STEP_MAP, rc);
-        if (live && !still_true(q, out, words, n, base, same))
+        if (precopy && !revalidate(q, out, words, n, base, same))
             return false;
         if (!*same)
             return true;
@@ -203,10 +199,10 @@ static bool stage_run(struct group *group, struct ck_capture_result *out, const 
     return true;
 }
 
-/* *done: how many were staged. Live it may be fewer than n: once the guest's map has changed, what
- * follows would be mapped in vain, for the hypervisor may not say what has changed. */
+/* *done: the number of pages staged. Pre-copy stops early after a p2m change: the hypervisor may not report which pfns
+ * have changed, so further mappings would be wasted. */
 static bool stage_batch(const struct ck_capture_request *q, struct ck_capture_result *out, const uint64_t *pfns,
-                        uint32_t n, bool live, uint32_t *done)
+                        uint32_t n, bool precopy, uint32_t *done)
 {
     struct group group = {.request = q};
     uint64_t words[CK_BATCH];
@@ -223,14 +219,14 @@ static bool stage_batch(const struct ck_capture_request *q, struct ck_capture_re
     for (uint32_t i = 0, next; ok && i < n; i = next) {
         for (next = i + 1; next < n && pfns[next] >> CK_EXTENT_SHIFT == pfns[i] >> CK_EXTENT_SHIFT;)
             next++;
-        ok = stage_run(&group, out, words + i, next - i, live, &same);
+        ok = stage_run(&group, out, words + i, next - i, precopy, &same);
         if (!same)
             break;
         *done = next;
     }
     if (!ok)
         return false;
-    for (uint32_t i = *done; i < n; i++) { /* for the next round */
+    for (uint32_t i = *done; i < n; i++) { /* for the next iteration */
         ck_bit_clear(q->carried, pfns[i]);
         ck_bit_set(q->pending, pfns[i]);
     }
@@ -238,8 +234,8 @@ static bool stage_batch(const struct ck_capture_request *q, struct ck_capture_re
     return true;
 }
 
-/* Pages that may still be taken, whatever they turn out to be. */
-static uint32_t room(const struct ck_capture_request *q)
+/* The number of pages that fit in the next batch, whatever their types. */
+static uint32_t batch_capacity(const struct ck_capture_request *q)
 {
     const struct ck_arena *arena = q->arena;
     uint64_t used = arena->pages > arena->zeros ? arena->pages : arena->zeros;
@@ -248,25 +244,24 @@ static uint32_t room(const struct ck_capture_request *q)
     return arena->capacity - used < CK_BATCH ? (uint32_t)(arena->capacity - used) : CK_BATCH;
 }
 
-/* Stage what is pending in [first, end), as far as there is room; *next is where it stopped. */
-bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result *out, uint64_t first,
-                        uint64_t end, bool live, uint64_t *next)
+bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result *out, uint64_t first, uint64_t end,
+                    bool precopy, uint64_t *next)
 {
     uint64_t pfns[CK_BATCH];
-    uint64_t scan_limit = 0;
+    uint64_t scanned = 0;
 
-    for (*next = first; *next < end && room(q) > 0;) {
-        uint32_t n = ck_bitmap_list(q->pending, *next, end, pfns, room(q)), done;
+    for (*next = first; *next < end && batch_capacity(q) > 0;) {
+        uint32_t n = ck_bitmap_list(q->pending, *next, end, pfns, batch_capacity(q)), done;
 
         if (n == 0) {
             *next = end;
             break;
         }
-        if (!stage_batch(q, out, pfns, n, live, &done))
+        if (!stage_batch(q, out, pfns, n, precopy, &done))
             return false;
         *next = done < n ? pfns[done] : pfns[n - 1] + 1;
-        scan_limit += done;
-        if (live && (done < n || (q->scan_limit && scan_limit >= q->scan_limit)))
+        scanned += done;
+        if (precopy && (done < n || (q->scan_limit && scanned >= q->scan_limit)))
             break;
     }
     return true;

@@ -1,5 +1,5 @@
 /*
- * Staging: pending pages into an arena. For pause.c only.
+ * Stages pending pages into an arena. Used by pause.c only.
  */
 #ifndef CHECKPOINTD_STAGE_H
 #define CHECKPOINTD_STAGE_H
@@ -8,11 +8,10 @@
 
 #include "pause.h"
 
-/* Pages of one call of types(): the most that Xen's getpageframeinfo3 takes. */
+/* Pages per call of types(): the limit of Xen's getpageframeinfo3. */
 #define CK_BATCH 1024u
 
-/* Note a failure; a positive answer where only 0 means success breaks the port's contract. Returns
- * false. */
+/* Record a failure and return false. A positive `rc` violates the hypervisor interface, and becomes -EPROTO. */
 static inline bool ck_fail(struct ck_capture_result *out, enum ck_step step, int64_t rc)
 {
     out->status = rc < 0 ? (int)rc : -EPROTO;
@@ -20,7 +19,7 @@ static inline bool ck_fail(struct ck_capture_result *out, enum ck_step step, int
     return false;
 }
 
-/* What lies behind a pfn, by its PAGE_DATA word. */
+/* The kind of page that a PAGE_DATA word describes. */
 enum ck_content { CK_DATA, CK_NOTHING, CK_INVALID };
 
 static inline enum ck_content ck_content(uint64_t word)
@@ -31,7 +30,7 @@ static inline enum ck_content ck_content(uint64_t word)
         return CK_DATA;
     case CK_TYPE_BROKEN: case CK_TYPE_XTAB:
         return CK_NOTHING;
-    default: /* 5..8 are reserved; XALLOC is of senders long gone */
+    default: /* 5..8 are reserved; XALLOC is obsolete */
         return CK_INVALID;
     }
 }
@@ -41,12 +40,12 @@ static inline const uint8_t *ck_page_of(const uint8_t *base, uint64_t pfn)
     return base + pfn % CK_EXTENT_PAGES * CK_PAGE_SIZE;
 }
 
-/* Ask for the types of pfns[0..n), into words, and check that the answer is about them. */
+/* Query the types of pfns[0..n) into `words`, and validate the reply. */
 bool ck_query_types(const struct ck_capture_request *q, struct ck_capture_result *out, enum ck_step step,
-                  const uint64_t *pfns, uint64_t *words, uint32_t n);
+                    const uint64_t *pfns, uint64_t *words, uint32_t n);
 
-/* Stage what is pending in [first, end), as far as there is room; *next is where it stopped. */
-bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result *out, uint64_t first,
-                    uint64_t end, bool live, uint64_t *next);
+/* Stage the pending pages in [first, end) until the arena is full. *next is the pfn at which it stopped. */
+bool ck_stage_range(const struct ck_capture_request *q, struct ck_capture_result *out, uint64_t first, uint64_t end,
+                    bool precopy, uint64_t *next);
 
 #endif

@@ -1,7 +1,6 @@
 /*
- * Included first by each of our own C files, and by nothing else: it asks the compiler for the
- * warnings that generated code (the cffi binding) and Python's headers would drown, and states what
- * the code relies on.
+ * Included first by each hand-written C file, and by nothing else. It enables warnings that would be too noisy in the
+ * generated cffi binding and in Python's headers, and checks the code's assumptions.
  */
 #ifndef CHECKPOINTD_STRICT_H
 #define CHECKPOINTD_STRICT_H

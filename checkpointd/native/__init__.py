@@ -1,16 +1,13 @@
-"""The only package that calls the compiled hot path (csrc/): bitmaps, digests, mappings, arenas, the pause.
+"""Python bindings of the compiled hot path (csrc/). No other package calls it directly.
 
 A *bitmap* has one bit for each pfn. A *pfn word* is the u64 that names a page in a PAGE_DATA record: page type in bits
-63-60, pfn in bits 51-0. An *arena* is one block of memory, allocated at the start of the process, into which an epoch
-is copied as complete PAGE_DATA records. Addresses are plain integers. Whoever passes one keeps the memory alive during
-the call.
+63-60, pfn in bits 51-0. An *arena* is a preallocated buffer into which an epoch is copied as complete PAGE_DATA
+records. Addresses are plain integers; the caller keeps the memory alive during the call.
 
-Every call releases the GIL. None of the classes is thread safe: the caller sees to it that one thread at a time uses an
-object.
+Every call releases the GIL. The classes are not thread safe unless documented otherwise.
 
-The *kernels* are the functions with the most work: digest, zero test, bit count, copy, and changes of a page. There is
-one set in plain C and one for AVX2, with the same results, bit for bit. CHECKPOINTD_SIMD demands one by name. Without
-it the best that this CPU runs is taken.
+The inner loops (digest, zero test, bit count, page copy and delta) have a scalar and an AVX2 implementation with
+bit-identical results. CHECKPOINTD_SIMD selects one by name. The default is the fastest that this CPU supports.
 """
 
 from __future__ import annotations

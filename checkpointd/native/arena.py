@@ -1,4 +1,4 @@
-"""Arenas: memory into which the engine copies an epoch, and from which the epoch is sent without another copy."""
+"""Arenas: the buffers into which the primary stages an epoch, and from which it is sent without another copy."""
 
 from __future__ import annotations
 
@@ -12,25 +12,22 @@ from checkpointd.util.errors import NativeError
 if TYPE_CHECKING:
     from checkpointd._native import CData
 
-MAX_AUDIT_PAGES = 1024  # one call of types() takes so many; a page takes about 0.5 us, so more would dominate the pause
-MAX_CONTEXT_BYTES = 128 << 20  # a record of the stream can be no longer
+MAX_AUDIT_PAGES = 1024  # the limit of one types() call; at about 0.5 us per page, more would dominate the pause
+MAX_CONTEXT_BYTES = 128 << 20  # the maximum length of a stream record
 
 
 class Arena:
-    """Memory for the pages and registers of one epoch, or of one live round. It is allocated once and used again and
-    again (csrc/arena.h).
+    """A reusable buffer for the pages and registers of one epoch or pre-copy iteration (csrc/arena.h).
 
-    pause() and live_round() fill the arena. The properties then show its content without a copy. These views are
-    read-only, and hold until the arena is filled again, which its owner does only after the ack. pause() and
-    live_round() refuse an arena whose `carried` bitmap is not empty, because its content is still needed.
+    pause() and precopy() fill the arena. The properties return read-only views of it, valid until it is filled again.
+    pause() and precopy() refuse an arena whose `carried` bitmap is not empty, because its epoch is unacknowledged.
     """
 
     def __init__(self, pages: int, nr_pfns: int, context_bytes: int = 1 << 20, audit_pages: int = 64) -> None:
-        """Allocate room for `pages` pages with data of a guest with `nr_pfns`, and for as many pfns of pages that are
-        all zero, and of pages that are gone.
+        """Allocate space for `pages` pages with data, and for as many zero and unpopulated pfns.
 
-        `context_bytes`: room for the tail records. `audit_pages`: how many clean pages each pause audits. Raises
-        ValueError, CheckpointdError (no memory).
+        `context_bytes`: space for the tail records. `audit_pages`: clean pages to audit in each pause. Raises
+        ValueError, CheckpointdError (out of memory).
         """
         if not 0 < pages <= nr_pfns <= MAX_PFNS:
             raise ValueError(f"an arena of {pages} pages: must be 1 to {nr_pfns}, the guest's size")
@@ -50,8 +47,8 @@ class Arena:
                 raise
         self._arena = ffi.new("struct ck_arena *")
         self._open()
-        # Map all pages at once: a fault on each page is five times slower in a PV dom0. Where the kernel cannot do it,
-        # ck_arena_init() takes the faults now, and not the first pause.
+        # Prefault in one call: per-page faults are five times slower in a PV dom0. If the kernel does not support this,
+        # ck_arena_init() takes the faults, so that the first pause does not.
         lib.ck_prefault(self._base, size)
         lib.ck_arena_init(self._arena, self._base, pages, context_bytes, audit_pages)
 
@@ -93,12 +90,12 @@ class Arena:
 
     @property
     def gone_pfns(self) -> memoryview:
-        """The pfn words (u64, little endian) of pfns with nothing behind them: XTAB or BROKEN."""
+        """The pfn words (u64, little endian) of unpopulated pfns: XTAB or BROKEN."""
         return self._part(self.handle.gone, 8 * self.handle.nr_gone)
 
     @property
     def context(self) -> memoryview:
-        """The epoch's tail records (registers and devices of the guest); empty after a live round."""
+        """The epoch's tail records (the guest's registers and devices); empty after a pre-copy iteration."""
         return self._part(self.handle.context, self.handle.context_length)
 
     @property
@@ -112,9 +109,7 @@ class Arena:
         return self._part(self.handle.audit, ffi.sizeof("struct ck_audit") * self.handle.audited)
 
     def close(self) -> None:
-        """Free the memory. Idempotent. Raises NativeError while a view is in use, such as by a message that is still
-        being sent; the arena then stays as it is.
-        """
+        """Free the memory. Idempotent. Raises NativeError and leaves the arena open if a view is still in use."""
         if self._base is None:
             return
         self._view.release()
@@ -124,6 +119,4 @@ class Arena:
             self._memory.close()
         except BufferError as error:
             self._open()
-            raise NativeError(
-                "an arena was closed while views of it are in use; first end what sends from it"
-            ) from error
+            raise NativeError("Internal error: an arena was closed while views of it are in use.") from error

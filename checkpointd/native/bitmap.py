@@ -1,4 +1,4 @@
-"""Bitmaps with one bit for each pfn, in memory that the native pause reads and writes, too."""
+"""Bitmaps with one bit for each pfn, shared with the native pause."""
 
 from __future__ import annotations
 
@@ -15,9 +15,7 @@ if TYPE_CHECKING:
 
 
 class Bitmap:
-    """A set of pfns below nr_bits, with one bit for each (csrc/bitmap.h). Going through one that is mostly empty takes
-    next to no time.
-    """
+    """A set of pfns below nr_bits (csrc/bitmap.h). Scanning a sparse bitmap is nearly free."""
 
     def __init__(self, nr_bits: int) -> None:
         if not 0 < nr_bits <= MAX_PFNS:
@@ -39,7 +37,7 @@ class Bitmap:
 
     @classmethod
     def from_bytes(cls, nr_bits: int, data: ReadableBuffer) -> Self:
-        """Make a bitmap from the bytes that bytes() has made of one of the same size. Raises ValueError."""
+        """Create a bitmap from the bytes() of one of the same size. Raises ValueError."""
         bitmap = cls(nr_bits)
         with memoryview(data) as view:
             if view.nbytes != bitmap._nbytes:
@@ -84,7 +82,7 @@ class Bitmap:
 
     def __iter__(self) -> Iterator[int]:
         """Yield the bits that are set, ascending. A bit that is added behind the iterator while it runs is not seen."""
-        chunk = ffi.new("uint64_t[]", 1024)  # bits a call
+        chunk = ffi.new("uint64_t[]", 1024)  # bits per call
         first = 0
         while found := lib.ck_bitmap_list(self.handle, first, self.nr_bits, chunk, len(chunk)):
             bits = ffi.unpack(chunk, found)
@@ -103,9 +101,7 @@ class Bitmap:
 
 
 def handle_of(bitmap: Bitmap, nr_pfns: int) -> CData:
-    """Return the bitmap's C struct. Raises ValueError unless the bitmap has nr_pfns bits: beyond the end of a shorter
-    one C would write over other memory.
-    """
+    """Return the bitmap's C struct. Raises ValueError unless it has nr_pfns bits, because C does not check bounds."""
     if bitmap.nr_bits != nr_pfns:
         raise ValueError(f"a bitmap of {bitmap.nr_bits} bits where one of {nr_pfns} is needed")
     return bitmap.handle

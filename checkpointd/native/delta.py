@@ -1,5 +1,5 @@
-"""Lets a page travel as its changes only. The primary makes of each PAGE_DATA record a shorter *body*, and the standby
-makes the record again from the body and the pages that it holds (csrc/delta.h).
+"""Delta encoding (csrc/delta.h). The primary encodes each PAGE_DATA record as a shorter *body*, and the secondary
+decodes it against the pages of its replica.
 """
 
 from __future__ import annotations
@@ -22,56 +22,55 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DeltaResult:
-    """How much shorter History.encode() has made a record, or could have made it."""
+    """The sizes that PageCache.encode() has achieved or estimated."""
 
-    seen: int  # pages with data that were looked at
-    changes: int  # how many of these pages travel as their changes
-    nbytes: int  # bytes of the pages looked at
-    body: int  # bytes of the body; 0: none was made
+    seen: int  # pages with data that were examined
+    changes: int  # those of them encoded as deltas
+    nbytes: int  # encoded size of the examined pages
+    body: int  # size of the body in bytes; 0: none was written
 
 
 def body_size(length: int) -> int:
-    """Return the size, in bytes, of the longest body that a record of `length` bytes can get."""
+    """Return the maximum body size for a record of `length` bytes."""
     return lib.ck_body_size(length)
 
 
 class PageCache:
-    """Remembers the pages that were sent last, as the standby holds them, so that their changes can be found
-    (csrc/page_cache.h). It takes `nbytes` bytes of memory at most, and only as it fills.
+    """The most recently sent pages, as the secondary holds them (csrc/page_cache.h). It uses up to `nbytes` of memory,
+    allocated as it fills.
     """
 
     def __init__(self, nbytes: int) -> None:
         """Reserve the memory. Raises ValueError if `nbytes` is not enough for 8 pages, CheckpointdError (no memory)."""
         sets = nbytes // lib.ck_page_cache_size(1)
         if sets < 1:
-            raise ValueError(f"a history of {nbytes} bytes: must be {lib.ck_page_cache_size(1)} at least")
+            raise ValueError(f"a page cache of {nbytes} bytes: must be {lib.ck_page_cache_size(1)} at least")
         self.capacity = sets * lib.CK_PAGE_CACHE_WAYS  # pages
         self._memory = reserve(lib.ck_page_cache_size(sets), "delta-cache")
         try:
-            # A page of one set is 32 KiB from the next one's first: huge pages would take all of it for a few.
+            # The sets are 32 KiB apart, so with huge pages a few entries would populate all of the memory.
             self._memory.madvise(mmap.MADV_NOHUGEPAGE)
         except OSError as error:
             if error.errno != errno.EINVAL:  # a kernel without huge pages
                 raise
         self._base: CData | None = ffi.from_buffer("uint8_t[]", self._memory, require_writable=True)
-        self._history = ffi.new("struct ck_page_cache *")
-        lib.ck_page_cache_init(self._history, self._base, sets)
+        self._cache = ffi.new("struct ck_page_cache *")
+        lib.ck_page_cache_init(self._cache, self._base, sets)
         self._result = ffi.new("struct ck_delta_result *")
 
     @property
     def _handle(self) -> CData:
         if self._base is None:
             raise ValueError("this History is closed")
-        return self._history
+        return self._cache
 
     def encode(self, record: ReadableBuffer, out: WriteableBuffer | None = None, *, every: int = 1) -> DeltaResult:
-        """Write the body of a record to `out`, and remember the record's pages. `record` is one of Arena.records; `out`
-        must have room for body_size() bytes.
+        """Encode a record from Arena.records into `out` (body_size() bytes), and cache its pages.
 
-        Without `out` nothing is written, but the result tells how much shorter the record could be. `every`, a power of
-        two, makes this measurement cheaper: only one pfn in so many is looked at, and the history forgets the others.
+        Without `out` the result only estimates the saving. `every`, a power of two, makes the estimate cheaper: one pfn
+        in `every` is sampled, and the others are invalidated.
 
-        Raises ValueError if `out` is too small, or the record malformed. Nothing is changed then.
+        Raises ValueError, without changing anything, if `out` is too small or the record is malformed.
         """
         if fault := check_record(record, MAX_PFNS):
             raise ValueError(f"PAGE_DATA record: {fault}")
@@ -86,12 +85,12 @@ class PageCache:
         return DeltaResult(result.seen, result.changes, result.nbytes, body)
 
     def invalidate(self, words: ReadableBuffer) -> None:
-        """Forget the pages of these pfn words, because the standby will hold another content of them."""
+        """Invalidate the pages of these pfn words, because their content on the secondary will change."""
         view = ffi.from_buffer("uint8_t[]", words)
         lib.ck_page_cache_invalidate_words(self._handle, view, len(view) // 8)
 
     def clear(self) -> None:
-        """Forget all pages."""
+        """Invalidate all pages."""
         lib.ck_page_cache_clear(self._handle)
 
     def close(self) -> None:
@@ -109,17 +108,17 @@ def decode_delta(
     image: tuple[int, Bitmap],
     overlay: tuple[int, Bitmap] | None = None,
 ) -> str | None:
-    """Make the record that `body` was made of, and write it to `out`, which must have the record's length. Returns what
-    is wrong with the body, or None. After None the record passes check_record().
+    """Decode `body` into `out`, which must have the record's length. Returns a description of the defect, or None if
+    the body is valid; the record then passes check_record().
 
-    `image` and `overlay` are the pages that the standby holds: each is the address of the memory of pfn 0, and the
-    bitmap of the pages that are in that memory. A page that is in both is taken from the overlay.
+    `image` and `overlay` hold the secondary's pages. Each is the address of pfn 0 and the bitmap of the pages present.
+    The overlay takes precedence.
     """
-    held = ffi.new("struct ck_delta_base *")
-    held.image, held.populated = ffi.cast("uint8_t *", image[0]), handle_of(image[1], nr_pfns)
+    base = ffi.new("struct ck_delta_base *")
+    base.image, base.populated = ffi.cast("uint8_t *", image[0]), handle_of(image[1], nr_pfns)
     if overlay is not None:
-        held.overlay, held.overlaid = (ffi.cast("uint8_t *", overlay[0]), handle_of(overlay[1], nr_pfns))
+        base.overlay, base.overlaid = (ffi.cast("uint8_t *", overlay[0]), handle_of(overlay[1], nr_pfns))
     source, at = ffi.from_buffer("uint8_t[]", body), ffi.new("uint64_t *")
     target = ffi.from_buffer("uint8_t[]", out, require_writable=True)
-    code = lib.ck_delta_decode(held, nr_pfns, source, len(source), target, len(target), at)
+    code = lib.ck_delta_decode(base, nr_pfns, source, len(source), target, len(target), at)
     return fault_text(code, at[0])

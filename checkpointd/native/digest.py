@@ -1,4 +1,4 @@
-"""Computes the digests of frames and pages. They are fast, keyed and of 128 bits; csrc/digest.h defines them."""
+"""Keyed 128-bit digests of frames and pages, as defined in csrc/digest.h."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 DIGEST_SIZE = lib.CK_DIGEST_SIZE  # bytes
 SEED_SIZE = 32  # bytes
-PRIME = (1 << 61) - 1  # the polynomial that ends a digest is computed modulo this
+PRIME = (1 << 61) - 1  # modulus of the digest's final polynomial
 
 
 class DigestKey:

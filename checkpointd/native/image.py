@@ -1,8 +1,7 @@
-"""Checks the pages that a standby receives, and writes them into the image of the guest's memory.
+"""Validates the pages that the secondary receives, and writes them to the replica's memory image.
 
-An image has pfn p at byte p * 4096. Its `populated` bitmap says which pages have memory behind them; all other bytes
-are zero. Pages are checked when they arrive. After that, to write them into the image cannot fail, so that the standby
-can ack an epoch before it commits it.
+An image has pfn p at byte p * 4096. Pages outside its `populated` bitmap are zero. Pages are validated on arrival.
+After that, writing them cannot fail, so the secondary can acknowledge an epoch before committing it.
 """
 
 from __future__ import annotations
@@ -27,18 +26,18 @@ _FAULTS = {
     lib.CK_FAULT_KIND: "pfn word {at} has a page type that is not allowed here",
     lib.CK_FAULT_PFN: "pfn word {at} names a pfn beyond the guest",
     lib.CK_FAULT_DATA: "it does not hold as many pages as its page types call for",
-    lib.CK_FAULT_BASE: "pfn word {at} has changes of a page that is not held",
+    lib.CK_FAULT_BASE: "pfn word {at} has a delta for a page that the replica does not have",
 }
 
 
 def fault_text(code: int, at: int) -> str | None:
-    """Say what a check in C has found wrong, by its code and the index of the pfn word; None: nothing."""
+    """Return the description of a `ck_fault` at pfn word `at`, or None for CK_FAULT_NONE."""
     return _FAULTS[code].format(at=at) if code else None
 
 
 def check_record(record: ReadableBuffer, nr_pfns: int) -> str | None:
-    """Check a PAGE_DATA record for a guest with `nr_pfns`: its structure, every bound, every type. Returns what is
-    wrong, or None. After None scatter() cannot fail.
+    """Validate the structure, bounds and page types of a PAGE_DATA record. Returns a description of the defect, or None
+    if the record is valid; scatter() then cannot fail.
     """
     view, at = ffi.from_buffer("uint8_t[]", record), ffi.new("uint64_t *")
     code = lib.ck_record_check(view, len(view), nr_pfns, at)
@@ -46,19 +45,19 @@ def check_record(record: ReadableBuffer, nr_pfns: int) -> str | None:
 
 
 def check_words(words: ReadableBuffer, nr_pfns: int, *, with_data: bool) -> str | None:
-    """Check a list of pfn words. `with_data`: it is for zero_pages(), and all its page types must be of pages with
-    data. Otherwise it is for drop_pages(), and none may be. Returns what is wrong, or None.
+    """Validate a list of pfn words for zero_pages() (`with_data`: all page types have data) or for drop_pages() (none
+    has). Returns a description of the defect, or None.
     """
     view, at = ffi.from_buffer("uint8_t[]", words), ffi.new("uint64_t *")
     if len(view) % 8:
-        return f"{len(view)} bytes are no list of u64 words"
+        return f"{len(view)} bytes are not a list of u64 words"
     return fault_text(lib.ck_words_check(view, len(view) // 8, with_data, nr_pfns, at), at[0])
 
 
 def _check_aligned(address: int) -> None:
     """Raise ValueError if an image is not page aligned, because streaming stores would crash the process then."""
     if address % PAGE_SIZE:
-        raise ValueError(f"an image at {address:#x}, which is no multiple of {PAGE_SIZE}")
+        raise ValueError(f"an image at {address:#x}, which is not a multiple of {PAGE_SIZE}")
 
 
 def mark(pfns: Bitmap, words: ReadableBuffer) -> None:
@@ -76,9 +75,8 @@ def mark_extents(missing: Bitmap, reserved: Bitmap, words: ReadableBuffer) -> No
 
 
 def scatter(image_address: int, nr_pfns: int, populated: Bitmap, record: ReadableBuffer) -> None:
-    """Copy the pages of a record to their places in the image, and mark them populated. Pages that the record says are
-    gone are dropped, as by drop_pages(). Raises ValueError, before anything is changed, if the record is malformed or
-    the image not page aligned.
+    """Copy the pages of a record into the image, and mark them populated. Pages that it lists as unpopulated are
+    dropped. Raises ValueError, before any change, if the record is malformed or the image is not page aligned.
     """
     if fault := check_record(record, nr_pfns):
         raise ValueError(f"PAGE_DATA record: {fault}")
@@ -107,17 +105,16 @@ def drop_pages(image_address: int, nr_pfns: int, populated: Bitmap, words: Reada
 
 
 def prefault(image_address: int, length: int) -> bool:
-    """Enter `length` bytes of an image, which have memory, into this process's page tables, so that scatter() takes no
-    page faults there. Returns False if the kernel cannot do it (before 5.14). Raises ValueError if the image is not
-    page aligned.
+    """Populate the page tables for `length` allocated bytes of an image, so that scatter() takes no page faults.
+    Returns False before Linux 5.14. Raises ValueError if the image is not page aligned.
     """
     _check_aligned(image_address)
     return lib.ck_prefault(ffi.cast("uint8_t *", image_address), length) == 0
 
 
 def unmap_in_steps(image_address: int, length: int) -> None:
-    """Unmap an image in steps, before it is closed. To unmap a large one at once takes seconds, in which no other
-    thread gets memory. Raises ValueError if the image is not page aligned.
+    """Unmap an image in steps before closing it. A single call for a large image would block the other threads' memory
+    allocation for seconds. Raises ValueError if the image is not page aligned.
     """
     _check_aligned(image_address)
     lib.ck_unmap_in_steps(ffi.cast("uint8_t *", image_address), length)

@@ -20,27 +20,25 @@ EXTENT_BYTES = 512 * PAGE_SIZE  # CK_EXTENT_PAGES
 
 @dataclass(frozen=True, slots=True)
 class MappingStats:
-    hits: int  # extents that were needed and mapped already, in total
-    misses: int  # extents that were needed and had to be mapped, in total
-    evicted: int  # extents that were unmapped to make room for others, in total
-    invalidated: int  # extents that were unmapped because a page in them got another frame, in total
+    hits: int  # total lookups of extents that were already mapped
+    misses: int  # total lookups of extents that had to be mapped
+    evicted: int  # total extents unmapped to stay within the budget
+    invalidated: int  # total extents unmapped because a frame changed
     mapped_extents: int  # at present
     mapped_bytes: int  # at present
 
 
 class Mappings:
-    """The memory of one domain, as far as it is mapped into this process. It is mapped in extents of 2 MiB, when they
-    are first needed, and stays mapped (csrc/mappings.h).
+    """The cache of one domain's mappings, in extents of 2 MiB that are mapped on first use (csrc/mappings.h).
 
-    Invariant 8: a page is never read through a mapping that no longer shows that page. Each pause and live round first
-    asks the hypervisor which pages have other frames now, and unmaps their extents. Then it asks for the pages' types,
-    and only then it reads them.
+    Invariant 8: a page is never read through a mapping that no longer shows that page. Each pause and pre-copy
+    iteration first unmaps the extents whose frames have changed, then queries the page types, and only then reads the
+    pages.
     """
 
     def __init__(self, table: int, nr_pfns: int, budget_bytes: int) -> None:
-        """`table` is Domain.table. Call close() before the domain's close(). `budget_bytes`: so much is mapped at a
-        time at most; one extent of 2 MiB is the least. Raises HypervisorError if the table is of another version of the
-        port, ValueError, MemoryError.
+        """`table` is Domain.table; call close() before closing the domain. `budget_bytes` limits the mapped memory, and
+        is at least one extent. Raises HypervisorError (ABI mismatch), ValueError, MemoryError.
         """
         if not 0 < nr_pfns <= MAX_PFNS:
             raise ValueError(f"{nr_pfns} pfns: must be 1 to {MAX_PFNS}")
@@ -53,7 +51,7 @@ class Mappings:
         status = lib.ck_mappings_new(ffi.cast("void *", table), nr_pfns, budget, out)
         if status == -errno.EPROTONOSUPPORT:
             raise HypervisorError(
-                f"the hypervisor adapter was compiled against another version of csrc/hypervisor.h: {REINSTALL_HINT}"
+                f"The hypervisor backend was compiled against another version of csrc/hypervisor.h. {REINSTALL_HINT}"
             )
         if status:
             raise MemoryError(f"mapping cache for {nr_pfns} pfns: {os.strerror(-status)}")
@@ -67,18 +65,17 @@ class Mappings:
         return self._handle
 
     def refresh(self) -> int:
-        """Unmap the extents in which a page has another frame now, or none, so that the hypervisor gets back the frames
-        that the guest has given up. Call this now and then, outside of a pause. Returns how many pages have changed.
-        The next pause or live round treats them as dirty. Raises HypervisorError.
+        """Unmap the extents whose frames have changed, so that the hypervisor can reclaim frames that the guest has
+        released. Call this periodically, outside a pause. Returns the number of changed pages, which the next pause or
+        pre-copy iteration treats as dirty. Raises HypervisorError.
         """
         changes = lib.ck_mappings_refresh(self.handle)
-        _raise_failure("asking which frames changed, or unmapping them,", changes)
+        _raise_failure("refresh the mappings of guest memory", changes)
         return changes
 
     def set_replica_pages(self, digests: ReadableBuffer | None) -> None:
-        """Note which pages the replica has: those whose digest in `digests` (16 bytes for each pfn) is not zero. None:
-        it has no page. An epoch tells the secondary that a page is gone only if the replica may have that page. Until
-        the first call it may have any.
+        """Record that the replica has only the pages with a non-zero digest (16 bytes per pfn); None: no pages. An
+        unpopulated pfn is sent only if the replica may have that page. Initially it may have any.
         """
         if digests is None:
             lib.ck_mappings_set_replica(self.handle, ffi.NULL)
@@ -89,11 +86,11 @@ class Mappings:
         lib.ck_mappings_set_replica(self.handle, view)
 
     def reset_replica_pages(self) -> None:
-        """Note that another replica has begun, which may have any page."""
+        """Record that the replica has changed, and may have any page."""
         lib.ck_mappings_reset_replica(self.handle)
 
     def invalidate_all(self) -> None:
-        _raise_failure("unmapping", lib.ck_mappings_invalidate_all(self.handle))
+        _raise_failure("unmap guest memory", lib.ck_mappings_invalidate_all(self.handle))
 
     def stats(self) -> MappingStats:
         stats = self.handle.stats
@@ -107,9 +104,7 @@ class Mappings:
         )
 
     def close(self) -> None:
-        """Unmap everything. Idempotent. A failure is not raised, because the hypervisor drops all mappings that are
-        left when the domain is closed.
-        """
+        """Unmap everything. Idempotent. Errors are ignored: closing the domain drops any remaining mappings."""
         if self._handle is not None:
             lib.ck_mappings_invalidate_all(self._handle)
             ffi.release(self._handle)
@@ -118,8 +113,8 @@ class Mappings:
 
 def _raise_failure(what: str, status: int) -> None:
     if status == -errno.EHOSTDOWN:
-        raise HostLostError(f"{what} failed: the guest's host is gone")
+        raise HostLostError(f"Cannot {what}: the guest's host is gone.")
     if status == -errno.ENOTRECOVERABLE:
-        raise DirtyLogLostError(f"{what} failed for good: ending, for the next engine begins anew")
+        raise DirtyLogLostError(f"Cannot {what}: p2m tracking is lost. The primary must restart to enable it again.")
     if status < 0:
-        raise HypervisorError(f"{what} failed: {os.strerror(-status)}")
+        raise HypervisorError(f"Cannot {what}: {os.strerror(-status)}.")

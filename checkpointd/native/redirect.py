@@ -1,7 +1,7 @@
-"""Loads the eBPF programs that bring a guest's frames to a tap and back (csrc/redirect.h).
+"""Loads the eBPF programs that redirect a guest's frames to a tap and back (csrc/redirect.h).
 
-Each function but the last returns the descriptor of a program, which the caller closes; a filter keeps its program.
-Raises OSError if the kernel does not take the program, with the kernel's own words.
+The *_program() functions return a descriptor that the caller closes; a filter keeps its own reference. They raise
+OSError, with the verifier's log, if the kernel rejects the program.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from checkpointd.native.library import ffi, lib
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_LOG_SIZE: Final = 4096  # bytes; the kernel says some 50 about each instruction, and our programs have a dozen
+_LOG_SIZE: Final = 4096  # bytes; the verifier logs about 50 per instruction, and a program has about a dozen
 
 
 def to_tap_program(tap: int) -> int:
@@ -23,12 +23,14 @@ def to_tap_program(tap: int) -> int:
 
 
 def pass_program() -> int:
-    """Load the program that lets each frame of a guest go its way."""
+    """Load the program that passes all frames of a guest."""
     return _load(lib.ck_redirect_pass)
 
 
 def return_program(guest: int) -> int:
-    """Load the program that has the interface with the index `guest` receive what is written to a tap."""
+    """Load the program that redirects frames written to a tap to the ingress of the interface with the index
+    `guest`.
+    """
     return _load(lib.ck_redirect_return, guest)
 
 
@@ -38,9 +40,7 @@ def tap_egress_program() -> int:
 
 
 def count_tcx_programs(guest: int) -> int:
-    """Return how many eBPF programs of others get a guest's frames before any filter does. `guest`: index of the
-    guest's interface. Raises OSError.
-    """
+    """Return the number of tcx programs that run before the filters of the interface `guest`. Raises OSError."""
     found = lib.ck_redirect_count_tcx(guest)
     if found < 0:
         raise OSError(-found, os.strerror(-found))
@@ -50,12 +50,11 @@ def count_tcx_programs(guest: int) -> int:
 def _load(load: Callable[..., int], *interface: int) -> int:
     fd = load(*interface, ffi.NULL, 0)
     if fd < 0:
-        # Once more, for the kernel's words. Without this they would cost each load a page, and a log that is full
-        # would make a good program fail.
+        # Retry with a log. The first attempt has none, because it costs a page and a full log fails a valid program.
         log = ffi.new("char[]", _LOG_SIZE)
         again = load(*interface, log, _LOG_SIZE)
         if again >= 0:
             return again
-        words = " ".join(ffi.string(log).decode("ascii", "replace").split())
-        raise OSError(-fd, f"the kernel takes no eBPF program: {os.strerror(-fd)}{words and f' ({words})'}")
+        detail = " ".join(ffi.string(log).decode("ascii", "replace").split())
+        raise OSError(-fd, f"the kernel rejected an eBPF program: {os.strerror(-fd)}{detail and f' ({detail})'}")
     return fd

@@ -1,6 +1,4 @@
-"""Takes what a guest has written to its disks, epoch by epoch, from memory shared with whoever serves the disks
-(csrc/write_log.h).
-"""
+"""The write log: a guest's disk writes by epoch, in memory shared with the NBD server (csrc/write_log.h)."""
 
 from __future__ import annotations
 
@@ -16,103 +14,101 @@ if TYPE_CHECKING:
 
     from checkpointd._native import CData
 
-REGION_BYTES: Final = int(lib.CK_REGION_BYTES)  # of a disk; the recorder remembers when each region was last written to
-# Bytes of records in one frame of an epoch: as many as a frame of pages has.
+REGION_BYTES: Final = int(lib.CK_REGION_BYTES)  # the granularity at which the last write to a disk is tracked
+# Bytes of records per frame, the same as for a frame of pages.
 FRAME_BYTES: Final = 1 << 20
-# s; a write is recorded within a millisecond, unless the process that records it is stopped or gets no processor.
+# s; logging a write takes under a millisecond, unless the writer is stopped or starved of CPU time.
 WRITER_TIMEOUT: Final = 0.5
 
 
 class WriteLogOverflowError(NativeError):
-    """Some writes of the guest are not recorded. The regions that it wrote to are known, and have to be copied."""
+    """Some of the guest's writes were not logged. Their regions are marked, and need a resync."""
 
 
 class SyncedEpoch(NamedTuple):
-    """The last epoch that a standby has said to have on stable storage."""
+    """The last epoch that the secondary has reported to be on stable storage."""
 
-    session: bytes  # 16 bytes: the identifier that the standby gave to the session
-    epoch: int  # of the engine that sent it
-    closed: int  # the recorder's number for the same epoch
+    session: bytes  # the secondary's session identifier, 16 bytes
+    epoch: int  # in the numbering of the primary that sent it
+    closed: int  # the same epoch in the write log's numbering
 
 
 def format_memory(fd: int, disks: Sequence[int], ring_bytes: int) -> None:
-    """Make the new file `fd` the memory of a recorder for disks of these sizes (bytes). `ring_bytes`: a power of two,
-    2 MiB at least. Raises NativeError.
+    """Format the new file `fd` as a write log for disks of these sizes (bytes). `ring_bytes`: a power of two, at least
+    2 MiB. Raises NativeError.
     """
     if status := lib.ck_write_log_format(fd, list(disks), len(disks), ring_bytes):
-        raise NativeError(f"no memory to record the writes of {len(disks)} disks: {os.strerror(-status)}")
+        raise NativeError(f"Cannot create the write log for {len(disks)} disks: {os.strerror(-status)}.")
 
 
 class WriteLog:
-    """The engine's end of a recorder. One thread at a time may use it, except `lost` and `copy_left`."""
+    """A mapping of a write log. Not thread safe, except for `lost` and `copy_left`."""
 
     def __init__(self, fd: int) -> None:
-        """Map the memory `fd`, which stays the caller's. Raises NativeError."""
+        """Map the log in `fd`, which the caller keeps. Raises NativeError."""
         out = ffi.new("struct ck_write_log **")
         if status := lib.ck_write_log_map(fd, -1, out):
-            raise NativeError(f"the record of the guest's writes cannot be read: {os.strerror(-status)}")
-        self._recorder: CData = ffi.gc(out[0], lib.ck_write_log_free)
-        self._state = lib.ck_write_log_state(self._recorder)
+            raise NativeError(f"Cannot map the guest's write log: {os.strerror(-status)}.")
+        self._log: CData = ffi.gc(out[0], lib.ck_write_log_free)
+        self._state = lib.ck_write_log_state(self._log)
 
     @property
     def table(self) -> int:
-        """Address of the `struct ck_output` by which a pause ends the open epoch, valid until close()."""
-        return int(ffi.cast("uintptr_t", lib.ck_write_log_output(self._recorder)))
+        """Address of the `struct ck_output` through which a pause closes the open epoch, valid until close()."""
+        return int(ffi.cast("uintptr_t", lib.ck_write_log_output(self._log)))
 
     @property
     def ring_bytes(self) -> int:
-        """How many bytes of records there can be at a time."""
+        """The capacity for records, in bytes."""
         return int(self._state.ring_bytes)
 
     @property
     def used(self) -> int:
-        """How many bytes of records there are, taken or not, that reclaim() has not freed."""
+        """Bytes of records, taken or not, that reclaim() has not freed."""
         return int(self._state.head - self._state.tail)
 
     def start(self) -> None:
-        """Take what the guest writes from now on, and forget all earlier records. Raises NativeError if whoever serves
-        the disks stands still.
-        """
-        _check(lib.ck_write_log_start(self._recorder, round(WRITER_TIMEOUT * 1e9)))
+        """Discard all records and start logging. Raises NativeError if the writer is stalled."""
+        _check(lib.ck_write_log_start(self._log, round(WRITER_TIMEOUT * 1e9)))
 
     def stop(self) -> None:
-        """Take nothing any more."""
-        lib.ck_write_log_stop(self._recorder)
+        """Stop logging. Regions are still marked."""
+        lib.ck_write_log_stop(self._log)
 
     def close_epoch(self) -> int:
-        """End the open epoch while the guest runs, and return its number. A pause does the same through `table`."""
+        """Close the open epoch while the guest runs, and return its number. A pause does the same through `table`."""
         closed = ffi.new("uint64_t *")
-        table = lib.ck_write_log_output(self._recorder)
+        table = lib.ck_write_log_output(self._log)
         table.close(table.self, closed)
         return int(closed[0])
 
     def take(self, closed: int) -> tuple[list[memoryview], int]:
-        """Return the records of all epochs up to `closed` that were not taken before, in pieces of FRAME_BYTES at most,
-        and the mark for reclaim(). The pieces are views of the shared memory, valid until then.
+        """Return the new records of all epochs up to `closed`, in pieces of at most FRAME_BYTES, and the mark for
+        reclaim(). The pieces are views of the shared memory, valid until then.
 
-        Raises WriteLogOverflowError, and NativeError if whoever serves the disks stands still.
+        Raises WriteLogOverflowError, and NativeError if the writer is stalled.
         """
-        # One call has to list all: if a second one failed, what the first has listed would be lost. Two neighbours are
-        # more than one frame, or the ring's end is between them.
+        # One call must list everything, because the failure of a second one would lose the runs of the first. Any two
+        # adjacent runs exceed one frame, unless the ring wraps between them.
         most = 2 * (self.ring_bytes // FRAME_BYTES + 2)
         runs = ffi.new("struct ck_run[]", most)
-        count = lib.ck_write_log_take(self._recorder, closed, runs, most, FRAME_BYTES, round(WRITER_TIMEOUT * 1e9))
+        count = lib.ck_write_log_take(self._log, closed, runs, most, FRAME_BYTES, round(WRITER_TIMEOUT * 1e9))
         _check(count)
         pieces = [memoryview(ffi.buffer(run.records, run.bytes)) for run in runs[0:count]]
-        return pieces, int(lib.ck_write_log_taken(self._recorder))
+        return pieces, int(lib.ck_write_log_taken(self._log))
 
     def reclaim(self, mark: int) -> None:
-        """Free the memory of all records that take() had returned by this mark. Nobody may read them after that."""
-        lib.ck_write_log_reclaim(self._recorder, mark)
+        """Free the records that take() returned up to this mark. Their views become invalid."""
+        lib.ck_write_log_reclaim(self._log, mark)
 
     @property
     def lost(self) -> bool:
-        """Whether records are missing, because the ring was full for too long. start() makes a new beginning."""
+        """Whether records are missing, because the ring was full for too long. Reset by start()."""
         return bool(self._state.lost)
 
     @property
     def copy_left(self) -> int:
-        """How many bytes are still to be recorded of the copy that the engine has asked for."""
+        """Bytes of the requested resync copy that are still to be logged."""
         return int(self._state.copy_left)
 
     @copy_left.setter
@@ -133,7 +129,7 @@ class WriteLog:
 
     @property
     def sessions(self) -> list[int]:
-        """The last sessions whose resume points refer to this recorder's epochs (ResumePoint.session), newest first."""
+        """The last sessions whose resume points refer to this log's epochs (ResumePoint.session), newest first."""
         return [session for session in self._state.sessions if session]
 
     @sessions.setter
@@ -147,27 +143,25 @@ class WriteLog:
         return max(0, self._state.copy_left - self._state.copy_stop)
 
     def pause_copy_at(self, left: int) -> None:
-        """Have the copy rest while no more than `left` bytes of it are left. 0: it never rests."""
+        """Pause the copy while at most `left` bytes remain. 0: never pause."""
         self._state.copy_stop = left
 
     def mark_lost(self) -> None:
-        """Say that writes pass unseen from now on, so that the engine trusts no epoch until it has begun anew."""
+        """Record that writes bypass the log from now on, so that the primary trusts no epoch before the next
+        start().
+        """
         self._state.lost = 1
 
     def mark_all(self, disk: int) -> None:
-        """Note all regions of a disk as written to in the open epoch, because writes have passed unseen. None may be
-        recorded meanwhile.
-        """
+        """Mark all regions of a disk as written in the open epoch. No write may be logged concurrently."""
         first, count = self._state.first_region[disk], self.regions(disk)
-        lib.ck_write_log_regions(self._recorder)[first : first + count] = [self._state.open_epoch] * count
+        lib.ck_write_log_regions(self._log)[first : first + count] = [self._state.open_epoch] * count
 
     def mark(self, disk: int, regions: Sequence[int]) -> None:
-        """Note these regions of a disk as written to in the open epoch, because writes may pass unseen there until they
-        are copied.
-        """
-        epochs, first = lib.ck_write_log_regions(self._recorder), self._state.first_region[disk]
+        """Mark these regions as written in the open epoch, because writes to them may bypass the log until copied."""
+        epochs, first = lib.ck_write_log_regions(self._log), self._state.first_region[disk]
         marked = 0
-        # An epoch may end meanwhile, and the writer have noted the next one, which must not be written over.
+        # Repeat if the epoch closes meanwhile: the writer may have stored the next number, which must not be lowered.
         while marked != self._state.open_epoch:
             marked = self._state.open_epoch
             for region in regions:
@@ -175,7 +169,7 @@ class WriteLog:
 
     @property
     def disks(self) -> int:
-        """How many disks there are."""
+        """The number of disks."""
         return int(self._state.nr_disks)
 
     def regions(self, disk: int) -> int:
@@ -184,34 +178,34 @@ class WriteLog:
 
     def written_after(self, disk: int, closed: int, first: int = 0, count: int | None = None) -> list[int]:
         """Return the regions of a disk, by number, that were written to after the epoch `closed`. 0: all regions.
-        `first`, `count`: look only at so many regions from this one on; None: at all.
+        `first` and `count` restrict the range of regions.
         """
         at = self._state.first_region[disk] + first
-        regions = lib.ck_write_log_regions(self._recorder)[at : at + (self.regions(disk) if count is None else count)]
+        regions = lib.ck_write_log_regions(self._log)[at : at + (self.regions(disk) if count is None else count)]
         return [number for number, epoch in enumerate(regions, first) if epoch > closed]
 
     @property
     def synced(self) -> SyncedEpoch | None:
-        """The epoch that this engine, or one before it, has noted last; None: none was noted."""
-        noted = self._state.synced
-        session = bytes(ffi.buffer(noted.session))
-        return SyncedEpoch(session, noted.epoch, noted.closed) if any(session) else None
+        """The epoch that this primary or an earlier one stored last, if any."""
+        stored = self._state.synced
+        session = bytes(ffi.buffer(stored.session))
+        return SyncedEpoch(session, stored.epoch, stored.closed) if any(session) else None
 
     @synced.setter
     def synced(self, synced: SyncedEpoch | None) -> None:
-        noted = self._state.synced
-        noted.session = bytes(16)  # first: an engine that dies here has noted nothing
+        stored = self._state.synced
+        stored.session = bytes(16)  # first, so that a crash here leaves the entry unset
         if synced is not None:
-            noted.epoch, noted.closed = synced.epoch, synced.closed
-            noted.session = synced.session
+            stored.epoch, stored.closed = synced.epoch, synced.closed
+            stored.session = synced.session
 
     def close(self) -> None:
-        """Let go of the memory. Idempotent. Nobody may read pieces of take() after that."""
-        ffi.release(self._recorder)
+        """Unmap the log. Idempotent. The views from take() become invalid."""
+        ffi.release(self._log)
 
 
 def _check(status: int) -> None:
     if status == -errno.ENODATA:
-        raise WriteLogOverflowError("the guest has written to its disks faster than the standby took it")
+        raise WriteLogOverflowError("The write log overflowed: the guest wrote faster than the secondary received.")
     if status < 0:
-        raise NativeError("the process that records the guest's writes stands still in the midst of one")
+        raise NativeError("The process that logs the guest's disk writes is stalled in a write.")

@@ -1,1 +1,1 @@
-"""Holds what a guest sends until the epoch that sent it is acknowledged."""
+"""Network output buffering (output commit), and the announcement of a guest's location after a failover."""

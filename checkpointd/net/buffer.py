@@ -1,18 +1,18 @@
-"""Holds what a guest sends by its real network interfaces. Implements OutputBuffer of net/base.py.
+"""The OutputBuffer (base.py) for a guest's real network interfaces.
 
-Filters redirect each frame to a tap (tc.py), and a gate of C threads holds it there (csrc/netbuf.h). The frame has no
-other way out. So if this process dies, its taps go with it, and the output is shut. The note on disk (state.py) tells
-others whether they may open it:
+tc filters (tc.py) redirect each frame to a tap, from which a NetBuffer (csrc/netbuf.h) reads it. There is no other path
+out. If this process dies, its taps disappear and the output is blocked. The state file (state.py) records whether
+another process may unplug it:
 
-    a step                              what a process that dies after it leaves behind
-    note: may open, with interfaces     open
-    frames are redirected to the tap    shut, may open
-    plug(): note: may not open          shut, may not open, until unplug()
-    unplug(): note: may open              shut, may open
-    close(): frames pass                open, may open; whoever finds the note removes what is left
-    close(): no filter, tap, note       as it was
+    step                                       after a crash
+    state file written with the interfaces     output passes
+    frames redirected to the tap               blocked, may be unplugged
+    plug(): may_unplug cleared                 blocked, must not be unplugged
+    unplug(): may_unplug set                   blocked, may be unplugged
+    close(): filters pass frames               output passes; the next reader of the state file cleans up
+    close(): filters, taps and file removed    original state
 
-docs/design/network.md says what this means for operators.
+See docs/design/network.md for the consequences for operators.
 """
 
 from __future__ import annotations
@@ -26,8 +26,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.native.netbuf import NetBuffer
-from checkpointd.net import state as notes
-from checkpointd.net import tc
+from checkpointd.net import state, tc
 from checkpointd.net.base import OutputStats
 from checkpointd.net.checks import check_interface
 from checkpointd.net.state import OutputState, PluggedInterface
@@ -43,57 +42,56 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-FLUSH: Final = 1.0  # s; for frames that have been released as protection ends. They take microseconds each
+FLUSH_TIMEOUT: Final = 1.0  # s; time to transmit released frames when protection ends. Each takes microseconds
 
 
 class NetworkOutput:
-    """Holds what one guest sends by its interfaces. Whoever makes one has the domain's lock.
+    """Buffers the output of one guest's interfaces. The caller holds the domain's lock.
 
-    If a dead engine has left the output shut, and a standby may have a replica, the output stays shut until release()
-    or unplug(). Otherwise frames pass at once.
+    If a dead primary has left the output blocked and a secondary may have a replica, the buffer starts plugged.
+    Otherwise it starts unplugged.
 
-    The engine's thread calls the methods. Another thread may call sync_interfaces() meanwhile.
+    One thread calls the methods. Another may call sync_interfaces() concurrently.
     """
 
     def __init__(self, names: Iterable[str], path: Path, limit_bytes: int, *, uuid: str, domid: int, name: str) -> None:
-        """Redirect what the guest sends by the interfaces `names` to this process. `path`: of the note, from
-        note.path_of(). `limit_bytes`: how much may be held; what comes beyond that is dropped. `uuid`, `domid` and
-        `name` are the guest's.
+        """Redirect the interfaces `names` to this process. `path` is the state file, from state.path_of(). Frames
+        beyond `limit_bytes` are dropped. `uuid`, `domid` and `name` identify the guest.
 
-        Raises HypervisorError if an interface cannot be held, or the note not be written. The output is then as it was,
-        or shut if it was shut.
+        Raises HypervisorError if an interface cannot be redirected or the state file cannot be written. The output then
+        passes or is blocked as before.
         """
-        left = notes.load(path)
-        if left and ((left.uuid, left.domid) != (uuid, domid) or not is_this_boot(left.engine.boot_id)):
-            left = None  # another guest had this number
-        # Those that were held stay so, even if somebody has renamed them since.
-        held = [link.index for link in left.links.values() if tc.name_of(link.index)] if left else []
-        found = list(dict.fromkeys([*_indices(names), *held]))
-        self._open = left.may_unplug if left else not any(tc.is_redirected(index) for index in found)
-        # By the index of each interface that is led here: whether we have made its qdisc `clsact`.
-        self._clsact = {link.index: link.owns_clsact for link in left.links.values()} if left else {}
-        self._note = OutputState(identify(), uuid, name, domid, may_unplug=self._open)  # as it is on disk
+        previous = state.load(path)
+        if previous and ((previous.uuid, previous.domid) != (uuid, domid) or not is_this_boot(previous.engine.boot_id)):
+            previous = None  # the domid belonged to another guest
+        # Interfaces that were redirected stay redirected, even if they were renamed since.
+        redirected = [link.index for link in previous.links.values() if tc.name_of(link.index)] if previous else []
+        found = list(dict.fromkeys([*_indices(names), *redirected]))
+        self._unplugged = previous.may_unplug if previous else not any(tc.is_redirected(index) for index in found)
+        # By the index of each redirected interface: whether checkpointd created its `clsact` qdisc.
+        self._clsact = {link.index: link.owns_clsact for link in previous.links.values()} if previous else {}
+        self._state = OutputState(identify(), uuid, name, domid, may_unplug=self._unplugged)  # as it is on disk
         self._path = path
-        self._lock = threading.Lock()  # for _clsact, _note, _taps; never held while the kernel may take its time
-        self._following = threading.Lock()  # for changes of the filters
-        self._taps: dict[int, int] = {}  # the index of the tap that the gate has for each interface
+        self._lock = threading.Lock()  # for _clsact, _state and _taps; never held across slow kernel calls
+        self._filter_lock = threading.Lock()  # serialises changes of the filters
+        self._taps: dict[int, int] = {}  # the index of each interface's tap
         self._repairs = 0  # see OutputStats; incremented by sync_interfaces()
-        self._gate: NetBuffer | None = NetBuffer(limit_bytes)
+        self._netbuf: NetBuffer | None = NetBuffer(limit_bytes)
         try:
-            if not self._open:
-                self._gate.plug()
-            self._write(may_unplug=self._open)
+            if not self._unplugged:
+                self._netbuf.plug()
+            self._write(may_unplug=self._unplugged)
             for index in found:
-                self._take(index, shut=not self._open)
+                self._redirect(index, block=not self._unplugged)
         except BaseException:
             self.close()
             raise
 
-    # ---- what the port asks for ----
+    # ---- OutputBuffer ----
 
     @property
     def table(self) -> int:
-        return self._attached().table
+        return self._require_open().table
 
     @property
     def depth(self) -> int:
@@ -101,52 +99,52 @@ class NetworkOutput:
 
     def plug(self) -> None:
         with self._lock:
-            if self._note.may_unplug:
+            if self._state.may_unplug:
                 self._write(may_unplug=False)
                 failpoints.point("output.plug-recorded")
-            self._attached().plug()
-            self._open = False
+            self._require_open().plug()
+            self._unplugged = False
 
     def release(self, closed: int) -> None:
-        self._attached().release(closed)
+        self._require_open().release(closed)
 
     def unplug(self) -> None:
         with self._lock:
             try:
                 self._write(may_unplug=True)
             except HypervisorError as error:
-                log.warning("the guest's output is open, but will be shut if this process is killed: %s", error)
+                log.warning("The guest's output is unplugged, but will be blocked if this process is killed. %s", error)
             failpoints.point("output.unplug-recorded")
-            self._attached().unplug()
-            self._open = True
+            self._require_open().unplug()
+            self._unplugged = True
 
     def fileno(self) -> int:
-        return self._attached().fileno()
+        return self._require_open().fileno()
 
     def stats(self) -> OutputStats:
-        return replace(OutputStats.of(self._attached().state), repairs=self._repairs)
+        return replace(OutputStats.of(self._require_open().state), repairs=self._repairs)
 
     def dropped(self) -> dict[str, int]:
         with self._lock:
-            counts, taps = self._attached().dropped(), dict(self._taps)
+            counts, taps = self._require_open().dropped(), dict(self._taps)
         return {tc.name_of(index) or str(index): counts[str(index)] + _overflow(tap) for index, tap in taps.items()}
 
-    def _attached(self) -> NetBuffer:
-        if self._gate is None:
-            raise HypervisorError("the output buffer is closed")
-        return self._gate
+    def _require_open(self) -> NetBuffer:
+        if self._netbuf is None:
+            raise HypervisorError("The output buffer is closed.")
+        return self._netbuf
 
     # ---- interfaces ----
 
     def sync_interfaces(self, names: Iterable[str]) -> None:
-        """Take in those of the guest's interfaces `names` that are new, each shut at once. Forget interfaces that are
-        gone from this host; one that is not named any more stays held until then. Put back filters and taps of ours
-        that another program has removed or changed.
+        """Redirect the new interfaces among `names`, blocking each immediately. Drop interfaces that no longer exist;
+        an existing one stays redirected even if it is not in `names`. Restore filters and taps that another program has
+        removed or changed.
 
-        Raises HypervisorError if a new one cannot be held. It is then shut if that was possible.
+        Raises HypervisorError if a new interface cannot be redirected. It is then blocked, if possible.
         """
-        with self._following:
-            if self._gate is None:
+        with self._filter_lock:
+            if self._netbuf is None:
                 return
             untapped = []
             for index, tap in list(self._taps.items()):
@@ -155,62 +153,60 @@ class NetworkOutput:
                 elif not tc.is_intact(tap):
                     self._repairs += 1
                     log.error(
-                        "another program has removed or changed the tap of %s. Replacing it; buffered packets are lost",
+                        "Another program removed or changed the tap of %s. Replacing it; buffered packets are lost.",
                         tc.name_of(index),
                     )
                     self._untap(index)
                     untapped.append(index)
                 else:
-                    self._lead_again(index, tap)
+                    self._restore_filter(index, tap)
             for index in [*untapped, *_indices(names)]:
                 if index not in self._taps:
-                    self._take(index, shut=True)
+                    self._redirect(index, block=True)
 
     def check_bypasses(self) -> list[Problem]:
-        """Return what another program has attached in front of our filters. It can forward packets that are not
-        acknowledged, and it is not ours to remove.
+        """Report third-party programs and filters that precede the redirect filters. They can forward unacknowledged
+        packets, and checkpointd does not remove them.
         """
         with self._lock:
             indices = list(self._taps)
         found = {index: check_interface(name) for index in indices if (name := tc.name_of(index))}
-        # Check again: an interface that was renamed or removed during the check is not an obstacle.
+        # Check again: an interface that was renamed or removed during the check is not a problem.
         return [each for index, each in found.items() if each and (name := tc.name_of(index)) and check_interface(name)]
 
-    def _lead_again(self, index: int, tap: int) -> None:
-        """Put our filter back if somebody else has removed it."""
-        with _unless_gone(index):
+    def _restore_filter(self, index: int, tap: int) -> None:
+        """Restore the redirect filter if another program has removed it."""
+        with _ignore_if_gone(index):
             if not tc.redirects_to(index, tap):
                 tc.set_redirect(index, tap)
                 self._repairs += 1
                 log.error(
-                    "somebody has removed the filter that holds what the guest sends by %s. It is back, but what the "
-                    "guest sent meanwhile has left at once",
+                    "Another program removed the redirect filter of %s. The filter is restored. Packets sent in the "
+                    "meantime were not buffered.",
                     tc.name_of(index),
                 )
 
-    def _take(self, index: int, *, shut: bool) -> None:
-        """Redirect what the guest sends by one interface to a tap of the gate. `shut`: drop it until the tap is
-        there.
-        """
-        with _unless_gone(index):
-            ours = not tc.has_qdisc(index)
+    def _redirect(self, index: int, *, block: bool) -> None:
+        """Redirect one interface to a new tap. `block`: drop its frames until the tap exists."""
+        with _ignore_if_gone(index):
+            owned = not tc.has_qdisc(index)
             try:
                 with self._lock:
-                    self._clsact.setdefault(index, ours)
-                    self._write(may_unplug=self._note.may_unplug)
+                    self._clsact.setdefault(index, owned)
+                    self._write(may_unplug=self._state.may_unplug)
             except HypervisorError:
-                if shut:  # nothing may leave, even if nobody could open it after a crash
+                if block:  # block even though no state file exists to unplug it after a crash
                     tc.set_redirect(index, None)
                 raise
             failpoints.point("output.recorded")
-            if shut:
+            if block:
                 tc.set_redirect(index, None)
                 failpoints.point("output.blocked")
             tap = tc.create_tap(index)
             failpoints.point("output.tap")
             try:
                 with self._lock:
-                    self._attached().add(str(index), tap.fd)
+                    self._require_open().add(str(index), tap.fd)
                     self._taps[index] = tap.index
             except BaseException:
                 os.close(tap.fd)
@@ -219,66 +215,64 @@ class NetworkOutput:
             failpoints.point("output.redirected")
 
     def _untap(self, index: int) -> None:
-        """Close the tap of an interface. `_clsact` and the note may still name one that is gone, whose index no other
-        gets.
-        """
+        """Close the tap of an interface. `_clsact` and the state file may keep its index, which is not reused."""
         with self._lock:
             self._taps.pop(index)
-            self._attached().remove(str(index))
+            self._require_open().remove(str(index))
 
     def _write(self, *, may_unplug: bool) -> None:
-        """Bring the note on disk up to date. Needs the lock. Raises HypervisorError."""
-        held = {
-            name: PluggedInterface(index, owns_clsact=ours)
-            for index, ours in self._clsact.items()
+        """Update the state file. The caller holds the lock. Raises HypervisorError."""
+        redirected = {
+            name: PluggedInterface(index, owns_clsact=owned)
+            for index, owned in self._clsact.items()
             if (name := tc.name_of(index)) is not None
         }
-        note = replace(self._note, may_unplug=may_unplug, links=held)
-        notes.store(self._path, note)
-        self._note = note
+        updated = replace(self._state, may_unplug=may_unplug, links=redirected)
+        state.store(self._path, updated)
+        self._state = updated
 
-    # ---- the end ----
+    # ---- teardown ----
 
     def close(self) -> None:
-        """End the hold. If the output is open, everything that was held leaves first, then filters, taps and note are
-        removed. Otherwise the output stays shut, the note stays, and what is held is lost. Idempotent.
+        """If unplugged, transmit the remaining frames, then remove filters, taps and state file. Otherwise the output
+        stays blocked, the state file stays, and buffered frames are lost. Idempotent.
 
-        Raises HypervisorError if a filter cannot be removed; unplug_orphaned() may do so later.
+        Raises HypervisorError if a filter cannot be removed; unplug_orphaned() can remove it later.
         """
-        with self._following:
-            if self._gate is None:
+        with self._filter_lock:
+            if self._netbuf is None:
                 return
             try:
-                if self._open:
-                    self._let_go(self._gate)
+                if self._unplugged:
+                    self._drain(self._netbuf)
             finally:
                 with self._lock:
-                    gate, self._gate = self._gate, None
-                gate.close()
-            if self._open:
+                    netbuf, self._netbuf = self._netbuf, None
+                netbuf.close()
+            if self._unplugged:
                 failpoints.point("output.closed")
                 self._path.unlink(missing_ok=True)
 
-    def _let_go(self, gate: NetBuffer) -> None:
+    def _drain(self, netbuf: NetBuffer) -> None:
         for index in self._clsact:
-            with _unless_gone(index):
+            with _ignore_if_gone(index):
                 tc.set_passthrough(index)
         failpoints.point("output.passing")
-        if not gate.flush(FLUSH):
-            log.warning("some of what the guest has sent is lost, because this host was too slow to pass it on")
-        for index, ours in self._clsact.items():
-            with _unless_gone(index):
-                tc.clear(index, clsact=ours)
+        if not netbuf.flush(FLUSH_TIMEOUT):
+            log.warning("Timed out transmitting the guest's released packets. Some of them are lost.")
+        for index, owned in self._clsact.items():
+            with _ignore_if_gone(index):
+                tc.clear(index, clsact=owned)
         failpoints.point("output.cleared")
 
 
 def _indices(names: Iterable[str]) -> list[int]:
-    """Return the index of each interface that is there."""
+    """Return the index of each interface that exists."""
     return [index for index in map(tc.index_of, names) if index is not None]
 
 
 def _overflow(tap: int) -> int:
-    """Return how many frames a tap had no room for. 0: it has just gone."""
+    """Return the number of frames that a tap dropped because its queue was full; 0 if the tap has disappeared."""
     try:
         return tc.overflow(tap)
     except OSError:
@@ -286,20 +280,20 @@ def _overflow(tap: int) -> int:
 
 
 def unplug_orphaned(path: Path) -> list[str]:
-    """Open the output that a dead engine has left shut, and remove what is left of its work. Returns the names of the
-    interfaces. `path`: of its note; if there is none, nothing is left.
+    """Unplug the output that a dead primary has left blocked, and remove its filters and its state file `path`. Returns
+    the names of the interfaces. Does nothing if there is no state file.
 
-    The caller holds the domain's lock, and knows that no standby can start the guest. Raises HypervisorError; call this
-    again then.
+    The caller holds the domain's lock, and has established that no secondary can start the guest. Raises
+    HypervisorError; the call can then be retried.
     """
-    left = notes.load(path)
-    if left is None:
+    previous = state.load(path)
+    if previous is None:
         return []
-    if not left.may_unplug:
-        notes.store(path, replace(left, may_unplug=True))  # so that anybody may finish this
-    found = {link: name for link in left.links.values() if (name := tc.name_of(link.index)) is not None}
+    if not previous.may_unplug:
+        state.store(path, replace(previous, may_unplug=True))  # so that any process may finish the cleanup
+    found = {link: name for link in previous.links.values() if (name := tc.name_of(link.index)) is not None}
     for link in found:
-        with _unless_gone(link.index):
+        with _ignore_if_gone(link.index):
             tc.clear(link.index, clsact=link.owns_clsact)
         failpoints.point("output.orphan-cleared")
     path.unlink(missing_ok=True)
@@ -307,10 +301,10 @@ def unplug_orphaned(path: Path) -> list[str]:
 
 
 @contextmanager
-def _unless_gone(index: int) -> Iterator[None]:
-    """Work on an interface, which may go meanwhile. Raises HypervisorError if anything else goes wrong."""
+def _ignore_if_gone(index: int) -> Iterator[None]:
+    """Ignore an OSError if the interface has disappeared; otherwise convert it to HypervisorError."""
     try:
         yield
     except OSError as error:
         if (name := tc.name_of(index)) is not None:
-            raise HypervisorError(f"the guest's output by {name} cannot be held or opened: {error.strerror}") from error
+            raise HypervisorError(f"Cannot configure output buffering on {name}: {error.strerror}.") from error

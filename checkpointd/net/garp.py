@@ -1,8 +1,7 @@
-"""Tells the network where a guest is now, after it was started on this host, without the guest's help.
+"""Announces a guest's new location to the network after a failover, without the guest's help.
 
-Switches and bridges remember at which of their ports they have last seen a MAC address. From a RARP request with the
-guest's address as its source they learn the new port. QEMU sends the same after a migration. The guest's IP address
-need not be known.
+Switches and bridges learn the new port from a RARP request with the guest's MAC address as its source. QEMU sends the
+same after a migration. The guest's IP address is not needed.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _SHORTEST: Final = 60  # bytes of the shortest frame on Ethernet, without its ch
 
 
 def request(mac: str, vlan: int | None = None) -> bytes:
-    """Return the frame by which the machine with this MAC address asks for its own IP address, tagged with `vlan`."""
+    """Return a RARP request from this MAC address, tagged with `vlan`."""
     address = bytes.fromhex(mac.replace(":", ""))
     tag = b"" if vlan is None else struct.pack("!HH", _VLAN_TAG, vlan)
     head = struct.pack("!HHHBBH", _RARP, 1, 0x0800, len(address), 4, 3)  # Ethernet, IPv4, both lengths, a request
@@ -37,8 +36,8 @@ def request(mac: str, vlan: int | None = None) -> bytes:
 
 
 def announce(guests: Mapping[str, str]) -> dict[str, str]:
-    """Send one request for each interface of a guest, in each of its VLANs. `guests` has the MAC address that the guest
-    has there by the name that the interface has in this host. Interfaces that are gone or in no bridge are left out.
+    """Send one request for each interface of a guest, in each of its VLANs. `guests` maps interface names to the
+    guest's MAC addresses. Interfaces that do not exist or are not bridged are skipped.
 
     Returns the interfaces that need another call, each with the reason: its bridge port does not forward yet, or the
     kernel returned an error. An error affects no other interface, and is not raised.
@@ -69,13 +68,13 @@ def _announce(name: str, mac: str) -> bool:
     if own is not None and aware:
         tags = {vlan: vlan for vlan in sorted(own.vlans)[:VLANS_MAX] if own.vlans[vlan]}
         tags |= {own.pvid: None} if own.pvid else {}
-    # To the switches, directly on the other ports. This works before the guest has connected, but the bridge learns
-    # nothing from it. A frame sent on the bridge's own interface would go into that interface's VLAN.
+    # Send directly on the other ports, for the switches. This works before the guest has connected, but the bridge does
+    # not learn from it. A frame sent on the bridge's own interface would use that interface's VLAN.
     for other, port in ports.items():
         for vlan in tags if port.forwarding else ():
             if not aware or vlan in port.vlans:
                 _send(other, request(mac, vlan if aware and port.vlans[vlan] else None))
-    # As if the guest had sent it: the bridge learns, too.
+    # Inject the request as if the guest had sent it, so that the bridge learns the port too.
     tap = tc.create_tap(index)
     try:
         for tag in tags.values():

@@ -1,4 +1,4 @@
-"""Sets up network interfaces and their filters in the kernel, by rtnetlink(7).
+"""Configures network interfaces, qdiscs and filters through rtnetlink(7).
 
 Numbers have the names of <linux/rtnetlink.h>, <linux/if_link.h>, <linux/pkt_sched.h> and <linux/pkt_cls.h>.
 """
@@ -37,12 +37,12 @@ _PSCHED_TICK_NS = 64  # ns; the unit of a policer's burst, which the kernel keep
 _TC_H_CLSACT = 0xFFFFFFF1
 _CLSACT_HANDLE = 0xFFFF0000
 
-INGRESS: Final = 0xFFFFFFF2  # where the filters are for what an interface receives: TC_H_MIN_INGRESS of TC_H_CLSACT
-EGRESS: Final = 0xFFFFFFF3  # for what it sends: TC_H_MIN_EGRESS
+INGRESS: Final = 0xFFFFFFF2  # parent of ingress filters: TC_H_MIN_INGRESS of TC_H_CLSACT
+EGRESS: Final = 0xFFFFFFF3  # parent of egress filters: TC_H_MIN_EGRESS
 
 _LINK = struct.Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, which of them change
 _TC = struct.Struct("=B3xiIII")  # struct tcmsg: family, index of the interface, handle, parent, info
-_ALL = socket.htons(3)  # ETH_P_ALL: filters of ours see every protocol
+_ALL = socket.htons(3)  # ETH_P_ALL: checkpointd's filters match every protocol
 _HANDLE = 1  # of our filter among those with its pref
 
 
@@ -56,8 +56,7 @@ class BridgePort:
 
 
 class Netlink(NetlinkSocket):
-    """A connection to the kernel about the interfaces of this thread's network namespace. Close it, or use it as a
-    context manager.
+    """An rtnetlink connection in this thread's network namespace. Close it, or use it as a context manager.
 
     Each call names an interface by its index, and raises OSError with the kernel's reason: ENODEV if there is no such
     interface.
@@ -73,8 +72,8 @@ class Netlink(NetlinkSocket):
         ((_, attributes),) = self.ask(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
         return int(struct.unpack("=I", attributes.get(_IFLA_MASTER, bytes(4)))[0])
 
-    def unsent(self, index: int) -> int:
-        """Return how many frames an interface was to send and has dropped, in total."""
+    def tx_dropped(self, index: int) -> int:
+        """Return an interface's tx_dropped counter."""
         ((_, attributes),) = self.ask(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
         return int(struct.unpack_from("=8Q", attributes[_IFLA_STATS64])[7])  # struct rtnl_link_stats64: tx_dropped
 
@@ -111,7 +110,7 @@ class Netlink(NetlinkSocket):
         return found
 
     def set_up(self, index: int, *, queue: int, alias: str) -> None:
-        """Bring an interface up, with a queue of so many frames and a text for people who look at it."""
+        """Bring an interface up, and set its queue length and its alias."""
         body = _LINK.pack(0, 0, index, _IFF_UP, _IFF_UP)
         body += attribute(_IFLA_TXQLEN, struct.pack("=I", queue)) + attribute(_IFLA_IFALIAS, alias.encode() + b"\0")
         self.order(_RTM_NEWLINK, 0, body)
@@ -129,17 +128,15 @@ class Netlink(NetlinkSocket):
         return None
 
     def add_clsact(self, index: int) -> None:
-        """Give an interface a place for filters. Raises FileExistsError if it has one."""
+        """Add a `clsact` qdisc. Raises FileExistsError if the interface has one."""
         self.order(_RTM_NEWQDISC, _NLM_F_CREATE | _NLM_F_EXCL, _clsact(index))
 
     def remove_clsact(self, index: int) -> None:
-        """Take that place away, with all filters in it."""
+        """Remove the `clsact` qdisc with all its filters."""
         self.order(_RTM_DELQDISC, 0, _clsact(index))
 
     def filters(self, index: int, parent: int) -> list[tuple[int, str, str]]:
-        """Return pref, kind and name of each filter at INGRESS or EGRESS, the first one first. Only those of the kind
-        "bpf" have a name.
-        """
+        """Return pref, kind and name of each filter at INGRESS or EGRESS, in order. Only "bpf" filters have a name."""
         found = []
         for head, attributes in self.ask(_RTM_GETTFILTER, NLM_F_DUMP, _TC.pack(0, index, 0, parent, 0), _TC.size):
             if _TCA_OPTIONS in attributes:  # else it is the head of a list of filters
@@ -165,9 +162,7 @@ class Netlink(NetlinkSocket):
         return [ticks * _PSCHED_TICK_NS for ticks in bursts if ticks]
 
     def put_program(self, index: int, parent: int, pref: int, program: int, name: str) -> None:
-        """Have an eBPF program decide about each frame. `program`: its descriptor. If a program was put there before,
-        this one replaces it at once: no frame goes another way in between.
-        """
+        """Attach the eBPF program with the descriptor `program` as a filter. Replaces an earlier one atomically."""
         options = (
             attribute(_TCA_BPF_FD, struct.pack("=I", program))
             + attribute(_TCA_BPF_NAME, name.encode() + b"\0")
@@ -177,7 +172,7 @@ class Netlink(NetlinkSocket):
         self.order(_RTM_NEWTFILTER, _NLM_F_CREATE | _NLM_F_REPLACE, body)
 
     def remove_program(self, index: int, parent: int, pref: int) -> None:
-        """Remove what put_program() has put there."""
+        """Remove the filter that put_program() attached."""
         self.order(_RTM_DELTFILTER, 0, _program(index, parent, pref))
 
 

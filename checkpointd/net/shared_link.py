@@ -1,4 +1,4 @@
-"""Finds out whether guests can send on the network interface that carries the heartbeats.
+"""Checks whether guests can send on the network interface that carries the heartbeats.
 
 A guest that saturates that interface delays the heartbeats, and the secondary then fences the host. The control
 connection has priority (wire/sockets.py), but only some queueing disciplines and switches honour it.

@@ -1,8 +1,7 @@
-"""The note about one domain's held output, by which others can open that output once its engine is dead.
+"""The state file of a domain's output buffer, with which another process can unplug it after the primary has died.
 
-RUN_DIR/xen/DOMID.output lies beside the engine's state (hypervisor/xen/recovery/engine_state.py). The engine writes it
-before it holds anything, and removes it once nothing of its work is left on the interfaces. Whoever reads it to open
-output holds the domain's lock.
+RUN_DIR/xen/DOMID.output is written before any interface is redirected, and removed after the last filter. A process
+that reads it in order to unplug the output holds the domain's lock.
 """
 
 from __future__ import annotations
@@ -22,22 +21,21 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class PluggedInterface:
-    """One interface whose output was held."""
+    """One redirected interface."""
 
-    index: int  # of the interface: a later one may have its name
-    owns_clsact: bool  # the engine has made the qdisc `clsact` on it, and so removes it
+    index: int  # identifies the interface; its name may be reused
+    owns_clsact: bool  # checkpointd created its `clsact` qdisc, and so removes it
 
 
 @dataclass(frozen=True, slots=True)
 class OutputState:
-    """The content of a note: which engine holds the output of which guest, and whether others may open it."""
+    """The primary that buffers a guest's output, and whether another process may unplug it."""
 
-    engine: HostIdentity  # the process that holds the output, or held it until it died
+    engine: HostIdentity  # the primary process, which may have died
     uuid: str  # of the guest
-    name: str  # of the guest, for people
+    name: str  # of the guest, for messages
     domid: int
-    # True only while no standby can have a replica: before output is held for the first time, and again before it opens
-    # for good.
+    # True only while no secondary can have a replica: before the first plug(), and from just before unplug().
     may_unplug: bool
     links: dict[str, PluggedInterface] = field(default_factory=dict)  # by the interface's name
 
@@ -46,24 +44,24 @@ def path_of(run_dir: Path, domid: int) -> Path:
     return run_dir / "xen" / f"{domid}.output"
 
 
-def store(path: Path, note: OutputState) -> None:
-    """Write the note to its file, all of it or nothing. A power cut may lose it, because the domain is lost then, too.
-    Raises HypervisorError.
+def store(path: Path, state: OutputState) -> None:
+    """Replace the file atomically. It is not synced, because a power failure also ends the domain. Raises
+    HypervisorError.
     """
     temporary = path.with_name(f"{path.name}.new")
     try:
         make_private_directory(path.parent)
-        temporary.write_text(json.dumps(asdict(note)) + "\n", encoding="utf-8")
+        temporary.write_text(json.dumps(asdict(state)) + "\n", encoding="utf-8")
         os.replace(temporary, path)
     except OSError as error:
         raise HypervisorError(
-            f"{path} cannot be written ({error.strerror}), and without it nobody could open the guest's output after a "
-            "crash: make room there, or choose another --run-dir"
+            f"Cannot write {path}: {error.strerror}. The file is needed to unplug the guest's output after a crash. "
+            "Free space on that file system, or use another --run-dir."
         ) from error
 
 
 def load(path: Path) -> OutputState | None:
-    """Read a note. None: there is none. Raises HypervisorError if it is damaged."""
+    """Read a state file; None if there is none. Raises HypervisorError if it is corrupt."""
     try:
         fields = json.loads(path.read_text(encoding="utf-8"))
         links = {name: PluggedInterface(**link) for name, link in fields["links"].items()}
@@ -72,11 +70,11 @@ def load(path: Path) -> OutputState | None:
         return None
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
         raise HypervisorError(
-            f"{path} cannot be read ({error}): remove it, and start `checkpointd primary` for the guest again"
+            f"Cannot read {path}: {error}. Remove the file, and restart `checkpointd primary` for the guest."
         ) from error
 
 
 def read_all(run_dir: Path) -> list[OutputState]:
-    """Read the notes of all domains, by domid. Raises HypervisorError if one is damaged."""
+    """Read the state files of all domains, sorted by domid. Raises HypervisorError if one is corrupt."""
     found = [load(path) for path in (run_dir / "xen").glob("*.output")]
-    return sorted((note for note in found if note is not None), key=lambda note: note.domid)
+    return sorted((state for state in found if state is not None), key=lambda state: state.domid)

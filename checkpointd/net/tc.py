@@ -1,9 +1,8 @@
-"""Redirects what a guest sends by a network interface to a tap of the engine, by filters of tc
+"""Redirects a guest's outgoing frames to a tap with tc filters
 (docs/design/network.md).
 
-Interfaces are named by their index, which stays if one is renamed. All calls are about the network namespace of the
-calling thread, which has to be the one with the guests' interfaces. Each raises OSError with the kernel's reason:
-ENODEV if there is no such interface.
+Interfaces are identified by index, which survives renaming. All calls act on the calling thread's network namespace,
+which must contain the guests' interfaces. They raise OSError; ENODEV if the interface does not exist.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from typing import Final
 from checkpointd.native import redirect
 from checkpointd.net.rtnetlink import EGRESS, INGRESS, Netlink
 
-NAME: Final = "checkpointd"  # of our filters, as `tc filter show` has it; after a colon comes where frames go
-FIRST: Final = 1  # pref of our filters: the kernel asks the lowest first, and has none below 1
-OPEN_VSWITCH: Final = "ovs-system"  # the kernel's interface to which all ports of Open vSwitch belong; it is down
-_SHUT, _OPEN = "shut", "open"  # what stands in the name of a filter that leads to no tap
+NAME: Final = "checkpointd"  # of checkpointd's filters in `tc filter show`; the target follows after a colon
+FIRST: Final = 1  # pref of checkpointd's filters: the lowest runs first, and 1 is the minimum
+OPEN_VSWITCH: Final = "ovs-system"  # the datapath interface that is the master of all Open vSwitch ports; it is down
+_DROP, _PASS = "drop", "pass"  # the target in the name of a filter without a tap
 
 # <linux/if_tun.h>
 _TUNSETIFF: Final = 0x400454CA
@@ -34,15 +33,15 @@ _TUNSETVNETHDRSZ: Final = 0x400454D8
 _TUNSETIFINDEX: Final = 0x400454DA
 _TAP, _NO_INFORMATION, _WITH_HEADER = 0x0002, 0x1000, 0x4000
 _CHECKSUMS, _TCP4, _TCP6, _TCP_ECN, _UDP4, _UDP6 = 0x01, 0x02, 0x04, 0x08, 0x20, 0x40
-HEADER: Final = 12  # bytes before each frame, struct virtio_net_hdr_v1: checksum to fill in, segments to cut
-# Frames that a tap can queue. A reader that has to wait for a processor is some milliseconds late, and up to 500 small
-# frames come in one.
+HEADER: Final = 12  # bytes before each frame: struct virtio_net_hdr_v1, with the checksum and GSO offload state
+# A tap's queue length in frames. A reader can wait several milliseconds for a CPU, and up to 500 small frames arrive
+# per millisecond.
 _QUEUE: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class Tap:
-    """A new tap, which lives as long as its descriptor is open."""
+    """A tap device, which exists while its descriptor is open."""
 
     fd: int
     index: int
@@ -50,9 +49,9 @@ class Tap:
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """One filter of tc for what an interface receives."""
+    """A tc ingress filter."""
 
-    pref: int  # its place: the lowest comes first
+    pref: int  # priority: the lowest runs first
     kind: str  # "bpf", "u32", "matchall", ...
     name: str = ""  # only filters of the kind "bpf" have one
 
@@ -78,29 +77,29 @@ def name_of(index: int) -> str | None:
 
 
 def create_tap(guest: int) -> Tap:
-    """Make a tap for the interface with the index `guest`. What set_redirect() redirects to the tap can be read from
-    it, and the interface receives whatever is written to it. The host itself sends nothing through it.
+    """Create a tap for the interface with the index `guest`. Frames that set_redirect() redirects can be read from it.
+    Frames written to it enter that interface's ingress. The host's own frames are dropped.
     """
     fd = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
     try:
-        # The kernel counts indices up from 1. A number far above them is never given to another interface. So a filter
-        # that still names the tap of a dead engine leads nowhere, for ever.
+        # The kernel allocates indices upwards from 1, so one this high is never reused. A filter that still refers to
+        # the tap of a dead primary therefore drops all frames.
         index = secrets.randbelow(1 << 30) + (1 << 30)
         fcntl.ioctl(fd, _TUNSETIFINDEX, struct.pack("I", index))
         flags = _TAP | _NO_INFORMATION | _WITH_HEADER
         answer = fcntl.ioctl(fd, _TUNSETIFF, struct.pack("16sH22x", b"ck%d", flags))  # the kernel puts a number for %d
         name = answer[:16].rstrip(b"\0").decode()
         fcntl.ioctl(fd, _TUNSETVNETHDRSZ, struct.pack("i", HEADER))
-        _take_large_frames(fd)
-        # Else the host would send some frames of IPv6. The filter for EGRESS drops them where the file is missing, or
-        # read-only as in our unit.
+        _enable_offloads(fd)
+        # Keep the host from sending IPv6 frames. If the file is missing, or read-only as in the systemd unit, the
+        # EGRESS filter drops them.
         with suppress(OSError):
             Path(f"/proc/sys/net/ipv6/conf/{name}/disable_ipv6").write_text("1", encoding="ascii")
         with Netlink() as netlink:
             netlink.add_clsact(index)
             _set_filter(netlink, index, EGRESS, redirect.tap_egress_program(), NAME)
             _set_filter(netlink, index, INGRESS, redirect.return_program(guest), NAME)
-            netlink.set_up(index, queue=_QUEUE, alias=f"what {name_of(guest)} sends, held by checkpointd")
+            netlink.set_up(index, queue=_QUEUE, alias=f"checkpointd output buffer for {name_of(guest)}")
     except BaseException:
         os.close(fd)
         raise
@@ -108,15 +107,13 @@ def create_tap(guest: int) -> Tap:
 
 
 def overflow(tap: int) -> int:
-    """Return how many frames the tap with the index `tap` had no room for, because nobody read it in time."""
+    """Return the number of frames that the tap with the index `tap` dropped because its queue was full."""
     with Netlink() as netlink:
-        return netlink.unsent(tap)
+        return netlink.tx_dropped(tap)
 
 
-def _take_large_frames(fd: int) -> None:
-    """Have the tap take frames as the guest gives them: with checksums to fill in, and larger than the wire takes.
-    Otherwise the kernel would cut them up first.
-    """
+def _enable_offloads(fd: int) -> None:
+    """Enable checksum and segmentation offload, so that the kernel does not segment the guest's frames first."""
     offload = _CHECKSUMS | _TCP4 | _TCP6 | _TCP_ECN
     try:
         fcntl.ioctl(fd, _TUNSETOFFLOAD, offload | _UDP4 | _UDP6)
@@ -125,30 +122,28 @@ def _take_large_frames(fd: int) -> None:
 
 
 def set_redirect(index: int, tap: int | None) -> None:
-    """Redirect all that an interface receives from its guest to the tap with the index `tap`. None: drop it.
+    """Redirect an interface's ingress to the tap with the index `tap`. None: drop all frames.
 
-    The new filter replaces our earlier one in one step. Once the tap is gone, everything is dropped.
+    Replaces the previous filter atomically. Once the tap is gone, all frames are dropped.
     """
-    _put(index, redirect.to_tap_program(tap or 0), str(tap) if tap else _SHUT)
+    _put(index, redirect.to_tap_program(tap or 0), str(tap) if tap else _DROP)
 
 
 def set_passthrough(index: int) -> None:
-    """Let frames of the guest pass from now on, also those that still come back from the tap."""
-    _put(index, redirect.pass_program(), _OPEN)
+    """Pass all frames of the guest, including those that still return from the tap."""
+    _put(index, redirect.pass_program(), _PASS)
 
 
 def _put(index: int, program: int, where: str) -> None:
     with Netlink() as netlink:
         if not netlink.qdisc(index):
-            with suppress(FileExistsError):  # somebody else was faster
+            with suppress(FileExistsError):  # another process created it first
                 netlink.add_clsact(index)
         _set_filter(netlink, index, INGRESS, program, f"{NAME}:{where}")
 
 
 def clear(index: int, *, clsact: bool) -> None:
-    """Remove our filter from an interface, if there is one. `clsact`: remove the qdisc of that name, too, unless others
-    have filters in it.
-    """
+    """Remove checkpointd's filter, if any. `clsact`: also remove that qdisc, unless it has other filters."""
     with Netlink() as netlink:
         if any(Filter(*each).ours for each in netlink.filters(index, INGRESS)):
             netlink.remove_program(index, INGRESS, FIRST)
@@ -164,22 +159,22 @@ def has_qdisc(index: int) -> bool:
 
 
 def has_ovs_ingress_qdisc(index: int) -> bool:
-    """Return whether Open vSwitch has put its own qdisc `ingress` on an interface, which is a port of it. The switch
-    removes that one, and all filters in it, whenever it sets up the port anew. It leaves a `clsact` alone.
+    """Return whether the interface is an Open vSwitch port with an `ingress` qdisc. Open vSwitch removes that qdisc and
+    its filters whenever it reconfigures the port. It does not touch a `clsact`.
     """
     with Netlink() as netlink:
         return name_of(netlink.master(index)) == OPEN_VSWITCH and netlink.qdisc(index) == "ingress"
 
 
 def filters(index: int) -> list[Filter]:
-    """List the filters for what an interface receives, the first one first."""
+    """List an interface's ingress filters in order."""
     with Netlink() as netlink:
         return [Filter(*each) for each in netlink.filters(index, INGRESS)]
 
 
 def is_redirected(index: int) -> bool:
-    """Return whether a filter of ours keeps the guest's frames from going their way, be there a tap or not."""
-    return any(each.ours and each.name != f"{NAME}:{_OPEN}" for each in filters(index))
+    """Return whether checkpointd's filter redirects or drops the interface's frames."""
+    return any(each.ours and each.name != f"{NAME}:{_PASS}" for each in filters(index))
 
 
 def redirects_to(index: int, tap: int) -> bool:
@@ -214,7 +209,7 @@ def policer_bursts(index: int) -> list[int]:
 
 
 def _set_filter(netlink: Netlink, index: int, parent: int, program: int, name: str) -> None:
-    """Put a program in the first place, and close its descriptor."""
+    """Attach a program as the first filter, and close its descriptor."""
     try:
         netlink.put_program(index, parent, FIRST, program, name)
     finally:

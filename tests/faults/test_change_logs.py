@@ -13,7 +13,7 @@ import pytest
 
 from checkpointd.block.tracking.baseline import REGION_BYTES
 from checkpointd.demo.rig import PATIENCE, Daemon, Rig
-from checkpointd.hypervisor.embedded.disks import tracker_of
+from checkpointd.hypervisor.embedded.domain import tracker_of
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from tests.support.oracles.leaks import nothing_leaks

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
-from checkpointd.hypervisor.embedded.output import EmbeddedOutput
 from checkpointd.net.base import OutputStats
 from checkpointd.primary import service
 from checkpointd.primary.machine.scheduler import BURST_EPOCHS

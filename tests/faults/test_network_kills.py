@@ -90,7 +90,7 @@ def leave_behind(path: Path, what: str) -> None:
     output = engine(path)
     if what == "held output":
         output.plug()
-    output._attached().close()
+    output._require_open().close()
 
 
 def kill_at(path: Path, steps: list[str], point: str, guest: socket.socket) -> None:

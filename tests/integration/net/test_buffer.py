@@ -66,7 +66,7 @@ def has(output: NetworkOutput, held: int) -> bool:
 def end_epoch(output: NetworkOutput, held: int) -> int:
     """Do what a pause does, by the table of csrc/output.h, once so many frames are held. Returns the epoch's number."""
     until(lambda: has(output, held), f"{held} frames")
-    return int(lib.ck_packet_ring_close_epoch(output._attached().state))
+    return int(lib.ck_packet_ring_close_epoch(output._require_open().state))
 
 
 def as_before(net: Network, name: str = "vif1.0") -> bool:
@@ -138,7 +138,7 @@ def test_every_protocol_is_held_and_leaves_in_order(
     net.guest.ip("route add default dev eth0")  # for the group
     output = protect()
     output.plug()
-    assert output._attached().flush(60)  # what the guest's kernel has sent before
+    assert output._require_open().flush(60)  # what the guest's kernel has sent before
     passed(net, client)
     expected: list[bytes] = []
 
@@ -164,7 +164,7 @@ def test_every_protocol_is_held_and_leaves_in_order(
             send(raw, "", frame(text, vlan))
             expected.append(text)
     assert passed(net, client) == []
-    output.release(lib.ck_packet_ring_close_epoch(output._attached().state))
+    output.release(lib.ck_packet_ring_close_epoch(output._require_open().state))
     seen: list[bytes] = []
     while expected[-1] not in seen:
         received = next_of_guest(client)
@@ -192,7 +192,7 @@ def test_tcp_leaves_whole_and_in_large_frames(
 
     def take_epochs() -> None:
         while not done.wait(0.002):
-            output.release(lib.ck_packet_ring_close_epoch(output._attached().state))
+            output.release(lib.ck_packet_ring_close_epoch(output._require_open().state))
 
     def send() -> None:
         with net.guest.socket_of(socket.AF_INET, socket.SOCK_STREAM) as sender:
@@ -248,7 +248,7 @@ def test_under_load_no_frame_comes_before_the_release_of_its_epoch(
         nonlocal released
         on_their_way: list[tuple[int, int]] = []
         while not done.wait(0.001):
-            closed = lib.ck_packet_ring_close_epoch(output._attached().state)
+            closed = lib.ck_packet_ring_close_epoch(output._require_open().state)
             on_their_way.append((closed, sent))
             if len(on_their_way) > 3:
                 closed, released = on_their_way.pop(0)

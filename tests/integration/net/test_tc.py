@@ -118,7 +118,7 @@ def test_a_tap_needs_no_write_to_the_kernels_settings(
 def test_our_filter_is_known_by_what_it_does(net: Network) -> None:
     assert (tc.filters(vif()), tc.has_qdisc(vif()), tc.is_redirected(vif())) == ([], False, False)
     tc.set_redirect(vif(), None)
-    assert tc.filters(vif()) == [Filter(1, "bpf", "checkpointd:shut")]
+    assert tc.filters(vif()) == [Filter(1, "bpf", "checkpointd:drop")]
     assert tc.is_redirected(vif())
     with tap_of(vif()) as tap:
         tc.set_redirect(vif(), tap.index)
@@ -164,7 +164,7 @@ def test_a_program_that_the_kernel_refuses_is_told_in_its_words(monkeypatch: pyt
             return -errno.EACCES
 
     monkeypatch.setattr(redirect, "lib", Full)
-    with pytest.raises(PermissionError, match="no eBPF program: Permission denied"):
+    with pytest.raises(PermissionError, match="rejected an eBPF program: Permission denied"):
         redirect.pass_program()
 
 

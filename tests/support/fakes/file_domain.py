@@ -136,7 +136,7 @@ def engine(place: Path, run_dir: Path, limit: float) -> None:
                     output.plug()
                     say("held")
                 case ["close"]:  # the epoch, as a pause does
-                    say(str(int(lib.ck_packet_ring_close_epoch(output._attached().state))))
+                    say(str(int(lib.ck_packet_ring_close_epoch(output._require_open().state))))
                 case ["release", epoch]:
                     output.release(int(epoch))
                     say("released")

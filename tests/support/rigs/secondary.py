@@ -21,7 +21,7 @@ from checkpointd.ha.fencing.base import FenceResult, HostStatus
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
-from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.hypervisor.xen.toolstack import migration_detect
 from checkpointd.native import DigestKey
 from checkpointd.secondary.machine import SecondaryState

@@ -13,8 +13,7 @@ from checkpointd.ha.fencing.base import Fence, FenceResult, HostStatus
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo
-from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor, EmbeddedRestorer
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import HostIdentity, boot_id

@@ -139,6 +139,6 @@ def _tasks() -> list[Path]:
     found = []
     for task in sorted(Path("/proc/self/task").iterdir()):
         with suppress(OSError):  # it ends just now
-            if (task / "comm").read_text().strip() == "pause-helper":
+            if (task / "comm").read_text().strip() == "pause-copy":
                 found.append(task)
     return found

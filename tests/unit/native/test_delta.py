@@ -251,7 +251,7 @@ def test_what_is_wrong_with_a_body_is_said(history: PageCache) -> None:
         "pfn word 0 names a pfn beyond": with_bytes(16, struct.pack("<Q", NR_PFNS)),
         "pfn word 1 has a page type": with_bytes(24, struct.pack("<Q", 0x5 << 60 | 4)),
         "as many pages as its page types": with_bytes(24, struct.pack("<Q", 0xF << 60 | 4)),
-        "changes of a page that is not held": with_bytes(16, struct.pack("<Q", 9)),
+        "a delta for a page that the replica does not have": with_bytes(16, struct.pack("<Q", 9)),
         "it does not hold as many": body[:-1],
         "its length": body + b"\0",
     }

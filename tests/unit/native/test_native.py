@@ -120,7 +120,7 @@ def kernel(request: pytest.FixtureRequest) -> Iterator[str]:
     """Run the test with each kernel in turn."""
     name = str(request.param)
     if not library.lib.ck_simd_supported(library.simd_implementations()[name]):
-        pytest.skip(f"this CPU does not run {name}")
+        pytest.skip(f"this CPU does not support {name}")
     library.select_simd(name)
     yield name
     library.select_simd(native.simd_name())
@@ -162,7 +162,7 @@ def test_each_kernel_counts(kernel: str) -> None:
 def test_the_self_test_passes_and_can_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     native.self_test()
     monkeypatch.setattr(selftest, "GOLDEN", "0" * 64)
-    with pytest.raises(NativeError, match="kernel scalar gives wrong answers for the digest"):
+    with pytest.raises(NativeError, match="SIMD implementation scalar computes the digest"):
         native.self_test()
 
 
@@ -460,7 +460,7 @@ def test_a_good_record_is_good_only_for_its_guest() -> None:
     assert "pfn word 2" in (native.check_record(GOOD, 7) or "")
     with pytest.raises(ValueError, match="bitmap of 64"):
         native.scatter(0, NR_PFNS, Bitmap(64), GOOD)
-    with pytest.raises(ValueError, match="no multiple of 4096"):
+    with pytest.raises(ValueError, match="not a multiple of 4096"):
         native.scatter(native.address_of(bytes(PAGE)) | 8, NR_PFNS, Bitmap(NR_PFNS), GOOD)
 
 

@@ -107,7 +107,7 @@ def test_a_writer_that_died_in_the_midst_of_a_write_is_followed_by_another(sides
     writer, engine, _ = sides
     writer.write(0, 0, b"a" * 4096)
     writer.die_busy()
-    with pytest.raises(NativeError, match="stands still"):
+    with pytest.raises(NativeError, match="is stalled in a write"):
         engine.take(engine.close_epoch())
     writer.succeed()
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"a" * 4096)]

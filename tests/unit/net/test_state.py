@@ -40,13 +40,13 @@ def test_a_damaged_note_is_no_word_that_output_may_open(tmp_path: Path, text: st
     path = state.path_of(tmp_path, 4)
     state.store(path, a_note())
     path.write_text(text, encoding="latin-1")
-    with pytest.raises(HypervisorError, match="remove it"):
+    with pytest.raises(HypervisorError, match="Remove the file"):
         state.load(path)
 
 
 def test_a_note_that_cannot_be_written_says_where(tmp_path: Path) -> None:
     (tmp_path / "xen").write_text("no directory")
-    with pytest.raises(HypervisorError, match=r"4\.output cannot be written"):
+    with pytest.raises(HypervisorError, match=r"Cannot write .*4\.output"):
         state.store(state.path_of(tmp_path, 4), a_note())
 
 

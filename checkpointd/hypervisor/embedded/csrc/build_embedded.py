@@ -25,7 +25,7 @@ def headers(*names: str) -> str:
 
 
 ffi = FFI()
-ffi.cdef(declared["port"]() + declared["struct"]("ck_output", PORT / "output.h"))
+ffi.cdef(declared["table_and_modes"]() + declared["struct"]("ck_output", PORT / "output.h"))
 ffi.cdef(declared["struct"]("ck_packet_ring_state", PORT / "packet_ring.h"))
 ffi.cdef(declared["constants"](headers("control.h", "fault.h", "guest.h")) + declared["types"](headers("fault.h")))
 for name in ("program", "step_result", "disk_request"):

@@ -19,7 +19,7 @@ headers = "".join(
 )
 
 ffi = FFI()
-ffi.cdef(declared["port"]() + declared["struct"]("xen_dominfo", HERE / "libs.h"))
+ffi.cdef(declared["table_and_modes"]() + declared["struct"]("xen_dominfo", HERE / "libs.h"))
 ffi.cdef(
     declared["struct"]("xen_signs", HERE / "domain.h") + declared["struct"]("xen_savers", HERE / "migration_detect.h")
 )

@@ -141,7 +141,7 @@ def test_frames_leave_the_port_in_order_with_their_epoch(
         for number in range(20):
             guest.send(frame(b"%d.%d" % (epoch, number)))
         until(partial(holds, output, 20 * (epoch + 1)), "frames that are held")
-        closed.append(int(lib.ck_packet_ring_close_epoch(output._attached().state)))
+        closed.append(int(lib.ck_packet_ring_close_epoch(output._require_open().state)))
     client.send(to_guest(b"to the guest"))
     assert next_text(guest) == b"to the guest", "what the guest receives is not held"
     with net.dom0.wire("uplink") as dom0:

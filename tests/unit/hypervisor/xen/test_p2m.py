@@ -419,7 +419,7 @@ def test_an_engine_that_sees_no_requests_any_more_is_no_use(guest: XenGuest) -> 
     guest.facts.fail_event = errno.EIO
     guest.out(5)
     for _ in range(2):
-        with pytest.raises(DirtyLogLostError, match="failed for good"):
+        with pytest.raises(DirtyLogLostError, match="p2m tracking is lost"):
             guest.mappings.refresh()
     guest.facts.fail_event = 0
 

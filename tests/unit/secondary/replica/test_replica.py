@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
-from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, ZERO, Part

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
-from checkpointd.hypervisor.embedded.restorer import EmbeddedRestorer
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, PAGES, CompressedPages, Part
@@ -221,7 +221,7 @@ def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkey
     nothing: Any = None
     memory = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, keeper=None)
     memory.nbytes = 3 * MIB  # of the guest's 8
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 5 * MIB)
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.available_memory", lambda: 5 * MIB)
     assert memory.look(INFO) == ""
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.restorer.available_memory", lambda: 4 * MIB)
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.available_memory", lambda: 4 * MIB)
     assert "4 MiB of memory left, and the guest may need 5 MiB more" in memory.look(INFO)
