@@ -1,9 +1,8 @@
-"""Keeps the disks of one guest on the standby's host: always one whole epoch, also after a power cut.
+"""Keeps one guest's disks on the secondary at a consistent epoch, even across a power failure.
 
-store: takes epochs in and brings them to the volumes by way of a journal; journal: the format of that journal, and what
-counts after a crash; writes: what is written to disks, each byte once; files: volumes and journals as the kernel has
-them; samples: whether they are still the same volumes; undo: the log by which a resync is rolled back; recovery:
-booting from the volumes without the secondary.
+replica.py is the entry point. store.py writes epochs to the volumes through the journal (journal.py), and resyncs under
+an undo log (undo.py). fingerprint.py detects replaced volumes, and recovery.py makes them bootable without the
+secondary.
 """
 
 from __future__ import annotations

@@ -8,7 +8,6 @@ it has a valid change log, as the old primary's has after a failover, and as a r
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 from contextlib import contextmanager
@@ -19,7 +18,7 @@ from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoin
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.store import DiskFailedError
-from checkpointd.util import atomic
+from checkpointd.util import atomic, codec
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -38,6 +37,11 @@ class SessionRange(NamedTuple):
     identifier: str
     term: int
     first: int
+
+
+class _SessionsFile(NamedTuple):
+    store: str  # DiskStore.name
+    sessions: list[SessionRange]  # newest first
 
 
 def sync_point(sessions: Iterable[SessionRange], epoch: EpochId) -> SyncPoints | None:
@@ -83,10 +87,10 @@ class Baselines:
             sessions = with_session(
                 self._load(store), SessionRange(self.session, *first), (store.synced, store.committed)
             )
-            atomic.put(self._path.parent, self._path.name, json.dumps([store.name, sessions]).encode())
+            atomic.put(self._path.parent, self._path.name, codec.dumps(_SessionsFile(store.name, sessions)))
             self._sessions = sessions
             for number, (disk, size) in enumerate(sizes.items()):
-                if store.state is DiskState.CONSISTENT or store.exchanged:
+                if store.state is DiskState.CONSISTENT or store.mismatch:
                     self._log(disk).remove()
                 elif baseline := self._log(disk).reopen(paths[disk]):
                     self._reported[number] = baseline._replace(dirty=resized(baseline.dirty, region_count(size)))
@@ -147,12 +151,12 @@ class Baselines:
         it cannot prevent a failover.
         """
         try:
-            point, mark = sync_point(self._load(store), store.synced), read_superblock(self._journal)
-            if point is None or mark is None:
+            point, superblock = sync_point(self._load(store), store.synced), read_superblock(self._journal)
+            if point is None or superblock is None:
                 return
-            samples = VolumeFingerprint.unpack(mark.samples, mark.disks)
+            samples = VolumeFingerprint.unpack(superblock.samples, superblock.disks)
             for disk, path in paths.items():
-                self._log(disk).reset(path, mark.disks[disk], point, samples.offsets(disk))
+                self._log(disk).reset(path, superblock.disks[disk], point, samples.offsets(disk))
         except OSError as error:
             log.warning("cannot start a change log: %s. The next resync compares the entire disk", error)
 
@@ -162,9 +166,9 @@ class Baselines:
     def _load(self, store: DiskStore) -> list[SessionRange]:
         """Return the sessions of a store's journal, newest first. Raises OSError."""
         try:
-            name, sessions = json.loads(self._path.read_bytes())
-            return [SessionRange(*each) for each in sessions] if name == store.name else []
-        except (FileNotFoundError, ValueError, TypeError):
+            stored = codec.loads(_SessionsFile, self._path.read_bytes())
+            return stored.sessions if stored.store == store.name else []
+        except (FileNotFoundError, codec.CodecError):
             return []
 
     @contextmanager
@@ -173,6 +177,6 @@ class Baselines:
             yield
         except OSError as error:
             raise DiskFailedError(
-                f"cannot update {error.filename or self._path}: {error.strerror}. The guest's disks cannot be "
-                "replicated. Free space on that file system, or make it writable"
+                f"Cannot update {error.filename or self._path}: {error.strerror}. The guest's disks cannot be "
+                "replicated. Free space on that file system, or make it writable."
             ) from error

@@ -1,8 +1,8 @@
-"""Volumes and journals as the kernel has them: block devices and raw files, read and written directly.
+"""Direct I/O to volumes and journals, which are block devices or raw files.
 
-Nothing goes through the page cache (O_DIRECT). A guest's disk is a device above the volume, so what it writes would
-leave older blocks in that cache, and we would read those. The exception is a raw file whose file system does not allow
-direct access to 512-byte sectors; a guest's loop device uses the cache of such a file, too.
+I/O bypasses the page cache (O_DIRECT). A guest's disk is a device stacked on the volume, so its writes would leave
+stale blocks in that cache. The exception is a raw file whose file system has no direct access to 512-byte sectors; a
+guest's loop device uses the cache of such a file too.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from checkpointd.util.errors import StateError
 if TYPE_CHECKING:
     from checkpointd.wire.frames import BytesLike
 
-STEP: Final = 1 << 20  # bytes in one call of the kernel; larger ones are no faster
+STEP: Final = 1 << 20  # bytes per system call; larger calls are no faster
 # Bytes that an undo log leaves free in its file system. A failover has to write its records there.
 RESERVE: Final = 64 << 20
 
 
 class File(Protocol):
-    """A volume or journal, as far as a store uses it. Each call raises OSError."""
+    """The interface of a volume or journal that DiskStore uses. Each method may raise OSError."""
 
-    name: str  # for people
+    name: str  # for messages
     size: int  # bytes
-    sector: int  # bytes; what is read or written begins and ends at a multiple of this
+    sector: int  # bytes; the alignment of every read and write
 
     def read(self, offset: int, length: int) -> bytes: ...
     def write(self, offset: int, data: BytesLike) -> None: ...
     def sync(self) -> None:
-        """Put all that was written on stable storage."""
+        """Flush all writes to stable storage."""
         ...
 
     def close(self) -> None: ...
@@ -60,10 +60,10 @@ class DirectFile:
     """A block device or raw file. Only one thread at a time may use it."""
 
     def __init__(self, path: Path, calls: PendingCalls | None = None) -> None:
-        """Open it. `calls` times all I/O.
+        """Open the file exclusively. `calls` times all I/O.
 
-        Raises OSError; EBUSY means that it is in use: a block device is mounted, part of another
-        device or a guest's, or a file is another secondary's.
+        Raises OSError. EBUSY: a block device is mounted, part of another device or attached to a guest, or a file is
+        open in another secondary.
         """
         self.name = str(path)
         self.writes = 0  # number of write() calls so far; any thread may read it
@@ -72,7 +72,7 @@ class DirectFile:
         self._direct = geometry.allows_direct_io(path)
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_DIRECT if self._direct else 0)
         if stat.S_ISBLK(path.stat().st_mode):
-            flags |= os.O_EXCL  # so that nobody mounts it, or gives it to a guest by device-mapper, meanwhile
+            flags |= os.O_EXCL  # prevents mounts, and device-mapper tables that attach it to a guest
         try:
             self._fd = os.open(path, flags)
         except OSError as error:
@@ -82,7 +82,7 @@ class DirectFile:
             self._fd = os.open(path, flags & ~os.O_DIRECT)
         if not flags & os.O_EXCL:
             self._lock(path)
-        self._buffer = mmap.mmap(-1, STEP)  # at the beginning of a page, as direct access needs it
+        self._buffer = mmap.mmap(-1, STEP)  # page-aligned, as O_DIRECT requires
         self._view = memoryview(self._buffer)
         try:
             self._opened = os.fstat(self._fd)
@@ -116,7 +116,7 @@ class DirectFile:
             step = min(STEP, len(data) - at)
             self._view[:step] = data[at : at + step]
             done = 0
-            while done < step:  # a disk that gets full takes the first part of a write
+            while done < step:  # a disk that fills up causes a short write
                 with self._calls.timing(self.name):
                     done += os.pwritev(self._fd, [self._view[done:step]], offset + at + done)
 
@@ -165,7 +165,7 @@ class DirectFile:
             self._foreign_write = True
 
     def close(self) -> None:
-        """Let go of the file. Idempotent."""
+        """Close the file. Idempotent."""
         if self._fd >= 0:
             self._view.release()
             self._buffer.close()
@@ -173,8 +173,8 @@ class DirectFile:
             self._fd = -1
 
     def _lock(self, path: Path) -> None:
-        """Keep a raw file from being used twice, as O_EXCL does for a block device. A guest uses the file by a loop
-        device, which heeds no lock.
+        """Lock a raw file against a second user, as O_EXCL does for a block device. A guest's loop device ignores
+        locks, so that is checked separately.
         """
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -199,9 +199,7 @@ class UndoFile(DirectFile):
                 fsync_directory(path.parent)
             super().__init__(path, calls)
         except OSError as error:
-            raise StateError(
-                f"the undo log {path} cannot be opened ({error.strerror}): check its file system"
-            ) from error
+            raise StateError(f"Cannot open the undo log {path}: {error.strerror}. Check its file system.") from error
 
     def write(self, offset: int, data: BytesLike) -> None:
         """Write to the log. Raises OSError; ENOSPC if less than RESERVE would remain free."""
@@ -218,9 +216,9 @@ class UndoFile(DirectFile):
 
 
 def make_journal(path: Path, area: int) -> None:
-    """Make a journal with areas of at least `area` bytes, unless there is one. Raises OSError.
+    """Create a journal with areas of at least `area` bytes, unless it exists. Raises OSError.
 
-    All its room is taken now, so that a full disk shows before there is a replica.
+    Its space is preallocated, so that a full disk is detected before there is a replica.
     """
     if path.exists():
         return
@@ -249,9 +247,9 @@ def open_exclusively(path: Path, what: str, calls: PendingCalls | None = None) -
             return DirectFile(path, calls)
     except OSError as error:
         if error.errno == errno.EBUSY:
-            why = "somebody else uses it: see that it is not mounted, nor a guest's or another device's (`lsblk`)"
+            why = "it is in use. Check with `lsblk` that it is not mounted or attached to a guest or another device"
         elif error.errno == errno.ENOENT:
-            why = "it is missing here: make it, as large as on the other host"
+            why = "it is missing on the secondary. Create it with the same size as on the primary"
         else:
-            why = f"it cannot be opened ({error.strerror})"
-        raise StateError(f"{path} is for {what}, and {why}") from error
+            why = str(error.strerror)
+        raise StateError(f"Cannot open {path} for {what}: {why}.") from error

@@ -1,18 +1,18 @@
-"""Recognizes the volumes that a journal belongs to, by samples: sectors whose content the journal knows.
+"""Recognizes the volumes that belong to a journal by *samples*: checksums of individual sectors.
 
-While no secondary runs, an empty disk may take the place of a broken one under the same name, or a file may come back
-from a backup. Its journal would still call it a whole epoch. So marks and batches say what some sectors contain:
+While the secondary is stopped, a broken disk may be replaced by an empty one with the same name, or a file may be
+restored from a backup. The journal would still describe it as consistent. So superblocks and batches sample sectors:
 
-    the last ones that were written     because no backup has them
-    none that are all zeros             because an empty volume has those, too. Only if a disk has nothing else at its
-                                        beginning, its volume has to have nothing there either
-    none that the last batch writes to  because a power cut may leave them old or new, and the next process writes them
+    the most recently written ones      no backup contains them
+    none that are all zeros             an empty volume has those too. If the head of a disk is all zeros, the head of
+                                        its volume must be
+    none that the last batch writes     a power failure may leave them old or new, and recovery rewrites them
 
-The marks of a copy do not list its writes. So there a disk without other samples gets one of a sector of zeros, and a
+The superblocks of a resync do not list its writes. There, a disk without other samples gets a sample of zeros, and a
 disk without any sample is not checked.
 
-Contents tell more than an identity, such as a serial number: a volume may be overwritten in place, or be moved to
-another device and still be the right one.
+Content is better evidence than an identity such as a serial number: a volume may be overwritten in place, or be moved
+to another device and still be the right one.
 """
 
 from __future__ import annotations
@@ -32,35 +32,33 @@ if TYPE_CHECKING:
     from checkpointd.secondary.disk.files import File
     from checkpointd.secondary.disk.writes import Extent
 
-KEPT: Final = 6  # samples of a disk; those of 16 disks fit the mark, which has 4 KiB
-EACH: Final = 2  # new samples of a disk from each batch, so that the next batch seldom writes to all that are kept
-BEGINNING: Final = 1 << 20  # bytes; partition tables and file systems have something there, and it is read in 10 ms
+SAMPLES_PER_DISK: Final = 6  # those of 16 disks fit the superblock, which has 4 KiB
+SAMPLES_PER_BATCH: Final = 2  # new ones per disk; few, so that the next batch seldom overwrites all
+HEAD_BYTES: Final = 1 << 20  # partition tables and file systems have data there, and reading it takes 10 ms
 SENTINELS: Final = 12  # of a disk; with a check every 2 s the oldest is up to an hour old
 _ZEROS: Final = bytes(SECTOR)
 _BLANK: Final = crc32(_ZEROS)
 _SAMPLE: Final = struct.Struct("<QI")
-PACKED: Final = KEPT * _SAMPLE.size  # bytes that the samples of one disk take
+PACKED: Final = SAMPLES_PER_DISK * _SAMPLE.size  # bytes that the samples of one disk take
 
 
 class Sample(NamedTuple):
     """The content of one sector of a disk, as a checksum."""
 
     offset: int  # bytes
-    check: int  # CRC-32 of the content, which is all zeros only in a copy; (0, 0) stands for no sample
+    check: int  # CRC-32 of the content, which is all zeros only in a resync; (0, 0) means no sample
 
 
 class VolumeFingerprint:
-    """The samples of all disks of a guest, those written last first. A disk without any is all zeros at its beginning.
-    Immutable.
-    """
+    """The samples of all disks of a guest, newest first. A disk without any has only zeros in its head. Immutable."""
 
     def __init__(self, disks: Mapping[str, Sequence[Sample]]) -> None:
         """`disks` has all disks of the guest."""
         self._disks = disks
 
     def outside(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeFingerprint:
-        """Return samples that stay true while these writes go to the volumes. If they go to all samples of a disk,
-        others are read from its beginning.
+        """Return samples that remain valid while `writes` are applied. If the writes hit all samples of a disk, new
+        ones are read from its head.
         """
         found = {}
         for disk, samples in self._disks.items():
@@ -69,7 +67,7 @@ class VolumeFingerprint:
         return VolumeFingerprint(found)
 
     def during(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeFingerprint:
-        """Return samples for the mark of a copy. They stay true while these writes go to the volumes."""
+        """Return samples for the superblock of a resync. They remain valid while `writes` are applied."""
         found = {}
         for disk, samples in self._disks.items():
             left = _untouched(disk, samples, writes)
@@ -82,26 +80,26 @@ class VolumeFingerprint:
         """Return the samples once these writes are on the volumes."""
         return VolumeFingerprint(
             {
-                disk: [*_written(writes.backwards(disk)), *_untouched(disk, samples, writes)][:KEPT]
+                disk: [*_written(writes.backwards(disk)), *_untouched(disk, samples, writes)][:SAMPLES_PER_DISK]
                 for disk, samples in self._disks.items()
             }
         )
 
     def completed(self, volumes: Mapping[str, File]) -> VolumeFingerprint:
-        """Return these samples, and others from the beginning of each disk that has none."""
+        """Return these samples, plus samples from the head of each disk that has none."""
         return VolumeFingerprint(
             {disk: _not_blank(kept) or _read(volumes[disk], disk, WriteSet()) for disk, kept in self._disks.items()}
         )
 
-    def stranger(self, volumes: Mapping[str, File], writes: WriteSet | None) -> str:
-        """Return the name of a volume that has other contents; "": there is none. `writes`: those that outside() had,
-        which may be on the volumes or not. None: the samples are those of a copy.
+    def find_mismatch(self, volumes: Mapping[str, File], writes: WriteSet | None) -> str:
+        """Return the name of a volume whose content differs; "": none does. `writes`: the argument of outside(), which
+        may or may not have been applied; None for the samples of a resync.
         """
         for disk, samples in self._disks.items():
             volume = volumes.get(disk)
             if volume is None:
                 continue
-            if samples and not all(_is_there(volume, sample) for sample in samples):
+            if samples and not all(_matches(volume, sample) for sample in samples):
                 return volume.name
             if not samples and writes is not None and _read(volume, disk, writes):
                 return volume.name
@@ -130,7 +128,7 @@ class VolumeFingerprint:
 
     @classmethod
     def unpack(cls, packed: bytes, disks: Iterable[str]) -> VolumeFingerprint:
-        """Return the samples that pack() made `packed` of. `disks` names all disks of the guest."""
+        """The inverse of pack(). `disks` names all disks of the guest."""
         found = {}
         for place, disk in enumerate(sorted(disks)):
             entries = _SAMPLE.iter_unpack(packed[place * PACKED : (place + 1) * PACKED])
@@ -156,7 +154,7 @@ class Sentinels:
     def check(self, volumes: Mapping[str, File], current: VolumeFingerprint) -> str:
         """Return the name of a volume that differs from a sentinel; "": none does. Then refill from `current`."""
         for disk, sample in {(disk, sample) for (disk, _), sample in self._slots.items()}:
-            if not _is_there(volumes[disk], sample):
+            if not _matches(volumes[disk], sample):
                 return volumes[disk].name
         self._checks += 1
         slot = min((self._checks & -self._checks).bit_length(), SENTINELS) - 1
@@ -173,13 +171,13 @@ def _not_blank(samples: Iterable[Sample]) -> list[Sample]:
 
 
 def _written(extents: Iterable[Extent]) -> Iterator[Sample]:
-    """Yield samples of what is written, each of another extent."""
+    """Yield samples of the written data, each from a different extent."""
     found = (next(_samples_in(extent.data, extent.start), None) for extent in extents if extent.data)
-    return islice(filter(None, found), EACH)
+    return islice(filter(None, found), SAMPLES_PER_BATCH)
 
 
 def _samples_in(content: bytes, start: int) -> Iterator[Sample]:
-    """Yield all sectors that are not all zeros. `start`: where the disk has this content."""
+    """Yield a sample of each sector that is not all zeros. `start`: the offset of `content` on the disk."""
     for at in range(0, len(content), SECTOR):
         sector = content[at : at + SECTOR]
         if sector != _ZEROS:
@@ -187,16 +185,14 @@ def _samples_in(content: bytes, start: int) -> Iterator[Sample]:
 
 
 def _read(volume: File, disk: str, writes: WriteSet) -> list[Sample]:
-    """Return the first and the last sample that the beginning of a volume has outside of `writes`."""
-    found = _untouched(disk, _samples_in(_beginning(volume), 0), writes)
+    """Return the first and the last sample in the head of a volume that `writes` do not touch."""
+    found = _untouched(disk, _samples_in(_head(volume), 0), writes)
     return found[:1] + found[1:][-1:]
 
 
 def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[Sample]:
-    """Return samples of the beginning of a volume whose content `writes` do not change: of zeros, if there are no
-    others.
-    """
-    old = _beginning(volume)
+    """Return samples in the head of a volume that `writes` do not change, or a sample of zeros if there is no other."""
+    old = _head(volume)
     new = writes.overlaid(disk, old)
     same = [
         Sample(at, crc32(sector))
@@ -207,15 +203,15 @@ def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[Sample]:
     return found[:1] + found[1:][-1:]
 
 
-def _beginning(volume: File) -> bytes:
+def _head(volume: File) -> bytes:
     with suppress(OSError):  # a later read or write reports the error. At worst the disk is compared again
-        return volume.read(0, min(BEGINNING, volume.size) // volume.sector * volume.sector)
+        return volume.read(0, min(HEAD_BYTES, volume.size) // volume.sector * volume.sector)
     return b""
 
 
-def _is_there(volume: File, sample: Sample) -> bool:
-    """Return whether a volume has this sample. An error is no proof of the contrary: a disk that fails may still be all
-    that is left of its guest.
+def _matches(volume: File, sample: Sample) -> bool:
+    """Return whether a volume matches a sample. A read error counts as a match, because a failing disk may be the only
+    remaining copy of the guest.
     """
     at = sample.offset // volume.sector * volume.sector
     try:

@@ -1,6 +1,4 @@
-"""Does the slow work with a guest's volumes, on a thread of its own: brings committed epochs there, and reads what the
-primary wants to compare.
-"""
+"""Runs the slow volume I/O on the disks thread: flushing committed epochs, and reading regions for the primary."""
 
 from __future__ import annotations
 
@@ -13,53 +11,54 @@ if TYPE_CHECKING:
 
     from checkpointd.secondary.disk.replica import GuestDisks
     from checkpointd.secondary.guest.jobs import JobThread
+    from checkpointd.util.problem import Problem
     from checkpointd.wire.frames import Digester
     from checkpointd.wire.messages import RegionsRequest
 
-AGAIN_NS: Final = 1_000_000_000  # after an error; soon enough once the disk is mended, and a log that can be read
+RETRY_NS: Final = 1_000_000_000  # after an error; recovers promptly from a repair without flooding the log
 POLL_NS: Final = 1_000_000_000  # between two reads of a closed journal; an operator does not notice that delay
 
 
 class DiskFlusher:
-    """Calls GuestDisks.sync() whenever the last call has ended. Used by the acceptor's thread."""
+    """Calls GuestDisks.sync() whenever the previous call has returned. Used by the server thread."""
 
     def __init__(
-        self, disks: GuestDisks, jobs: JobThread, *, synced: Callable[[], None], alarm: Callable[[str], None]
+        self, disks: GuestDisks, jobs: JobThread, *, synced: Callable[[], None], alarm: Callable[[Problem], None]
     ) -> None:
-        """`jobs` do nothing else. `synced` is called after each sync that went well. `alarm` gets a new trouble."""
+        """`jobs`: the disks thread. `synced` is called after each successful sync, and `alarm` with each new error."""
         self._disks = disks
         self._jobs = jobs
         self._synced = synced
         self._alarm = alarm
-        self._under_way = False
-        self._not_before_ns = 0  # when the next call may begin
+        self._running = False
+        self._not_before_ns = 0  # when the next call may start
         self._poll_ns = 0  # when a closed journal is read next
-        self._told = ""  # the trouble of which `alarm` knows; cleared by a sync that went well
+        self._reported: Problem | None = None  # the last argument of `alarm`; cleared by a successful sync
 
     def tick(self, now_ns: int) -> None:
-        if self._disks.are_open and not self._under_way and now_ns >= self._not_before_ns:
-            self._under_way = True
-            self._jobs.do(self._disks.sync, lambda well: self._done(now_ns, well=well))
-        elif self._disks.resync_interrupted and not self._under_way and now_ns >= self._poll_ns:
-            self._under_way, self._poll_ns = True, now_ns + POLL_NS
-            self._jobs.do(self._disks.poll_mark, lambda _: self._done(now_ns, well=True))
+        if self._disks.are_open and not self._running and now_ns >= self._not_before_ns:
+            self._running = True
+            self._jobs.do(self._disks.sync, lambda ok: self._done(now_ns, ok=ok))
+        elif self._disks.resync_interrupted and not self._running and now_ns >= self._poll_ns:
+            self._running, self._poll_ns = True, now_ns + POLL_NS
+            self._jobs.do(self._disks.poll_superblock, lambda _: self._done(now_ns, ok=True))
 
-    def compare(self, wanted: RegionsRequest, key: Digester, then: Callable[[RegionsReply], None]) -> None:
-        """Read some regions between two syncs, and call `then` with the answer for the primary."""
+    def compare(self, request: RegionsRequest, key: Digester, then: Callable[[RegionsReply], None]) -> None:
+        """Read the requested regions between two syncs, and call `then` with the reply."""
 
         def read() -> RegionsReply:
-            return RegionsReply(wanted.number, *self._disks.digests(key, wanted.disk, wanted.first, wanted.count))
+            return RegionsReply(request.number, *self._disks.digests(key, request.disk, request.first, request.count))
 
         self._jobs.do(read, then)
 
-    def _done(self, began_ns: int, *, well: bool) -> None:
-        self._under_way = False
-        trouble = self._disks.trouble
-        if well:
-            self._told = ""
+    def _done(self, started_ns: int, *, ok: bool) -> None:
+        self._running = False
+        problem = self._disks.sync_problem
+        if ok:
+            self._reported = None
             self._synced()
             return
-        self._not_before_ns = began_ns + AGAIN_NS
-        if trouble and trouble != self._told:
-            self._told = trouble
-            self._alarm(trouble)
+        self._not_before_ns = started_ns + RETRY_NS
+        if problem and problem != self._reported:
+            self._reported = problem
+            self._alarm(problem)

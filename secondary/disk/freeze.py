@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.util.errors import StateError, UsageError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,7 +40,7 @@ class VolumeFreezer:
     def __init__(
         self, disks: GuestDisks, jobs: JobThread, post: Callable[[Callable[[], None]], None], clock: Callable[[], int]
     ) -> None:
-        """`jobs`: the disks thread. `post` calls a function on the acceptor's thread. `clock` returns ns."""
+        """`jobs`: the disks thread. `post` calls a function on the server thread. `clock` returns ns."""
         self._disks = disks
         self._jobs = jobs
         self._post = post
@@ -68,33 +69,33 @@ class VolumeFreezer:
         StateError if the volumes are not consistent, are already frozen, or are too slow; UsageError.
         """
         if not 0 < timeout_ns <= MAX_TIMEOUT_NS:
-            raise UsageError(f"--timeout must be between 0 and {MAX_TIMEOUT_NS // 10**9} s")
+            raise UsageError(f"--timeout must be between 0 and {MAX_TIMEOUT_NS // 10**9} s.")
         if self.holds(journal_full=False):
-            raise StateError("the volumes are already frozen by another command. Retry when it has finished")
+            raise StateError("The volumes are already frozen by another command. Retry when it has finished.")
         now = self._clock()
         freeze = self._freeze = _Freeze(secrets.token_hex(8), now + timeout_ns, now + LEASE_NS)
-        results: queue.SimpleQueue[dict[str, Any] | str] = queue.SimpleQueue()
-        # Through the acceptor's thread, which may be about to queue one more sync.
+        results: queue.SimpleQueue[dict[str, Any] | Problem] = queue.SimpleQueue()
+        # Through the server thread, which may be about to queue one more sync.
         self._post(lambda: self._jobs.do(lambda: self._start(freeze), results.put))
         try:
             result = results.get(timeout=START_TIMEOUT)
         except queue.Empty:
-            result = f"the current batch was not written within {START_TIMEOUT:g} s"
-        if isinstance(result, str):
+            result = Problem("freeze-timeout", f"The current batch was not written within {START_TIMEOUT:g} s.")
+        if isinstance(result, Problem):
             self._freeze = None
-            raise StateError(f"the volumes cannot be frozen: {result}. See `checkpointd status`, and retry")
+            raise StateError(f"The volumes cannot be frozen. {result} See `checkpointd status`, and retry.")
         self.renew(freeze.token)
         return result
 
-    def _start(self, freeze: _Freeze) -> dict[str, Any] | str:
-        """Sync the volumes, and return the reply to freeze(), or the reason for an error."""
+    def _start(self, freeze: _Freeze) -> dict[str, Any] | Problem:
+        """Sync the volumes, and return the reply to freeze(), or the problem that prevents it."""
         disks = self._disks
-        if problem := disks.verify() or ("" if disks.sync() else disks.trouble):
+        if problem := disks.verify() or (None if disks.sync() else disks.sync_problem):
             return problem
         freeze.version = disks.version  # first, so that a resync that starts now is detected
         status = disks.status()
         if status is None or disks.synced is None:
-            return "the secondary has no consistent replica open on them"
+            return Problem("no-consistent-replica", "The secondary has no consistent replica open on them.")
         return {"token": freeze.token, "epoch": status["epoch"], "time": status["time"]}
 
     def renew(self, token: str) -> None:
@@ -112,5 +113,5 @@ class VolumeFreezer:
                 return
             why = freeze.ended or "a failover, a resync or the end of the session needed them"
         raise StateError(
-            f"the volumes changed while the command ran: {why}. The snapshot may be inconsistent. Delete it, and retry"
+            f"The volumes changed while the command ran: {why}. The snapshot may be inconsistent. Delete it, and retry."
         )

@@ -1,16 +1,16 @@
-"""The format of a disk journal, and what of it counts after a crash. Pure.
+"""The on-disk format of the journal. Pure.
 
-All disks of a guest share one journal, so that they are always of the same epoch:
+All disks of a guest share one journal, so that they are always at the same epoch:
 
-    0         two slots of 4 KiB for the *mark*, which says what the volumes are (checkpointd/block/superblock.py)
-    8 KiB     two areas of equal size for *batches*, the writes of one or more epochs. They are used in turn
+    0         two slots of 4 KiB for the *superblock*, which has the state of the volumes (block/superblock.py)
+    8 KiB     two equal areas, used alternately, for *batches*: the writes of one or more epochs
 
-Each mark and each batch has a digest, so one that was half written does not count. The one before it counts then, which
-is in the other slot or area. Marks and batches are numbered in one sequence. Only batches with a higher number than the
-mark count, because what came before the mark must not be written to the volumes again.
+Superblocks and batches have digests, so a torn one is ignored and its predecessor in the other slot or area applies.
+Both are numbered in one sequence. Only batches with a higher number than the superblock are replayed, because older
+ones must not be written to the volumes again.
 
-A batch is a head, the table of its extents, and their data. Marks and batches have samples (fingerprint.py), by which
-the next process recognizes the volumes. Those of a batch are of sectors to which it does not write.
+A batch consists of a header, a table of extents, and their data. Superblocks and batches carry a fingerprint
+(fingerprint.py) by which the next process recognizes the volumes. A batch samples only sectors that it does not write.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ if TYPE_CHECKING:
 
     from checkpointd.wire.frames import BytesLike
 
-_MAGIC: Final = b"ckptjnl3"  # another one for each format: what has an older one is no batch
+_MAGIC: Final = b"ckptjnl3"  # changes with the format, so that batches of another format are ignored
 _DIGEST_SIZE: Final = 32
-# Magic, number, term, epoch, time, extents, bytes in all, samples, digest of all the rest.
+# Magic, number, term, epoch, time, extents, total bytes, samples, digest of everything else.
 _HEAD: Final = struct.Struct(f"<8sQQQdQQ{DISKS_MAX * PACKED}s32s")
-_EXTENT: Final = struct.Struct("<HH4xQQ")  # the disk's place among the sorted names, whether it has data, start, end
+_EXTENT: Final = struct.Struct("<HH4xQQ")  # the disk's index among the sorted names, whether it has data, start, end
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """The writes that take all disks from one whole epoch to a later one."""
+    """The writes that advance all disks from one complete epoch to a later one."""
 
     number: int
     epoch: EpochId
     writes: WriteSet
-    samples: VolumeFingerprint  # true before, while and after the writes go to the volumes
-    time: float = 0.0  # see Mark.time. A batch without writes only advances this
+    samples: VolumeFingerprint  # valid before, during and after the writes to the volumes
+    time: float = 0.0  # see Superblock.time. A batch without writes only advances this
 
     def render(self, disks: Iterable[str]) -> Iterator[bytes]:
-        """Yield the batch in pieces that follow each other, in whole blocks. `disks` names all disks of the guest."""
+        """Yield the batch as consecutive block-aligned chunks. `disks` names all disks of the guest."""
         places = {disk: place for place, disk in enumerate(sorted(disks))}
         table = bytearray()
         data: list[BytesLike] = []
@@ -63,7 +63,7 @@ class Batch:
 
     @classmethod
     def parse(cls, content: bytes, disks: Iterable[str]) -> Batch | None:
-        """Return the batch that render() made `content` of; None: it is not whole."""
+        """The inverse of render(). Returns None if the batch is torn."""
         *fields, check = _HEAD.unpack_from(content)
         blank = _HEAD.pack(*fields, b"")
         if check != digest([blank, memoryview(content)[_HEAD.size :]]):
@@ -82,18 +82,18 @@ class Batch:
 
 
 def batch_bytes(count: int, size: int) -> int:
-    """Return how many bytes of an area a batch takes that has `count` extents with `size` bytes of data."""
+    """Return the size in the journal of a batch that has `count` extents with `size` bytes of data."""
     return -(-(_HEAD.size + count * _EXTENT.size + size) // BLOCK) * BLOCK
 
 
-def length_of(block: bytes, most: int) -> int:
-    """Return how many bytes of an area its batch takes, by its first block. 0: there is none."""
+def length_of(block: bytes, limit: int) -> int:
+    """Return the size of the batch that starts with `block`; 0: there is none."""
     magic, *_, length, _, _ = _HEAD.unpack_from(block)
-    return length if magic == _MAGIC and BLOCK <= length <= most and length % BLOCK == 0 else 0
+    return length if magic == _MAGIC and BLOCK <= length <= limit and length % BLOCK == 0 else 0
 
 
 def digest(pieces: Iterable[BytesLike]) -> bytes:
-    """Return the digest of successive pieces. It finds accidents, and no forgery: whoever can write here can do all."""
+    """Return the digest of consecutive pieces. It detects corruption, and is no protection against tampering."""
     state = hashlib.blake2b(digest_size=_DIGEST_SIZE)
     for piece in pieces:
         state.update(piece)
@@ -101,7 +101,7 @@ def digest(pieces: Iterable[BytesLike]) -> bytes:
 
 
 def _in_steps(pieces: Iterable[BytesLike]) -> Iterator[bytes]:
-    """Join and cut successive pieces, so that all but the last have RUN bytes."""
+    """Regroup consecutive pieces into chunks of RUN bytes; the last may be shorter."""
     waiting = bytearray()
     for piece in pieces:
         waiting += piece

@@ -6,6 +6,7 @@ import threading
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.secondary.guest.jobs import ignore_result
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,8 +22,8 @@ FENCE_TIMEOUT: Final = 5.0
 class VolumeMonitor:
     """Runs GuestDisks.verify() on the disks thread: periodically, and before the old host is fenced."""
 
-    def __init__(self, disks: GuestDisks, jobs: JobThread, changed: Callable[[str], None]) -> None:
-        """`jobs`: the disks thread. `changed` is called on the acceptor's thread with the result of each periodic check
+    def __init__(self, disks: GuestDisks, jobs: JobThread, changed: Callable[[Problem], None]) -> None:
+        """`jobs`: the disks thread. `changed` is called on the server thread with the result of each periodic check
         that fails.
         """
         self._disks = disks
@@ -31,34 +32,36 @@ class VolumeMonitor:
         self._due_ns: int | None = 0  # None: a periodic check is pending
         self._fence_check = threading.Event()  # set unless a check before a fence is pending
         self._fence_check.set()
-        self._fence_result = ""
+        self._fence_result: Problem | None = None
 
     def tick(self, now_ns: int) -> None:
-        """Start a periodic check if one is due. Call on the acceptor's thread."""
+        """Start a periodic check if one is due. Call on the server thread."""
         if not self._disks.are_open or self._due_ns is None or now_ns < self._due_ns:
             return
         self._due_ns = None
 
-        def done(problem: str) -> None:
+        def done(problem: Problem | None) -> None:
             self._due_ns = now_ns + INTERVAL_NS
             if problem:
                 self._changed(problem)
 
         self._jobs.do(self._disks.verify, done)
 
-    def before_fence(self) -> str:
-        """Return why the guest could not be started from the volumes now; "": it could. Blocks for FENCE_TIMEOUT at
-        most. Call on the authority thread.
+    def before_fence(self) -> Problem | None:
+        """Return why the guest could not be started from the volumes now. Blocks for at most FENCE_TIMEOUT. Call on the
+        fencing thread.
         """
         if not self._disks.are_open:
-            return ""
+            return None
         if stall := self._disks.stall:
-            return str(stall)
+            return Problem("storage-stalled", str(stall))
         if self._fence_check.is_set():
             self._fence_check.clear()
             self._jobs.do(self._verify_for_fence, ignore_result)
         if not self._fence_check.wait(FENCE_TIMEOUT):
-            return f"the check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s"
+            return Problem(
+                "volume-check-timeout", f"The check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s."
+            )
         return self._fence_result
 
     def _verify_for_fence(self) -> None:

@@ -1,6 +1,4 @@
-"""Reads what a primary has recorded of its guest's writes to disks (docs/reference/wire-protocol.md, section 7).
-Pure.
-"""
+"""Decodes the payloads of WRITES and UNCHANGED frames (docs/reference/wire-protocol.md, section 7). Pure."""
 
 from __future__ import annotations
 
@@ -14,27 +12,27 @@ if TYPE_CHECKING:
 
     from checkpointd.wire.frames import BytesLike
 
-ZEROS: Final = 1  # CK_WRITE_ZEROS, as all that follows from csrc/write_log.h
+ZEROS: Final = 1  # CK_WRITE_ZEROS; this and the following constants are from csrc/write_log.h
 DATA_MAX: Final = 512 << 10  # bytes of data in one record
-SECTOR: Final = 512  # bytes; a guest writes whole sectors
+SECTOR: Final = 512  # bytes; the unit of a guest's writes
 _RECORD: Final = struct.Struct("<IIQQQ")  # disk, flags, offset, length, epoch
 
 
 class WriteRecord(NamedTuple):
-    disk: int  # its place in DomainInfo.disks
+    disk: int  # index in DomainInfo.disks
     flags: int
     offset: int  # bytes, as is `length`
     length: int
-    epoch: int  # in the recorder's own count
+    epoch: int  # in the write log's numbering
     data: BytesLike | None  # None: zeros
 
 
 class UnchangedRegion(NamedTuple):
-    """A region that the engine leaves out of a copy."""
+    """A region that the primary omits from a resync."""
 
-    disk: int  # its place in DomainInfo.disks
+    disk: int  # index in DomainInfo.disks
     region: int
-    digest: bytes  # of what the engine has there
+    digest: bytes  # of the primary's content
 
 
 def split_unchanged(payload: BytesLike) -> list[UnchangedRegion]:
@@ -43,7 +41,7 @@ def split_unchanged(payload: BytesLike) -> list[UnchangedRegion]:
 
 
 def split(payload: BytesLike) -> Iterator[WriteRecord]:
-    """Yield the records of a WRITES payload. The last one may be cut short: fault() finds that."""
+    """Yield the records of a WRITES payload. The last one may be truncated, which fault() detects."""
     view = memoryview(payload)
     at = 0
     while at < len(view):
@@ -57,7 +55,7 @@ def split(payload: BytesLike) -> Iterator[WriteRecord]:
 
 
 def fault(payload: BytesLike, disks: Mapping[str, int]) -> str | None:
-    """Say what is wrong with a WRITES payload; None: nothing. `disks`: the guest's, with the size of each."""
+    """Return the `problem` of a FrameError if a WRITES payload is malformed. `disks`: the size of each disk."""
     sizes = [*disks.values()]
     last = 0
     for record in split(payload):
@@ -66,11 +64,11 @@ def fault(payload: BytesLike, disks: Mapping[str, int]) -> str | None:
         if record.disk >= len(sizes):
             return f"names disk {record.disk} of {len(sizes)}"
         if record.offset % SECTOR or record.length % SECTOR or not record.length:
-            return f"has {record.length} octets at {record.offset}, which are no whole sectors"
+            return f"has {record.length} bytes at {record.offset}, which are not aligned to sectors"
         if record.offset + record.length > sizes[record.disk]:
-            return f"has {record.length} octets at {record.offset} of a disk of {sizes[record.disk]}"
+            return f"has {record.length} bytes at {record.offset} of a disk of {sizes[record.disk]}"
         if record.data is not None and not len(record.data) == record.length <= DATA_MAX:
-            return f"has a write of {record.length} octets, and {len(record.data)} came"
+            return f"has a write of {record.length} bytes with {len(record.data)} bytes of data"
         if record.epoch < last:
             return f"has a write of epoch {record.epoch} after one of epoch {last}"
         last = record.epoch

@@ -27,7 +27,7 @@ class Recovered(NamedTuple):
 
 @contextmanager
 def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[Recovered]:
-    """Bring the volumes of a guest's replica to their last consistent epoch, and mark them as handed over.
+    """Bring the volumes of a guest's replica to their last consistent epoch, and mark them as in use.
 
     Replays the journal, or rolls an interrupted resync back.
 
@@ -36,7 +36,7 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
     repeated after an error or a crash, as long as no guest has written to the volumes.
 
     Raises StateError if a file cannot be opened, read or written, if the volumes never held a consistent copy, or if
-    they were exchanged.
+    they were replaced.
     """
     path = journal_of(state_dir, uuid)
     with ExitStack() as files:

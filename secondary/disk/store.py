@@ -1,22 +1,21 @@
-"""Brings a guest's epochs to its volumes on the standby's host, so that they are always one whole epoch.
+"""Writes a guest's epochs to its volumes on the secondary, so that they can always be recovered to a complete epoch.
 
-Each call of sync() takes what was committed since the last one, a *batch*, through these steps:
+Each sync() writes the data committed since the last one, a *batch*, in these steps:
 
-    1  write the batch to the journal      a power cut here leaves the epoch before: the batch has no valid digest
+    1  write the batch to the journal      a power failure leaves the previous epoch: the batch has no valid digest
     2  fdatasync the journal
-    3  write the batch to the volumes      a power cut here leaves a mixture; the next process writes the batch again
-    4  fdatasync the volumes               before the next batch but one takes the place of this one in the journal
+    3  write the batch to the volumes      a power failure leaves a mixture; the next process replays the batch
+    4  fdatasync the volumes               before the next batch but one overwrites this one in the journal
 
-A copy goes to the volumes without the journal, because it may be larger than any. It begins with a mark on stable
-storage, `copying`, which is replaced once the copy is complete. Each call of sync() takes what has arrived of the copy
-through these steps:
+A resync bypasses the journal, because it may be of any size. The superblock has the state `inconsistent` from its start
+until it is complete. Each sync() writes the resync data received so far in these steps:
 
     1  append the sectors that will change to the undo log, and fdatasync it
-    2  write a mark with the new end of the log       from here on, roll_back() restores these sectors
+    2  write a superblock with the new end of the log    from here on, roll_back() restores these sectors
     3  write to the volumes, and fdatasync them
-    4  write a mark with the new resume point         from here on, the primary does not send this data again
+    4  write a superblock with the new resume point      from here on, the primary does not send this data again
 
-Step 1 is skipped if the volumes held no consistent data before the copy, or once the log has overflowed.
+Step 1 is skipped if the volumes held no consistent data before the resync, or once the log has overflowed.
 """
 
 from __future__ import annotations
@@ -38,6 +37,7 @@ from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
 from checkpointd.secondary.disk.writes import Extent, Write, WriteSet
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
 from checkpointd.wire.resync_state import ResumePoint
 
 if TYPE_CHECKING:
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from checkpointd.secondary.disk.files import File, LogFile
 
 
-# Bytes of a copy that wait for the volumes at most, except in one part that has more. The last part of a copy is acked
-# once all are written, and a slow disk takes some seconds for so many.
+# The most bytes of a resync that wait for the volumes, unless a single part is larger. The last part is acknowledged
+# once all are written, and a slow disk takes a few seconds for this much.
 RESYNC_BUFFER: Final = 32 << 20
 # s; while the guest writes nothing, the journal records this often that the volumes are still current. After a crash
 # the reported age of the data is too high by this much at most.
@@ -55,15 +55,15 @@ REFRESH: Final = 10.0
 
 
 class JournalFullError(StateError):
-    """The writes do not fit the journal beside those that wait there. After a sync() the same call succeeds."""
+    """The writes do not fit the journal in addition to the pending ones. Retry after a sync()."""
 
 
 class TooLargeError(StateError):
-    """The writes of this epoch alone do not fit the journal, so only a copy can take them in."""
+    """The writes of this epoch alone exceed the journal, so they can be written only as a resync."""
 
 
 class DiskError(StateError):
-    """The volumes are not what they would have to be, or cannot take what has come."""
+    """The volumes are in the wrong state, or cannot store the received writes."""
 
 
 class DiskFailedError(DiskError):
@@ -71,18 +71,17 @@ class DiskFailedError(DiskError):
 
 
 class DiskFullError(DiskFailedError):
-    """A volume or the journal has no space left. An operator can make room."""
+    """A volume or the journal has no space left."""
 
 
 class DiskStore:
-    """The disks of one guest: one whole epoch on stable storage, and later ones in memory.
+    """The disks of one guest: one complete epoch on stable storage, and later ones in memory.
 
-    One thread takes epochs in: admit(), commit(), forget(), and the calls for a copy. Another one may call sync()
-    meanwhile, which takes as long as the disks do. Memory: at most three times the data that an area of the journal
-    takes.
+    One thread adds data, with admit(), commit(), discard_admitted() and the resync methods. Another may call sync()
+    concurrently, which blocks on I/O. Memory: at most three times the size of a journal area.
 
-    An error of sync() loses nothing: call it again once the disk is fixed. After an I/O error in a copy or a rollback,
-    close the store and open another. The journal or the mark always describes the volumes correctly.
+    An error in sync() loses nothing: call it again once the disk is fixed. After an I/O error in a resync or a
+    rollback, close the store and open another. The journal and its superblock always describe the volumes correctly.
     """
 
     def __init__(
@@ -95,12 +94,13 @@ class DiskStore:
         booted: bool = False,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """Take the volumes up as the last process or a power cut left them, and write unfinished batches to them. If
-        they were exchanged since, `exchanged` has the reason, and they have to be copied. `volumes` has the guest's
-        name for each disk. `untouched`: no guest can have written to them since, also if they were handed over;
-        otherwise they have to be copied, too. `booted`: the guest last ran from these volumes, so they are
-        crash-consistent and the copy keeps an undo log; ignored if `untouched`. `clock` returns s since 1970, and dates
-        each committed epoch. close() closes all files. Raises StateError, and closes none.
+        """Open the volumes as the last process or a power failure left them, and replay the journal. If they were
+        replaced since, `mismatch` is set and they need a resync. Raises StateError, and then closes no file.
+
+        `volumes`: by the guest's name for each disk. `untouched`: no guest can have written to them since, even if they
+        were handed over; otherwise they need a resync. `booted`: the guest last ran from these volumes, so they are
+        crash-consistent and the resync keeps an undo log; ignored if `untouched`. `clock` returns s since 1970, for the
+        time of each commit.
         """
         self._clock = clock
         self._journal = journal
@@ -108,43 +108,43 @@ class DiskStore:
         self._area = _area_of(journal)
         self._files = threading.Lock()  # held while files are read or written, and taken before `_memory`
         self._memory = threading.Lock()  # guards the next three
-        self._admitted = WriteSet()  # of the epoch that is not committed
-        self._committed = WriteSet()  # since the last batch was made
+        self._admitted = WriteSet()  # of the uncommitted epoch
+        self._committed = WriteSet()  # since the last batch
         self.committed = EpochId(0, 0)  # the last epoch that was committed
-        self._batch: Batch | None = None  # on its way to the volumes; stays after an error
-        self._journalled = False  # `_batch` is in the journal for certain, and must not be written there again
-        self._laid = 0  # bytes of a copy that wait to be written to the volumes, zeros included
-        self._copying = 0  # bytes of data of a copy that are being written to the volumes
+        self._batch: Batch | None = None  # being written to the volumes; kept after an error
+        self._journalled = False  # `_batch` is durable in the journal, and must not be rewritten there
+        self._resync_queued = 0  # bytes that wait to be written to the volumes, including zeros
+        self._resync_writing = 0  # bytes of data that are being written to the volumes
         self._log = UndoLog(undo_file, volumes)
-        self.undo = UndoState.NONE  # whether the copy in progress can be rolled back
-        self.undo_lost = ""  # why this store has abandoned the undo log; cleared when a copy completes
-        # Resume points of a copy, guarded by `_memory`: the one that holds once all laid writes are on the volumes, and
-        # the one that holds without those in `_committed`. None: the primary has to compare all regions.
+        self.undo = UndoState.NONE  # whether the resync in progress can be rolled back
+        self.undo_lost = ""  # why this store has abandoned the undo log; cleared when a resync completes
+        # Resume points of a resync, guarded by `_memory`: the one that holds once all queued writes are on the volumes,
+        # and the one that holds without those in `_committed`. None: the primary must compare all regions.
         self.resume: ResumePoint | None = None
         self._resume_before: ResumePoint | None = None
-        self._resume_stored: ResumePoint | None = None  # the one in the last mark
-        self._copy_failed = False  # an error may have lost a part of a copy, so this store accepts no other copy
-        self._slot = 0  # where the last mark is
-        self._closed = False  # the files are. Set by close()
-        self._samples = VolumeFingerprint(dict.fromkeys(volumes, ()))  # of what the volumes are without `_batch`
-        # Why the volumes are not those that the journal belongs to, so that nothing was written to them. Cleared by
-        # copy(). The journal stays as it is until then, because the right ones may come back.
-        self.exchanged = ""
+        self._resume_stored: ResumePoint | None = None  # the one in the last superblock
+        self._resync_failed = False  # an error may have lost resync data, so this store accepts no further resync
+        self._slot = 0  # of the last superblock
+        self._closed = False  # set by close()
+        self._samples = VolumeFingerprint(dict.fromkeys(volumes, ()))  # of the volumes without `_batch`
+        # Set if the volumes do not belong to the journal. Nothing is written to them or to the journal until
+        # begin_resync() clears this, because the right volumes may come back.
+        self.mismatch: Problem | None = None
         self._sentinels = Sentinels()
         self._invalidated = False  # set by invalidate(): nothing is written to the volumes until they are opened again
         with self._files:
-            mark = self._read_mark(untouched=untouched)
-            self.state = mark.state
+            superblock = self._read_superblock(untouched=untouched)
+            self.state = superblock.state
             # Bytes of each disk. Its volume may be larger.
-            self.sizes = mark.disks if mark.disks.keys() == volumes.keys() else _sizes_of(volumes)
-            self.name = mark.store  # the primary notes by this name which epoch the volumes have
-            self._number = mark.number  # the last one given to a mark or batch
-            self.synced = mark.epoch  # the last epoch that changed a disk and is whole on the volumes
-            self.time = mark.time  # s since 1970; when the guest's disks were last known to equal `synced`
-            if mark.state is not DiskState.UNKNOWN or (booted and not untouched):
-                self._take_up(mark, untouched=untouched, booted=booted)
+            self.sizes = superblock.disks if superblock.disks.keys() == volumes.keys() else _sizes_of(volumes)
+            self.name = superblock.store  # random; identifies this journal
+            self._number = superblock.number  # of the last superblock or batch
+            self.synced = superblock.epoch  # the last epoch that changed a disk and is complete on the volumes
+            self.time = superblock.time  # s since 1970; when the guest's disks were last known to equal `synced`
+            if superblock.state is not DiskState.UNKNOWN or (booted and not untouched):
+                self._recover(superblock, untouched=untouched, booted=booted)
             elif untouched:
-                self.exchanged = _invalidated(mark)
+                self.mismatch = _invalidated(superblock)
             self.committed = self.synced
             self._committed_time = self.time  # when `committed` was current
 
@@ -152,15 +152,17 @@ class DiskStore:
 
     @property
     def waiting(self) -> int:
-        """How many bytes of data are in memory, because they are not on the volumes."""
+        """The bytes of data in memory that are not on the volumes yet."""
         with self._memory:
             batch = self._batch
-            return self._admitted.size + self._committed.size + self._copying + (batch.writes.size if batch else 0)
+            return (
+                self._admitted.size + self._committed.size + self._resync_writing + (batch.writes.size if batch else 0)
+            )
 
     @property
     def unsynced(self) -> bool:
         """Whether a sync() would free memory."""
-        return self._committed.count > 0 or self._copying > 0 or self._batch is not None
+        return self._committed.count > 0 or self._resync_writing > 0 or self._batch is not None
 
     @property
     def admitted(self) -> list[Write]:
@@ -175,55 +177,55 @@ class DiskStore:
 
     @property
     def fill(self) -> float:
-        """How much the writes that are not on the volumes would take of an area of the journal; 1: all of it."""
+        """The fraction of a journal area that the writes in memory would occupy."""
         with self._memory:
             waiting = self._in_memory()
             count, size = sum(writes.count for writes in waiting), sum(writes.size for writes in waiting)
         return batch_bytes(count, size) / self._area if count else 0.0
 
     def admit(self, writes: Iterable[Write]) -> None:
-        """Take in writes of an epoch before it is acked: afterwards its commit cannot fail. An epoch may come in parts.
-        If it is given up, what is here belongs to the next one.
+        """Accept writes of an epoch before it is acknowledged, so that its commit cannot fail. An epoch may arrive in
+        parts. If it is aborted, its admitted writes become part of the next one.
 
-        Raises JournalFullError, TooLargeError, or DiskError if a disk has no such place; and has taken nothing.
+        Raises JournalFullError, TooLargeError, or DiskError for a write outside its disk. Nothing is admitted then.
         """
-        self._demand(DiskState.CONSISTENT)
+        self._require_state(DiskState.CONSISTENT)
         new = self._merged(writes)
         with self._memory:
-            # An extent that falls into the middle of another one makes three of two.
+            # An extent in the middle of another one splits it, which adds two extents.
             count, size = self._admitted.count + 2 * new.count, self._admitted.size + new.size
             if batch_bytes(count, size) > self._area:
-                raise TooLargeError("the guest has written more to its disks than the journal here takes")
+                raise TooLargeError("The guest has written more in one epoch than the journal holds (disk-journal).")
             if (
                 self._committed.count
                 and batch_bytes(self._committed.count + 2 * count, self._committed.size + size) > self._area
             ):
-                raise JournalFullError("the journal is full: sync first")
+                raise JournalFullError("The journal is full until the next sync.")
             self._admitted.update(new)
 
     def commit(self, epoch: EpochId) -> None:
-        """Make all that was admitted a part of the replica. sync() brings it to stable storage."""
-        self._demand(DiskState.CONSISTENT)
+        """Add the admitted writes to the replica. sync() flushes them to stable storage."""
+        self._require_state(DiskState.CONSISTENT)
         with self._memory:
             self._committed.update(self._admitted)
             self._admitted = WriteSet()
             self.committed, self._committed_time = epoch, self._clock()
 
-    def forget(self) -> None:
-        """Drop what was admitted and not committed, because the primary will send it again."""
+    def discard_admitted(self) -> None:
+        """Drop the uncommitted writes, because the primary will send them again."""
         with self._memory:
             self._admitted = WriteSet()
 
     def sync(self, *, final: bool = False) -> EpochId:
-        """Bring all that was committed to the volumes and to stable storage. In a copy, write what was laid since the
-        last call. `final`: record the time of the last commit even if REFRESH has not passed. Raises DiskFailedError.
+        """Flush the committed writes, or the queued writes of a resync, to the volumes and to stable storage. `final`:
+        record the time of the last commit even if REFRESH has not passed. Raises DiskFailedError.
 
-        Returns `synced`, which stays as it is if no disk has changed.
+        Returns `synced`, which does not advance if no disk has changed.
         """
         with self._files:
             if self.state is DiskState.INCONSISTENT:
-                with self._copy_step():
-                    self._write_copied()
+                with self._resync_step():
+                    self._write_resync_data()
             if self.state is not DiskState.CONSISTENT:
                 return self.synced
             self._finish_batch()  # if an error has left one
@@ -239,10 +241,10 @@ class DiskStore:
             return self.synced
 
     def read(self, disk: str, offset: int, length: int) -> bytes | None:
-        """Return what a disk has there, with all that was taken in before this call. None: some of that is still to be
-        written there, or the files are closed. Raises DiskFailedError.
+        """Read from a volume. Returns None if a pending write overlaps the range, or if the files are closed. Raises
+        DiskFailedError.
         """
-        with self._files:  # so that nothing is on its way from memory to the volumes
+        with self._files:  # so that no write is in progress
             with self._memory:
                 late = any(writes.touches(disk, offset, offset + length) for writes in self._in_memory())
             volume = self._volumes.get(disk)
@@ -252,27 +254,27 @@ class DiskStore:
                 return volume.read(offset, length)
 
     def _in_memory(self) -> list[WriteSet]:
-        """Return all writes that are not on the volumes. `_memory` is held."""
+        """Return all writes that are not on the volumes. The caller holds `_memory`."""
         return [self._admitted, self._committed, *([self._batch.writes] if self._batch else [])]
 
     def hand_over(self) -> EpochId:
-        """Sync, and note that a guest may write to the volumes from now on. Then close them, and start the guest.
+        """Sync, and mark the volumes as in use by a guest. The caller then closes them and starts the guest.
 
-        Returns `synced`, the epoch that the volumes are. Raises DiskFailedError; then call it again, or copy().
+        Returns `synced`. Raises DiskFailedError; then retry, or call begin_resync().
         """
         if self.state is not DiskState.IN_USE:
-            self._demand(DiskState.CONSISTENT)
+            self._require_state(DiskState.CONSISTENT)
             self.sync()
         failpoints.point("disk.before-open")
         with self._files:
             self.time = self._committed_time
-            self._put_mark(DiskState.IN_USE, self.synced)
+            self._write_superblock(DiskState.IN_USE, self.synced)
         failpoints.point("disk.after-open")
-        self.forget()
+        self.discard_admitted()
         return self.synced
 
     def close(self) -> None:
-        """Close all files, once a sync() that is under way has ended. A later one does nothing."""
+        """Close all files, after waiting for a running sync(). A later sync() does nothing."""
         with self._files:
             self.state = DiskState.UNKNOWN
             self._closed = True
@@ -293,144 +295,143 @@ class DiskStore:
             self._samples = self._samples.within(sizes)
             if self.state is DiskState.CONSISTENT:
                 self._samples = self._samples.completed(self._volumes)
-                self._put_mark(DiskState.CONSISTENT, self.synced)
+                self._write_superblock(DiskState.CONSISTENT, self.synced)
             elif self.state is DiskState.INCONSISTENT:  # the resume point does not cover the added regions
                 self.resume = self._resume_before = None
-                self._mark_copy(None, WriteSet())
+                self._store_resync_state(None, WriteSet())
 
-    def verify(self, inspect: Callable[[], str]) -> str:
-        """Check between two batches that no other program has shrunk or overwritten a volume, and return what was
-        found; "": nothing. A finding invalidates the replica. `inspect` is called first, while no I/O is in progress.
-        It updates the sizes of the volumes, and returns its own finding. Raises DiskFailedError.
+    def verify(self, inspect: Callable[[], Problem | None]) -> Problem | None:
+        """Check between two batches that no other program has shrunk or overwritten a volume. A problem invalidates the
+        replica. `inspect` is called first, while no I/O is in progress. It updates the sizes of the volumes, and
+        returns any problem that it finds. Raises DiskFailedError.
         """
         with self._files:
             if self._closed or self._invalidated:
-                return "" if self._closed else self.exchanged
+                return None if self._closed else self.mismatch
             problem = inspect() or _shrunk(self.sizes, self._volumes)
             if not problem and self.state is DiskState.CONSISTENT and self._batch is None:
-                name = self._samples.stranger(self._volumes, WriteSet())
+                name = self._samples.find_mismatch(self._volumes, WriteSet())
                 problem = _overwritten(name or self._sentinels.check(self._volumes, self._samples))
             if problem:
                 self._invalidate(problem)
             return problem
 
-    def invalidate(self, reason: str) -> None:
-        """Record on stable storage that the volumes are not the replica any more. Every later DiskStore reports them as
-        `exchanged`, until a copy replaces them. Raises DiskFailedError.
+    def invalidate(self, reason: Problem) -> None:
+        """Record on stable storage that the volumes are no longer the replica. Every later DiskStore reports a
+        `mismatch`, until a resync. Raises DiskFailedError.
         """
         with self._files:
             self._invalidate(reason)
 
-    def _invalidate(self, reason: str) -> None:
-        self.exchanged, self._invalidated, self.undo = reason, True, UndoState.NONE
-        self._put_mark(DiskState.UNKNOWN, self.synced)
+    def _invalidate(self, reason: Problem) -> None:
+        self.mismatch, self._invalidated, self.undo = reason, True, UndoState.NONE
+        self._write_superblock(DiskState.UNKNOWN, self.synced)
 
-    # ------------------------------------------------------------ copies
+    # ------------------------------------------------------------ resync
 
-    def copy(self, point: ResumePoint | None = None) -> None:
-        """Begin a copy. If the volumes are consistent, the last committed epoch is synced first and becomes the state
-        that roll_back() restores. Whatever was admitted is a part of the copy. `point` holds without those writes.
-        Raises DiskFailedError.
+    def begin_resync(self, point: ResumePoint | None = None) -> None:
+        """Start a resync. If the volumes are consistent, the last committed epoch is synced first and becomes the state
+        that roll_back() restores. Admitted writes become part of the resync; `point` holds without them. Raises
+        DiskFailedError.
         """
         if self.state is DiskState.CONSISTENT:
             self.sync(final=True)
-        with self._files, self._copy_step():
+        with self._files, self._resync_step():
             if self._invalidated:
-                raise DiskError(self.exchanged)
+                raise DiskError(str(self.mismatch))
             if self.state is DiskState.CONSISTENT:
                 self.undo = UndoState.ACTIVE
             elif self.state is not DiskState.INCONSISTENT:
-                self._forget_content(UndoState.NONE)
+                self._reset_content(UndoState.NONE)
             with self._memory:
                 self._committed.update(self._admitted)
                 self._admitted = WriteSet()
                 self.resume = self._resume_before = point
-            self._sync_volumes()  # samples must not be taken from data that a power cut can still lose
-            self._mark_copy(point, WriteSet())
-            self.exchanged = ""
+            self._sync_volumes()  # samples must not be taken from data that a power failure can still lose
+            self._store_resync_state(point, WriteSet())
+            self.mismatch = None
 
-    def lay(self, writes: Iterable[Write], point: ResumePoint | None = None) -> None:
-        """Take in a piece of the copy. sync() and finish() write it to the volumes, where many scattered writes take
-        less time than each of them alone. `point` holds once all earlier pieces are on the volumes. Raises
-        JournalFullError: sync first.
+    def queue_resync(self, writes: Iterable[Write], point: ResumePoint | None = None) -> None:
+        """Queue writes of the resync. sync() and finish_resync() write them together, which is faster for scattered
+        writes. `point` holds once all earlier writes are on the volumes. Raises JournalFullError: sync first.
         """
-        self._demand(DiskState.INCONSISTENT)
+        self._require_state(DiskState.INCONSISTENT)
         new = self._merged(writes)
         if not new.count and point is None:
             return  # the previous point still holds
         length = sum(extent.end - extent.start for _, extent in new)
         with self._memory:
-            if self._laid and self._laid + length > min(self._area, RESYNC_BUFFER):
-                raise JournalFullError("the copy is faster than the volumes: sync first")
+            if self._resync_queued and self._resync_queued + length > min(self._area, RESYNC_BUFFER):
+                raise JournalFullError("The resync buffer is full until the next sync.")
             if not self._committed.count:
                 self._resume_before = point
             elif self._resume_before and (point is None or point.session != self._resume_before.session):
                 # A resume point tolerates later writes only from its own source, and this may be another one.
-                raise JournalFullError("writes of the previous session are still waiting: sync first")
-            self._laid += length
+                raise JournalFullError("Writes of the previous session are pending until the next sync.")
+            self._resync_queued += length
             self._committed.update(new)
             self.resume = point
 
-    def finish(self, epoch: EpochId) -> None:
-        """End the copy: with all that was laid the volumes are this whole epoch. Raises DiskFailedError."""
+    def finish_resync(self, epoch: EpochId) -> None:
+        """Write the queued data, and mark the volumes as consistent at `epoch`. Raises DiskFailedError."""
         with self._files:
-            self._demand(DiskState.INCONSISTENT)
-            with self._copy_step():
-                self._write_copied()
+            self._require_state(DiskState.INCONSISTENT)
+            with self._resync_step():
+                self._write_resync_data()
                 failpoints.point("disk.copy-complete")
-                self._end_copy(epoch, self._clock())
+                self._end_resync(epoch, self._clock())
 
     def roll_back(self) -> bool:
-        """End an interrupted copy, so that hand_over() can follow: restore the state before it from the undo log.
+        """Restore the state before an interrupted resync from the undo log, so that hand_over() can follow.
 
-        Returns False if the log has overflowed or is damaged. The volumes then stay a mixture, and are handed over as
-        such. Raises DiskFailedError, or DiskError if the volumes never held consistent data. A crash leaves a copy that
-        can be rolled back again.
+        Returns False if the log has overflowed or is damaged. The volumes then stay inconsistent, and are marked as in
+        use. Raises DiskFailedError, or DiskError if the volumes never held consistent data. After a crash the rollback
+        can be repeated.
         """
         with self._files:
-            if self.undo is UndoState.NONE and not self.exchanged:
+            if self.undo is UndoState.NONE and not self.mismatch:
                 raise DiskError(
-                    "the first copy of the guest's disks to this host did not complete, so the guest cannot start from "
-                    "them. Start it on the host that has its disks"
+                    "The first sync of the guest's disks to this host did not complete, so the guest cannot start from "
+                    "them. Start it on the host that has its disks."
                 )
-            self._demand(DiskState.INCONSISTENT)
+            self._require_state(DiskState.INCONSISTENT)
             with self._memory:
-                self._committed, self._laid, self.resume = WriteSet(), 0, None
-            with self._copy_step():
+                self._committed, self._resync_queued, self.resume = WriteSet(), 0, None
+            with self._resync_step():
                 if self.undo is UndoState.ACTIVE:
                     self._apply_undo_log()
                 if self.undo is UndoState.ACTIVE:
-                    self._end_copy(self.synced, self.time)
+                    self._end_resync(self.synced, self.time)
                     return True
                 self._samples = self._samples.completed(self._volumes)
-                self._put_mark(DiskState.IN_USE, self.synced)
+                self._write_superblock(DiskState.IN_USE, self.synced)
                 return False
 
     @contextmanager
-    def _copy_step(self) -> Iterator[None]:
-        """Refuse all further steps of a copy once one has failed: a part of it may be missing from the volumes."""
-        if self._copy_failed:
-            raise DiskFailedError("a part of the copy could not be written to the disks here: see the log")
+    def _resync_step(self) -> Iterator[None]:
+        """Refuse all further steps of a resync once one has failed, because data may be missing from the volumes."""
+        if self._resync_failed:
+            raise DiskFailedError("Part of the resync could not be written to the secondary's volumes. See its log.")
         try:
             yield
         except BaseException:
-            self._copy_failed, self.state = True, DiskState.UNKNOWN
+            self._resync_failed, self.state = True, DiskState.UNKNOWN
             raise
 
-    def _write_copied(self) -> None:
-        """Bring what was laid since the last call to the volumes and to stable storage, with its resume point."""
+    def _write_resync_data(self) -> None:
+        """Write the queued resync data to the volumes and to stable storage, with its resume point."""
         with self._memory:
             writes, self._committed = self._committed, WriteSet()
-            self._copying, self._laid = writes.size, 0
+            self._resync_writing, self._resync_queued = writes.size, 0
             before, after = self._resume_before, self.resume
         try:
             if writes.count:
                 self._save_previous(writes)
                 self._overwrite(writes, before)
             if writes.count or after != self._resume_stored:
-                self._mark_copy(after, WriteSet())
+                self._store_resync_state(after, WriteSet())
         finally:
-            self._copying = 0
+            self._resync_writing = 0
 
     def _save_previous(self, writes: WriteSet) -> None:
         """Put what `writes` will overwrite into the undo log, or abandon the log if that is impossible."""
@@ -447,7 +448,7 @@ class DiskStore:
 
     @contextmanager
     def _using_undo_log(self) -> Iterator[None]:
-        """Abandon the undo log if it turns out to be unusable. The next mark records that."""
+        """Abandon the undo log if it turns out to be unusable. The next superblock records that."""
         try:
             with _errors_of(self._log.file):
                 yield
@@ -456,82 +457,80 @@ class DiskStore:
 
     def _overwrite(self, writes: WriteSet, point: ResumePoint | None) -> None:
         """Write to the volumes without the journal, and sync them. `point` holds whichever of the writes complete."""
-        self._mark_copy(point, writes)
+        self._store_resync_state(point, writes)
         self._write_volumes(writes)
         self._sync_volumes()
         failpoints.point("disk.copy-written")
         self._samples = self._samples.after(writes)
 
-    def _mark_copy(self, point: ResumePoint | None, writes: WriteSet) -> None:
-        """Store the state of the copy, in a form that stays true while `writes` go to the volumes."""
+    def _store_resync_state(self, point: ResumePoint | None, writes: WriteSet) -> None:
+        """Store the state of the resync, in a form that remains valid while `writes` are applied."""
         self._samples = self._samples.during(writes, self._volumes)
         self._resume_stored = point
-        self._put_mark(DiskState.INCONSISTENT, self.synced)
+        self._write_superblock(DiskState.INCONSISTENT, self.synced)
 
-    def _end_copy(self, epoch: EpochId, when: float) -> None:
-        """Mark the volumes, which are synced, as this epoch. `when`: see Mark.time."""
+    def _end_resync(self, epoch: EpochId, when: float) -> None:
+        """Mark the synced volumes as consistent at `epoch`. `when`: see Superblock.time."""
         self._samples = self._samples.completed(self._volumes)
         self.undo, self.undo_lost = UndoState.NONE, ""
         self.resume = self._resume_before = self._resume_stored = None
-        self._put_mark(DiskState.CONSISTENT, epoch, when)
+        self._write_superblock(DiskState.CONSISTENT, epoch, when)
         self.synced = self.committed = epoch
         self.time = self._committed_time = when
 
-    def _forget_content(self, undo: UndoState) -> None:
-        """Forget all that is known about the content of the volumes, before the first mark of a copy."""
+    def _reset_content(self, undo: UndoState) -> None:
+        """Reset the description of the volumes' content, before the first superblock of a resync."""
         self.undo, self._log.end = undo, UndoEnd()
         self.synced = self.committed = EpochId(0, 0)
         self.time = self._committed_time = 0.0
         self._samples = VolumeFingerprint(dict.fromkeys(self._volumes, ()))
 
-    # ------------------------------------------------------------ marks
+    # ------------------------------------------------------------ superblocks
 
-    def _read_mark(self, *, untouched: bool) -> Superblock:
-        """Return the last mark that is whole. Raises StateError if it is of other disks, though these are said to be
-        `untouched`.
-        """
+    def _read_superblock(self, *, untouched: bool) -> Superblock:
+        """Return the newest valid superblock. Raises StateError if `untouched` and it lists other disks."""
         with _errors_of(self._journal):
-            # The last process may have been killed before a sync. What is read here must outlive a power cut, too.
+            # The last process may have been killed before a sync, and what is read here must survive a power failure.
             self._journal.sync()
-        slots = _marks(self._journal)
-        there = [mark for mark in slots if mark is not None]
-        if not there:
+        slots = _superblocks(self._journal)
+        valid = [superblock for superblock in slots if superblock is not None]
+        if not valid:
             return Superblock(0, DiskState.UNKNOWN, EpochId(0, 0), _sizes_of(self._volumes), os.urandom(16).hex())
-        last = max(there, key=lambda mark: mark.number)
+        last = max(valid, key=lambda superblock: superblock.number)
         self._slot = slots.index(last)
         if last.disks.keys() != self._volumes.keys() and untouched:
             raise StateError(
                 f"{self._journal.name} belongs to the disks {', '.join(last.disks)}, but the guest has "
-                f"{', '.join(self._volumes)}. Correct the guest's configuration"
+                f"{', '.join(self._volumes)}. Correct the guest's configuration."
             )
         return last
 
-    def _put_mark(self, state: DiskState, epoch: EpochId, when: float | None = None) -> None:
-        """Say on stable storage what the volumes are. The mark before stays, in the other slot. `when`: see Mark.time;
+    def _write_superblock(self, state: DiskState, epoch: EpochId, when: float | None = None) -> None:
+        """Durably write a superblock to the slot that does not hold the previous one. `when`: see Superblock.time;
         None: `epoch` is `synced`.
         """
-        # After an error either of the two marks may count. A guest may be given the volumes in either case.
+        # After an error either superblock may be the valid one. A guest may be given the volumes in both cases.
         if state is not self.state:
             self.state = state if state is DiskState.IN_USE else DiskState.UNKNOWN
         slot = 1 - self._slot
         when = self.time if when is None else when
-        mark = Superblock(
+        superblock = Superblock(
             self._next_number(), state, epoch, self.sizes, self.name, self._samples.pack(), when, self.undo
         )
         if self.undo is UndoState.ACTIVE:
-            mark = replace(mark, undo_end=self._log.end)
+            superblock = replace(superblock, undo_end=self._log.end)
         if state is DiskState.INCONSISTENT and self._resume_stored:
-            mark = replace(mark, resume=self._resume_stored.pack())
+            superblock = replace(superblock, resume=self._resume_stored.pack())
         with _errors_of(self._journal):
-            self._journal.write(slot * BLOCK, mark.render())
+            self._journal.write(slot * BLOCK, superblock.render())
             self._journal.sync()
         self._slot = slot
         self.state = state
-        self._free_undo_log(mark)
+        self._free_undo_log(superblock)
 
-    def _free_undo_log(self, mark: Superblock) -> None:
-        """Free the space of the undo log unless this mark, which is on stable storage, depends on it."""
-        if not mark.undo_end.length:
+    def _free_undo_log(self, superblock: Superblock) -> None:
+        """Free the space of the undo log unless this superblock, which is on stable storage, depends on it."""
+        if not superblock.undo_end.length:
             with suppress(OSError):  # only space is at stake
                 self._log.clear()
 
@@ -541,40 +540,40 @@ class DiskStore:
 
     # ------------------------------------------------------------ batches
 
-    def _take_up(self, mark: Superblock, *, untouched: bool, booted: bool) -> None:
-        """Make volumes that were whole so again, or note that they are not. This decides whether they are trusted."""
-        last = _last_batch(self._journal, mark) if mark.state is DiskState.CONSISTENT else None
+    def _recover(self, superblock: Superblock, *, untouched: bool, booted: bool) -> None:
+        """Decide whether the volumes can be trusted, and replay the journal or reopen the interrupted resync."""
+        last = _last_batch(self._journal, superblock) if superblock.state is DiskState.CONSISTENT else None
         if last is not None:
             self._number = last.number
         if not untouched:
-            self._forget_content(UndoState.ACTIVE if booted else UndoState.NONE)
+            self._reset_content(UndoState.ACTIVE if booted else UndoState.NONE)
             self._sync_volumes()  # the guest's last writes are part of the state that a rollback restores
-            self._mark_copy(None, WriteSet())
+            self._store_resync_state(None, WriteSet())
             return
-        self._free_undo_log(mark)
-        self._samples = _samples_of(mark, last)
-        self.exchanged = _exchanged(mark, last, self._volumes)
-        if self.exchanged:
+        self._free_undo_log(superblock)
+        self._samples = _samples_of(superblock, last)
+        self.mismatch = _mismatch(superblock, last, self._volumes)
+        if self.mismatch:
             self.state = DiskState.UNKNOWN
-        elif mark.state is DiskState.INCONSISTENT or mark.undo is UndoState.OVERFLOWED:
-            self._take_up_copy(mark)
-        elif mark.state is DiskState.IN_USE:
-            self._put_mark(DiskState.CONSISTENT, mark.epoch)
-        elif last is not None:  # the batch before it is on the volumes for certain
+        elif superblock.state is DiskState.INCONSISTENT or superblock.undo is UndoState.OVERFLOWED:
+            self._recover_resync(superblock)
+        elif superblock.state is DiskState.IN_USE:
+            self._write_superblock(DiskState.CONSISTENT, superblock.epoch)
+        elif last is not None:  # all earlier batches are on the volumes
             self._batch, self._journalled = last, True
             self._finish_batch()
 
-    def _take_up_copy(self, mark: Superblock) -> None:
-        """Continue an interrupted copy, with its undo log and its resume point."""
-        self.undo, self._log.end = mark.undo, mark.undo_end
-        self.resume = self._resume_before = ResumePoint.unpack(mark.resume)
+    def _recover_resync(self, superblock: Superblock) -> None:
+        """Continue an interrupted resync, with its undo log and its resume point."""
+        self.undo, self._log.end = superblock.undo, superblock.undo_end
+        self.resume = self._resume_before = ResumePoint.unpack(superblock.resume)
         with self._using_undo_log():
             self._log.check_length()
         self._sync_volumes()  # the last process may have died before a sync, and digests must be of durable data
-        self._mark_copy(self.resume, WriteSet())
+        self._store_resync_state(self.resume, WriteSet())
 
     def _finish_batch(self) -> None:
-        """Bring the batch, if any, to the volumes, from the step on that failed the last time."""
+        """Write the pending batch, if any, to the volumes. After an error this resumes at the failed step."""
         if self._batch is None:
             return
         if not self._journalled:
@@ -591,7 +590,7 @@ class DiskStore:
         self._batch = None
 
     def _write_ahead(self, batch: Batch) -> None:
-        """Put a batch on stable storage, in the area that does not have the last one."""
+        """Durably write a batch to the journal area that does not hold the previous one."""
         with _errors_of(self._journal):
             at = AREAS + batch.number % 2 * self._area
             for piece in batch.render(self._volumes):
@@ -613,142 +612,53 @@ class DiskStore:
 
     # ------------------------------------------------------------ checks
 
-    def _demand(self, state: DiskState) -> None:
+    def _require_state(self, state: DiskState) -> None:
         if self.state is not state:
-            if self.exchanged:
-                raise DiskError(
-                    f"{self.exchanged}. Bring the right volume back, or have the guest's host copy its disks"
-                )
-            raise DiskError(f"the disks are {self.state}, and would have to be {state}")
+            if self.mismatch:
+                raise DiskError(f"{self.mismatch} Put the right volume back, or protect the guest again to resync it.")
+            raise DiskError(f"The disks are {self.state}, but this operation requires them to be {state}.")
 
     def _merged(self, writes: Iterable[Write]) -> WriteSet:
-        """Check writes, and copy them, so that nothing else of their frames stays in memory. Raises StateError."""
+        """Validate writes and copy their data, so that their frames can be freed. Raises DiskError."""
         merged = WriteSet()
         for write in writes:
             volume = self._volumes.get(write.disk)
             if volume is None or not 0 <= write.offset < write.offset + write.length <= self.sizes[write.disk]:
-                raise DiskError(f"{write.disk} has no bytes {write.offset} to {write.offset + write.length}")
+                raise DiskError(f"Bytes {write.offset} to {write.offset + write.length} are outside {write.disk}.")
             if write.offset % volume.sector or write.length % volume.sector:
                 raise DiskError(
-                    f"{volume.name} has sectors of {volume.sector} bytes, and the guest's disk smaller ones"
+                    f"{volume.name} has sectors of {volume.sector} bytes, but the guest's disk has smaller ones."
                 )
             data = None if write.data is None else bytes(write.data)
             merged.add(write.disk, Extent(write.offset, write.offset + write.length, data))
         return merged
 
 
-class Found(NamedTuple):
-    """The state that the volumes of a journal have once a DiskStore has taken them up."""
-
-    state: DiskState
-    epoch: EpochId
-    exchanged: str  # see DiskStore
-    time: float  # see Mark.time
-    undo: UndoState
-
-
-def what_is_left(journal: File, volumes: Mapping[str, File]) -> Found | None:
-    """Look at a journal, and at those of its volumes that can be opened, and change nothing. None: they never were a
-    replica. Raises StateError.
-    """
-    marks = [mark for mark in _marks(journal) if mark is not None]
-    if not marks:
-        return None
-    mark = max(marks, key=lambda mark: mark.number)
-    last = _last_batch(journal, mark) if mark.state is DiskState.CONSISTENT else None
-    exchanged = _invalidated(mark) or _exchanged(mark, last, volumes)
-    newest = last or mark
-    state, undo = (DiskState.UNKNOWN, UndoState.NONE) if exchanged else (mark.state, mark.undo)
-    return Found(state, newest.epoch, exchanged, newest.time, undo)
-
-
-def _samples_of(mark: Superblock, last: Batch | None) -> VolumeFingerprint:
-    """Return the samples that the volumes have, whether or not the last batch is on them."""
-    return last.samples if last else VolumeFingerprint.unpack(mark.samples, mark.disks)
-
-
-def _exchanged(mark: Superblock, last: Batch | None, volumes: Mapping[str, File]) -> str:
-    """Say which volume is not the one that the journal with this mark and batch belongs to; "": all are."""
-    writes = None if mark.state is DiskState.INCONSISTENT else last.writes if last else WriteSet()
-    return _shrunk(mark.disks, volumes) or _overwritten(_samples_of(mark, last).stranger(volumes, writes))
-
-
-def _sizes_of(volumes: Mapping[str, File]) -> dict[str, int]:
-    return {disk: volume.size for disk, volume in volumes.items()}
-
-
-def _shrunk(sizes: Mapping[str, int], volumes: Mapping[str, File]) -> str:
-    """Return a message about a volume that is smaller than its disk; "": there is none."""
-    for disk, volume in volumes.items():
-        if volume.size < sizes.get(disk, 0):
-            return f"{volume.name} was shrunk to {volume.size} bytes, but the replica of {disk} has {sizes[disk]}"
-    return ""
-
-
-def _invalidated(mark: Superblock) -> str:
-    """Return a message if DiskStore.invalidate() wrote this mark; otherwise ""."""
-    invalid = mark.state is DiskState.UNKNOWN and mark.number > 0
-    return "a volume was replaced, shrunk or modified by another program while the secondary used it" if invalid else ""
-
-
-def _overwritten(name: str) -> str:
-    """Return a message about the volume `name`, whose samples differ; "" if `name` is."""
-    return name and (
-        f"{name} does not contain what was written to it here: it was exchanged, restored or changed by somebody else"
-    )
-
-
-def _area_of(journal: File) -> int:
-    """Return how many bytes each area of a journal has."""
-    return (journal.size - AREAS) // 2 // BLOCK * BLOCK
-
-
-def _marks(journal: File) -> list[Superblock | None]:
-    """Return the mark in each slot; None: it has none that is whole."""
-    with _errors_of(journal):
-        return [Superblock.parse(journal.read(slot * BLOCK, BLOCK)) for slot in range(SLOTS)]
-
-
-def _last_batch(journal: File, mark: Superblock) -> Batch | None:
-    """Return the last batch that counts beside this mark; None: there is none."""
-    area = _area_of(journal)
-    found: list[Batch | None] = []
-    with _errors_of(journal):
-        for at in (AREAS, AREAS + area):
-            length = length_of(journal.read(at, BLOCK), area)
-            found.append(Batch.parse(journal.read(at, length), mark.disks) if length else None)
-    after = [batch for batch in found if batch and batch.number > mark.number]
-    return max(after, key=lambda batch: batch.number, default=None)
-
-
-@contextmanager
-def _errors_of(file: File) -> Iterator[None]:
-    """Raise what happens to a file as an error that says what to do."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFullError(f"{file.name}: no space is left: make room on its disk") from error
-        raise DiskFailedError(f"{file.name} fails ({error.strerror}): see the kernel's log, and replace it") from error
-
-
-# -------------------------------------------------------------------- scan
-# Finds what earlier processes of the secondary have left of guests' disks. Changes nothing.
-
-
 class StoredDiskState(NamedTuple):
-    """The state in which a guest's volumes were closed last."""
+    """The state of a guest's closed volumes, as a DiskStore would recover them."""
 
     state: DiskState
     epoch: EpochId
-    time: float  # s since 1970; when the guest's disks were last known to equal that epoch
+    time: float  # see Superblock.time
     undo: UndoState
-    exchanged: str = ""  # why the volumes are not those that were closed (DiskStore.exchanged); "": they are
+    mismatch: Problem | None = None  # see DiskStore.mismatch
+
+
+def stored_state(journal: File, volumes: Mapping[str, File]) -> StoredDiskState | None:
+    """Inspect a journal and the given volumes without writing. None: they never were a replica. Raises StateError."""
+    superblock = max(filter(None, _superblocks(journal)), key=lambda each: each.number, default=None)
+    if superblock is None:
+        return None
+    last = _last_batch(journal, superblock) if superblock.state is DiskState.CONSISTENT else None
+    mismatch = _invalidated(superblock) or _mismatch(superblock, last, volumes)
+    newest = last or superblock
+    state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
+    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch)
 
 
 def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:
-    """Return what is left of one guest's disks, by their journal at `path`. `paths`: the volumes that hold a
-    replica, by disk. None: there is no journal, or it is in use.
+    """Return the stored_state() of the journal at `path` and the volumes at `paths`, by disk. None: there is no
+    journal, or it is in use.
     """
     try:
         with ExitStack() as files:
@@ -757,9 +667,90 @@ def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None
             for disk, volume in paths.items():
                 with suppress(OSError):  # the next session reports it
                     volumes[disk] = files.enter_context(closing(DirectFile(Path(volume))))
-            found = what_is_left(journal, volumes)
-            if found is None:
-                return None
-            return StoredDiskState(found.state, found.epoch, found.time, found.undo, found.exchanged)
+            return stored_state(journal, volumes)
     except (OSError, StateError):
         return None
+
+
+def _samples_of(superblock: Superblock, last: Batch | None) -> VolumeFingerprint:
+    """Return the samples that the volumes have, whether or not the last batch is on them."""
+    return last.samples if last else VolumeFingerprint.unpack(superblock.samples, superblock.disks)
+
+
+def _mismatch(superblock: Superblock, last: Batch | None, volumes: Mapping[str, File]) -> Problem | None:
+    """Check that the volumes belong to the journal that has this superblock and batch."""
+    writes = None if superblock.state is DiskState.INCONSISTENT else last.writes if last else WriteSet()
+    return _shrunk(superblock.disks, volumes) or _overwritten(
+        _samples_of(superblock, last).find_mismatch(volumes, writes)
+    )
+
+
+def _sizes_of(volumes: Mapping[str, File]) -> dict[str, int]:
+    return {disk: volume.size for disk, volume in volumes.items()}
+
+
+def _shrunk(sizes: Mapping[str, int], volumes: Mapping[str, File]) -> Problem | None:
+    for disk, volume in volumes.items():
+        if volume.size < sizes.get(disk, 0):
+            return Problem(
+                "volume-shrunk",
+                f"{volume.name} was shrunk to {volume.size} bytes, but the replica of {disk} has {sizes[disk]}.",
+            )
+    return None
+
+
+def _invalidated(superblock: Superblock) -> Problem | None:
+    """Report a superblock that DiskStore.invalidate() has written."""
+    if superblock.state is not DiskState.UNKNOWN or not superblock.number:
+        return None
+    return Problem(
+        "volume-invalidated",
+        "A volume was replaced, shrunk or modified by another program while the secondary used it.",
+    )
+
+
+def _overwritten(name: str) -> Problem | None:
+    """Report the volume `name`, whose samples differ; "": there is none."""
+    if not name:
+        return None
+    return Problem(
+        "volume-overwritten",
+        f"{name} does not contain what was written to it here: it was replaced, restored or modified by another "
+        "program.",
+    )
+
+
+def _area_of(journal: File) -> int:
+    """Return the size of each area of a journal, in bytes."""
+    return (journal.size - AREAS) // 2 // BLOCK * BLOCK
+
+
+def _superblocks(journal: File) -> list[Superblock | None]:
+    """Return the superblock in each slot; None: that slot has no valid one."""
+    with _errors_of(journal):
+        return [Superblock.parse(journal.read(slot * BLOCK, BLOCK)) for slot in range(SLOTS)]
+
+
+def _last_batch(journal: File, superblock: Superblock) -> Batch | None:
+    """Return the newest valid batch after this superblock, if any."""
+    area = _area_of(journal)
+    found: list[Batch | None] = []
+    with _errors_of(journal):
+        for at in (AREAS, AREAS + area):
+            length = length_of(journal.read(at, BLOCK), area)
+            found.append(Batch.parse(journal.read(at, length), superblock.disks) if length else None)
+    after = [batch for batch in found if batch and batch.number > superblock.number]
+    return max(after, key=lambda batch: batch.number, default=None)
+
+
+@contextmanager
+def _errors_of(file: File) -> Iterator[None]:
+    """Convert an OSError on `file` to a DiskFailedError."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise DiskFullError(f"{file.name} has no space left. Free space on its storage.") from error
+        raise DiskFailedError(
+            f"I/O to {file.name} failed: {error.strerror}. Check the kernel log (`dmesg`), and replace the device."
+        ) from error

@@ -1,10 +1,10 @@
 """The undo log: the previous content of every sector that a resync changes, so that the resync can be rolled back.
 
-The log is a file of *records*, each in whole blocks: a header, a table of extents, and their previous data. Zeros take
-no data. Sectors that the resync rewrites with the same content are not logged.
+The log is a file of *records*, each padded to full blocks: a header, a table of extents, and their previous data. Zeros
+take no data. Sectors that the resync rewrites with the same content are not logged.
 
-The log does not describe itself. The mark in the journal has its length and a digest chained over all records, and that
-mark is written after the log is synced and before the volumes are. So a torn record is never within the valid length,
+The log does not describe itself. The journal's superblock has its length and a digest chained over all records, and is
+written after the log is synced and before the volumes are. So a torn record is never within the valid length,
 and a log that was truncated, replaced or damaged is detected.
 
 A sector may be logged more than once. The rollback applies the records in reverse order, so the oldest content wins.
@@ -32,7 +32,7 @@ _RECORD: Final = RUN  # bytes; a record is written once it has this size, which 
 _RECORD_MAX: Final = 4 * RUN  # bytes; a record grows past _RECORD by one run of writes at most
 # MiB of the disks for which the logged sectors are remembered, so that a guest's repeated writes to the same sectors do
 # not fill the log. Each takes up to 500 bytes of memory. Forgetting one only costs a duplicate in the log.
-REMEMBERED: Final = 8192
+LOGGED_MIB_MAX: Final = 8192
 
 
 class UndoLostError(Exception):
@@ -72,8 +72,8 @@ class UndoLog:
         if self.file.size < self.end.length:
             raise UndoLostError(f"{self.file.name} was removed or truncated")
 
-    def rollback(self, most: int) -> Iterator[WriteSet]:
-        """Yield the writes that restore the volumes, to be applied in this order, in sets of about `most` bytes.
+    def rollback(self, limit: int) -> Iterator[WriteSet]:
+        """Yield the writes that restore the volumes, to be applied in this order, in sets of about `limit` bytes.
 
         Raises OSError, or UndoLostError before the first set if the log is damaged.
         """
@@ -89,12 +89,12 @@ class UndoLog:
             record = self._read(at)
             writes.update(self._parse(record))
             size += len(record)
-            if size >= most or not at:
+            if size >= limit or not at:
                 yield writes
                 writes, size = WriteSet(), 0
 
     def clear(self) -> None:
-        """Empty the log and free its space. No mark on stable storage may depend on it. Raises OSError."""
+        """Empty the log and free its space. No superblock on stable storage may depend on it. Raises OSError."""
         self.end = UndoEnd()
         self._logged.clear()
         self.file.clear()
@@ -126,7 +126,7 @@ class UndoLog:
         key, bit = (disk, offset // RUN), 1 << offset % RUN // sector
         logged = self._logged.pop(key, 0)
         self._logged[key] = logged | bit
-        if len(self._logged) > REMEMBERED:
+        if len(self._logged) > LOGGED_MIB_MAX:
             del self._logged[next(iter(self._logged))]
         return not logged & bit
 

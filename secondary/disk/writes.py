@@ -1,4 +1,4 @@
-"""Merges writes to disks, so that each byte is there once: the last write counts. Pure."""
+"""Merges overlapping disk writes, so that each byte is written once and the last write wins. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from checkpointd.wire.frames import BytesLike
 
-RUN: Final = 1 << 20  # bytes that runs() joins at most; more in one call makes no disk faster
+RUN: Final = 1 << 20  # the most bytes that runs() joins; larger writes are no faster
 _ZEROS: Final = bytes(RUN)
 
 
@@ -19,32 +19,32 @@ _ZEROS: Final = bytes(RUN)
 class Write:
     """One write of the guest."""
 
-    disk: str  # the guest's name of it, such as xvda
+    disk: str  # the guest's name for it, such as xvda
     offset: int  # bytes, as are all lengths here
     length: int
     data: BytesLike | None  # None: zeros
 
 
 class Extent(NamedTuple):
-    """A stretch of a disk with its new content."""
+    """A byte range of a disk with its new content."""
 
     start: int
     end: int
     data: bytes | None  # None: zeros
 
     def cut(self, start: int, end: int) -> Extent:
-        """Return the part of this extent from `start` to `end`, with memory of its own."""
+        """Return a copy of the part of this extent from `start` to `end`."""
         data = None if self.data is None else self.data[start - self.start : end - self.start]
         return Extent(start, end, data)
 
 
 class WriteSet:
-    """The new content that a number of writes give a guest's disks. Where they overlap, the last one counts."""
+    """The combined result of a sequence of writes to a guest's disks. Where they overlap, the last one wins."""
 
     def __init__(self) -> None:
         self.count = 0  # extents
         self.size = 0  # bytes of data; zeros take none
-        self._disks: dict[str, list[Extent]] = {}  # of each disk, in order; no two overlap
+        self._disks: dict[str, list[Extent]] = {}  # sorted and non-overlapping
 
     def __iter__(self) -> Iterator[tuple[str, Extent]]:
         """Yield each disk's extents, in order."""
@@ -53,32 +53,32 @@ class WriteSet:
                 yield disk, extent
 
     def add(self, disk: str, extent: Extent) -> None:
-        """Lay an extent over what is there."""
-        there = self._disks.setdefault(disk, [])
-        first = bisect_right(there, extent.start, key=_end)
-        last = bisect_left(there, extent.end, lo=first, key=_start)
+        """Add an extent, which replaces any data that it overlaps."""
+        extents = self._disks.setdefault(disk, [])
+        first = bisect_right(extents, extent.start, key=_end)
+        last = bisect_left(extents, extent.end, lo=first, key=_start)
         new = [extent]
         if first < last:
-            left, right = there[first], there[last - 1]
+            left, right = extents[first], extents[last - 1]
             if left.start < extent.start:
                 new.insert(0, left.cut(left.start, extent.start))
             if right.end > extent.end:
                 new.append(right.cut(extent.end, right.end))
         self.count += len(new) - (last - first)
-        self.size += _size(new) - _size(there[first:last])
-        there[first:last] = new
+        self.size += _size(new) - _size(extents[first:last])
+        extents[first:last] = new
 
     def backwards(self, disk: str) -> Iterator[Extent]:
         """Yield one disk's extents, the last one first."""
         return reversed(self._disks.get(disk, []))
 
     def touches(self, disk: str, start: int, end: int) -> bool:
-        """Return whether any of the writes goes to this stretch of a disk."""
-        there = self._disks.get(disk, [])
-        return bisect_right(there, start, key=_end) < bisect_left(there, end, key=_start)
+        """Return whether any write overlaps this range of a disk."""
+        extents = self._disks.get(disk, [])
+        return bisect_right(extents, start, key=_end) < bisect_left(extents, end, key=_start)
 
     def overlaid(self, disk: str, content: bytes) -> bytearray:
-        """Return the beginning of a disk after these writes. `content`: the same bytes before them."""
+        """Return the head of a disk after these writes. `content`: the same bytes before them."""
         result = bytearray(content)
         for start, end, data in self._disks.get(disk, []):
             length = min(end, len(content)) - start
@@ -88,8 +88,8 @@ class WriteSet:
         return result
 
     def update(self, later: WriteSet) -> None:
-        """Lay later writes over these."""
-        if not self.count:  # most epochs find nothing to lie over
+        """Add later writes, which replace any data that they overlap."""
+        if not self.count:  # the common case
             self.count, self.size = later.count, later.size
             self._disks = {disk: [*extents] for disk, extents in later._disks.items()}
             return
@@ -97,8 +97,8 @@ class WriteSet:
             self.add(disk, extent)
 
     def runs(self) -> Iterator[tuple[str, int, BytesLike]]:
-        """Yield what has to be written, as disk, offset and data. Neighbours are joined, because each write of a disk
-        costs the same time up to some size.
+        """Yield the writes as disk, offset and data. Adjacent extents are joined, because up to some size a write takes
+        the same time regardless of its length.
         """
         for disk, extents in self._disks.items():
             joined: list[BytesLike] = []
@@ -127,7 +127,7 @@ def _size(extents: Iterable[Extent]) -> int:
 
 
 def _pieces(extents: list[Extent]) -> Iterator[tuple[int, BytesLike]]:
-    """Yield extents as offset and data. Long zeros are many pieces, so that they take no memory."""
+    """Yield extents as offset and data. A long run of zeros is split into pieces that share one buffer."""
     for start, end, data in extents:
         if data is not None:
             yield start, data

@@ -113,9 +113,11 @@ class GuestDriver:
             alarm=lambda text: None if text == self._alarm else self._raise_alarm(text),
         )
         self._syncing = DiskFlusher(
-            worker.disks, self._disk_jobs, synced=self._disks_synced, alarm=lambda text: self._raise_alarm(text)
+            worker.disks, self._disk_jobs, synced=self._disks_synced, alarm=lambda text: self._raise_alarm(str(text))
         )
-        self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs, self._volume_changed)
+        self._volume_monitor = VolumeMonitor(
+            worker.disks, self._disk_jobs, lambda found: self._volume_changed(str(found))
+        )
         self.freezer = VolumeFreezer(worker.disks, self._disk_jobs, link.post, around.clock)
         self._stalled = False  # an alarm has reported the present stall of the guest's storage
         # Answers that wait until the disks of a new session are open, by their type. None: no session waits for that.
@@ -331,7 +333,7 @@ class GuestDriver:
 
                 def fence() -> ev.FenceDone:
                     if problem := self._volume_monitor.before_fence():  # the old guest would be stopped for nothing
-                        return ev.FenceDone(attempt, FenceResult(False, problem), self._around.clock())
+                        return ev.FenceDone(attempt, FenceResult(False, str(problem)), self._around.clock())
                     return self._authority.fence(attempt, term, last, heard, outrun_ns, doubt, back, may)
 
                 self._authority_jobs.do(fence, self._fenced)
@@ -387,7 +389,7 @@ class GuestDriver:
         """Let an operator's confirmation at `now_ns` replace the fence. From any thread. Raises VolumeError if the
         guest could not start from its volumes, which no confirmation changes.
         """
-        if problem := self._worker.disks.changed or self._worker.disks.stall:
+        if problem := self._worker.disks.volume_problem or self._worker.disks.stall:
             raise VolumeError(
                 f"The guest is not started: {problem}. Restore access to the original volume, and retry. To start the "
                 f"guest on its other host instead, run `checkpointd discard {self.uuid}` here"
@@ -447,7 +449,7 @@ class GuestDriver:
         """Find out for status what an earlier process has left on the guest's volumes."""
         disks = self._worker.disks
         self._replica_jobs.do(
-            lambda: disks.recall(record.name, record.replicas), lambda _: self._metrics.disks(disks.status())
+            lambda: disks.load_stored_state(record.name, record.replicas), lambda _: self._metrics.disks(disks.status())
         )
 
     def _tell_regions(self, wanted: messages.RegionsRequest) -> None:
@@ -511,7 +513,7 @@ class GuestDriver:
                 around.identity,
                 limits.silence_ns,
                 limits.fence_timeout_ns,
-                self._worker.disks.greeting,
+                self._worker.disks.synced_disks,
             )
         )
 

@@ -121,8 +121,8 @@ class ReplicaWorker:
     def trouble(self) -> str:
         """Return why an activation is likely to fail though the replica is whole; "": nothing is known."""
         disks = self.disks
-        of_disks = disks.changed or disks.trouble
-        return str(self._restorer.problem() or "") or of_disks or next(iter([*disks.unreadable.values()]), "")
+        of_disks = disks.volume_problem or disks.sync_problem
+        return str(self._restorer.problem() or of_disks or next(iter([*disks.unreadable.values()]), ""))
 
     # ------------------------------------------------------------ jobs of the replica's thread
 
@@ -253,7 +253,7 @@ class ReplicaWorker:
     def settle(self) -> str:
         """Sync every committed write to the volumes, before a failover stores its term. Return the error, or ""."""
         try:
-            self.disks.settle(self._replica.epoch if self._replica else None)
+            self.disks.sync_for_failover(self._replica.epoch if self._replica else None)
         except StateError as error:
             return str(error)
         return ""
@@ -263,7 +263,7 @@ class ReplicaWorker:
         try:
             if self._replica is None or self._committed is None:
                 return StartFailed("the replica is gone", self._clock())
-            disks = self.disks.settle(self._replica.epoch)
+            disks = self.disks.sync_for_failover(self._replica.epoch)
             self._write_manifest(disks)  # before the other copy, which may take minutes
             self._keep()
             self.disks.hand_over()
@@ -342,7 +342,7 @@ class ReplicaWorker:
             if not files.image.exists() or files.image.stat().st_size != kept.info.nr_pfns * PAGE_SIZE:
                 return False
             self._described = Description(kept.info, kept.static_records)
-            self.disks.take_up(kept.info, kept.epoch, kept.disks)
+            self.disks.reopen_for_failover(kept.info, kept.epoch, kept.disks)
             self._describe(self._described)
             self._the_replica().take_up(kept.epoch, kept.context, kept.devices, kept.populated)
         return self._replica is not None

@@ -289,7 +289,7 @@ class PowerCutScenario:
         ):  # the store may have written its first superblock, which makes any later start an ordinary one
             guarantee = guarantee._replace(states=guarantee.states | {DiskState.INCONSISTENT})
         recovered = self._guarantee(self.store.state)
-        if self.store.exchanged:  # the superblock stays, and the next exchange may bring an equal volume back
+        if self.store.mismatch:  # the superblock stays, and the next exchange may bring an equal volume back
             recovered = recovered._replace(states=recovered.states | guarantee.states)
         self.guarantees = [guarantee, recovered]
         self.log.errors = self.errors
@@ -303,12 +303,12 @@ class PowerCutScenario:
         store = self.store
         self.seen[store.state, untouched] += 1
         left = {DiskState.IN_USE: DiskState.CONSISTENT if untouched else DiskState.INCONSISTENT}
-        if store.exchanged and not self.exchanges:
+        if store.mismatch and not self.exchanges:
             raise DiskGuaranteeError("wrongly detected as exchanged")
-        if not store.exchanged and store.state not in {left.get(state, state) for state in guarantee.states}:
+        if not store.mismatch and store.state not in {left.get(state, state) for state in guarantee.states}:
             raise DiskGuaranteeError(f"{store.state}, after {set(guarantee.states)}")
         written = {action.file for action in self.log.actions[guarantee.at :] if action.data}
-        if (store.exchanged or not untouched) and written & DISKS.keys():
+        if (store.mismatch or not untouched) and written & DISKS.keys():
             raise DiskGuaranteeError("wrote to foreign volumes, or to volumes on which a guest has run")
         if store.state is DiskState.CONSISTENT and store.synced < guarantee.least:
             raise DiskGuaranteeError(f"{store.synced}, and {guarantee.least} was synced")
@@ -398,7 +398,7 @@ class PowerCutScenario:
     def _copy(self) -> None:
         """Resync what the resume point does not cover, while the guest writes. Some resyncs are interrupted."""
         self.epoch = EpochId(self.epoch.term + self.rng.randrange(2), self.epoch.number + 1)
-        self.store.forget()
+        self.store.discard_admitted()
         self._session += 1
         there = self.store.resume
         self.resumed += bool(there and there.known)
@@ -431,7 +431,7 @@ class PowerCutScenario:
 
     def _begin_copy(self, point: ResumePoint | None) -> None:
         try:
-            self._call(lambda: self.store.copy(point), DiskState.INCONSISTENT)
+            self._call(lambda: self.store.begin_resync(point), DiskState.INCONSISTENT)
         except DiskFailedError as error:
             raise SessionFailedError from error
 
@@ -439,15 +439,15 @@ class PowerCutScenario:
         if self.rng.random() < 0.3:
             self.store.sync()
         try:
-            self.store.lay(writes, point)
+            self.store.queue_resync(writes, point)
         except JournalFullError:
             self.store.sync()
-            self.store.lay(writes, point)
+            self.store.queue_resync(writes, point)
 
     def _finish(self) -> None:
         self._remember()
         self._resynced = True
-        self._call(lambda: self.store.finish(self.epoch), DiskState.CONSISTENT)
+        self._call(lambda: self.store.finish_resync(self.epoch), DiskState.CONSISTENT)
 
     def _remember(self) -> None:
         self.was[self.epoch] = {disk: bytes(content) for disk, content in self.disks.items()}

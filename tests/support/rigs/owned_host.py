@@ -64,7 +64,7 @@ class OwnedHost:
         journal = journal_of(self.state_dir, WEB)
         with closing(DirectFile(journal)) as log, closing(DirectFile(self.image)) as volume:
             store = DiskStore(log, {"xvda": volume}, MemoryLog(), untouched=False)
-            store.copy()
-            store.lay(writes)
-            store.finish(EpochId(1, 1))
+            store.begin_resync()
+            store.queue_resync(writes)
+            store.finish_resync(EpochId(1, 1))
             yield store

@@ -28,8 +28,8 @@ class Standby:
         (directory / "xvda").write_bytes(bytes(SIZE))
         make_journal(journal_of(directory, UUID), SIZE)
         with self.open() as store:
-            store.copy()
-            store.finish(EpochId(1, 1))
+            store.begin_resync()
+            store.finish_resync(EpochId(1, 1))
 
     def open(self) -> closing[DiskStore]:
         journal, volume = DirectFile(journal_of(self.directory, UUID)), DirectFile(self.directory / "xvda")

@@ -11,7 +11,7 @@ import pytest
 from checkpointd.block.superblock import DiskState, EpochId
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.files import UndoFile
-from checkpointd.secondary.disk.fingerprint import KEPT
+from checkpointd.secondary.disk.fingerprint import SAMPLES_PER_DISK
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 SIZE = 1 << 20
 
 
-@pytest.mark.parametrize("batches_after_restore", [0, KEPT])
+@pytest.mark.parametrize("batches_after_restore", [0, SAMPLES_PER_DISK])
 def test_verify_volume_restored_in_place_invalidates_the_replica(tmp_path: Path, batches_after_restore: int) -> None:
     journal, volume = tmp_path / "journal", tmp_path / "xvda"
     make_journal(journal, SIZE)
@@ -37,18 +37,18 @@ def test_verify_volume_restored_in_place_invalidates_the_replica(tmp_path: Path,
         store.sync()
 
     with opened() as store:
-        store.copy()
-        store.finish(EpochId(1, 1))
+        store.begin_resync()
+        store.finish_resync(EpochId(1, 1))
         for _ in range(5):
             batch()
-            assert not store.verify(str)
+            assert not store.verify(lambda: None)
         with volume.open("r+b") as file:
             file.write(bytes(SIZE))
         for _ in range(batches_after_restore):
             batch()
-        assert "does not contain what was written" in store.verify(str)
+        assert "does not contain what was written" in str(store.verify(lambda: None))
         with pytest.raises(DiskError):
-            store.copy()
+            store.begin_resync()
     with opened() as store:
         assert store.state is DiskState.UNKNOWN
-        assert store.exchanged
+        assert store.mismatch

@@ -67,7 +67,7 @@ class Host:
         self.disks.commit(number)
 
     def recall(self) -> None:
-        self.disks.recall("web", {disk: str(self.directory / disk) for disk in INFO.disks})
+        self.disks.load_stored_state("web", {disk: str(self.directory / disk) for disk in INFO.disks})
 
     def xvda(self, length: int = 512) -> bytes:
         return (self.directory / "xvda").read_bytes()[:length]
@@ -129,7 +129,7 @@ def test_the_primary_is_told_what_is_on_the_volumes_and_nothing_that_will_change
     with monkeypatch.context() as broken:
         broken.setattr(DirectFile, "read", Mock(side_effect=OSError(5, "it is broken")))
         assert host.disks.digests(KEY, 0, 0, 1) == (2, UNREADABLE)
-    assert "it is broken" in host.disks.unreadable["xvda", 0]
+    assert "it is broken" in host.disks.unreadable["xvda", 0].message
     host.disks.digests(KEY, 0, 0, 1)
     assert not host.disks.unreadable
 
@@ -139,7 +139,7 @@ def test_a_copy_that_fits_the_journal_leaves_the_old_epoch_until_it_is_whole(hos
     host.disks.begin(INFO, 1, 2)
     host.disks.admit(2, [written(0, 0, b"x" * 512)], final=False, alone=False)
     host.disks.sync()
-    assert host.disks.settle(1) == (1, 1)
+    assert host.disks.sync_for_failover(1) == (1, 1)
     assert host.xvda() == bytes(512)
 
 
@@ -322,11 +322,11 @@ def test_a_guest_gets_its_disks_as_they_were_at_the_epoch_of_its_memory(host: Ho
     host.epoch(2, written(0, 0, b"x" * 512, 2))
     host.disks.admit(3, [written(0, 0, b"y" * 512, 3)], final=True, alone=False)  # not acked
     with pytest.raises(CheckpointdError, match="not of epoch 3"):
-        host.disks.settle(3)
-    assert host.disks.settle(2) == (1, 2)
+        host.disks.sync_for_failover(3)
+    assert host.disks.sync_for_failover(2) == (1, 2)
     host.disks.hand_over()
     assert host.xvda() == b"x" * 512
-    assert host.disks.settle(2) == (1, 2), "if its start is tried again"
+    assert host.disks.sync_for_failover(2) == (1, 2), "if its start is tried again"
     host.disks.hand_over()
     host.disks.begin(INFO, 2, 4, untouched=False)
     assert host.disks.synced is None, "the guest has had them since"
@@ -334,18 +334,18 @@ def test_a_guest_gets_its_disks_as_they_were_at_the_epoch_of_its_memory(host: Ho
 
 def test_the_next_process_starts_a_guest_only_with_the_disks_of_its_memory(host: Host) -> None:
     host.first_copy()
-    disks = host.disks.settle(1)
+    disks = host.disks.sync_for_failover(1)
     host.disks.close()  # as the process dies: before the volumes are handed over, or after that
     for after in (False, True):
         host.disks = host.process()
-        host.disks.take_up(INFO, 1, disks)
-        assert host.disks.settle(1) == disks
+        host.disks.reopen_for_failover(INFO, 1, disks)
+        assert host.disks.sync_for_failover(1) == disks
         if after:
             host.disks.hand_over()
         host.disks.close()
     host.disks = host.process()
     with pytest.raises(CheckpointdError, match="do not belong to epoch 1"):
-        host.disks.take_up(INFO, 1, EpochId(1, 9))
+        host.disks.reopen_for_failover(INFO, 1, EpochId(1, 9))
 
 
 @pytest.mark.parametrize("disk", INFO.disks)
@@ -366,8 +366,8 @@ def test_a_volume_that_was_exchanged_while_no_secondary_ran_is_copied_anew(
     host.recall()
     assert (host.disks.status() or {})["state"] == "unknown"
     host.disks.begin(INFO, 1, 3)
-    assert host.disks.greeting is not None
-    assert host.disks.greeting.epoch == 0, "the primary is not told to leave anything out"
+    assert host.disks.synced_disks is not None
+    assert host.disks.synced_disks.epoch == 0, "the primary is not told to leave anything out"
     (told,) = caplog.messages
     assert str(host.directory / disk) in told
     assert "cannot be started from its disks" in told

@@ -132,7 +132,7 @@ def test_resume_point_stored_before_its_data_is_found(monkeypatch: pytest.Monkey
 
 
 def test_a_journal_that_takes_any_volume_for_its_own_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(VolumeFingerprint, "stranger", lambda *_: "")
+    monkeypatch.setattr(VolumeFingerprint, "find_mismatch", lambda *_: "")
     assert any(is_found(seed, exchanges=0.3) for seed in range(PLANTED))
 
 
@@ -148,8 +148,8 @@ def files() -> dict[str, File]:
 def store(files: dict[str, File]) -> DiskStore:
     """A store whose disks are epoch 1 of term 1, all zeros."""
     store = taken_up(files)
-    store.copy()
-    store.finish(EpochId(1, 1))
+    store.begin_resync()
+    store.finish_resync(EpochId(1, 1))
     return store
 
 
@@ -227,16 +227,16 @@ def test_a_full_journal_wants_a_sync_and_a_larger_epoch_a_copy(store: DiskStore,
     more = write(0, 10, b"y")
     with pytest.raises(TooLargeError):
         store.admit([more])
-    store.copy()
+    store.begin_resync()
     assert taken_up(files).state is DiskState.INCONSISTENT
-    store.lay([more])
-    store.finish(EpochId(1, 3))
+    store.queue_resync([more])
+    store.finish_resync(EpochId(1, 3))
     assert taken_up(files).synced == (1, 3)
     assert files["xvda"].read(0, 16 * SECTOR) == b"y" * 10 * SECTOR + b"x" * 6 * SECTOR
 
 
 def test_a_guest_gets_no_volume_that_is_being_copied(store: DiskStore) -> None:
-    store.copy()
+    store.begin_resync()
     with pytest.raises(StateError, match="inconsistent"):
         store.hand_over()
 
@@ -295,7 +295,7 @@ def test_a_journal_of_other_disks_is_not_replayed(store: DiskStore, files: dict[
         DiskStore(files[JOURNAL], {"xvda": files["xvda"]}, MemoryLog(), untouched=True)
     swapped = DiskStore(files[JOURNAL], others, MemoryLog(), untouched=True)
     assert swapped.state is DiskState.UNKNOWN
-    assert "was shrunk" in swapped.exchanged
+    assert "was shrunk" in str(swapped.mismatch)
     # The guest has got another disk, or lost one.
     with_others = DiskStore(files[JOURNAL], others, MemoryLog(), untouched=False)
     assert with_others.state is DiskState.INCONSISTENT
@@ -312,9 +312,9 @@ def test_a_journal_of_another_release_leads_to_a_copy(
     monkeypatch.setattr(journal, "_MAGIC", b"ckptjnl0")
     store = taken_up(files)
     assert store.state is DiskState.UNKNOWN
-    store.copy()
-    store.lay([write(fill=b"y")])
-    store.finish(EpochId(1, 5))
+    store.begin_resync()
+    store.queue_resync([write(fill=b"y")])
+    store.finish_resync(EpochId(1, 5))
     assert taken_up(files).synced == (1, 5)
     assert files["xvda"].read(0, SECTOR) == b"y" * SECTOR, "the old batches do not count"
 
@@ -331,16 +331,16 @@ def test_a_mark_has_room_for_all_disks_that_a_guest_may_have() -> None:
 
 def test_a_guest_that_writes_to_one_place_only_is_recognized_by_others(files: dict[str, File]) -> None:
     store = taken_up(files)
-    store.copy()
-    store.lay([write(8 * SECTOR, fill=b"s")])
-    store.finish(EpochId(1, 1))
+    store.begin_resync()
+    store.queue_resync([write(8 * SECTOR, fill=b"s")])
+    store.finish_resync(EpochId(1, 1))
     for number in range(2, 20):
         store.admit([write(fill=bytes([number]))])
         store.commit(EpochId(1, number))
         store.sync()
-    assert not taken_up(files).exchanged
+    assert not taken_up(files).mismatch
     files["xvda"].write(8 * SECTOR, bytes(SECTOR))
-    assert "xvda does not contain" in taken_up(files).exchanged
+    assert "xvda does not contain" in str(taken_up(files).mismatch)
 
 
 def test_a_disk_that_cannot_be_read_is_not_taken_for_another(
@@ -401,8 +401,8 @@ def test_a_batch_of_many_pieces_comes_back_from_a_real_journal(tmp_path: Path) -
     content = Random(1).randbytes(size)
     try:
         store = DiskStore(real, {"xvda": volume}, MemoryLog(), untouched=True)
-        store.copy()
-        store.finish(EpochId(1, 1))
+        store.begin_resync()
+        store.finish_resync(EpochId(1, 1))
         step = 12 * SECTOR
         for at in range(0, size, step):
             data = content[at : at + step]

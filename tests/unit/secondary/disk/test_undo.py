@@ -56,7 +56,7 @@ class Secondary:
     def restart(self) -> None:
         self.disks.close()
         self.disks = self._process()
-        self.disks.recall("web", {"xvda": str(self.volume)})
+        self.disks.load_stored_state("web", {"xvda": str(self.volume)})
 
     def begin(self, *, former_primary: bool = False) -> None:
         self.epoch += 1
@@ -66,7 +66,7 @@ class Secondary:
         self.disks.admit(self.epoch, [written(0, offset, data, self.epoch)], (), point, final=final, alone=True)
         if final:
             self.disks.commit(self.epoch)
-        assert self.disks.sync(), self.disks.trouble
+        assert self.disks.sync(), self.disks.sync_problem
 
     def protect(self, limit: int | None = None) -> None:
         """Make OLD epoch 1, and begin the next session in a new process with this bound for the undo log."""
@@ -202,7 +202,7 @@ def test_undo_log_with_unchanged_or_rewritten_sectors_does_not_grow(secondary: S
 def test_undo_log_that_forgets_logged_sectors_still_restores_the_oldest_content(
     secondary: Secondary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(undo, "REMEMBERED", 0)
+    monkeypatch.setattr(undo, "LOGGED_MIB_MAX", 0)
     monkeypatch.setattr(undo, "_RECORD", 1)
     secondary.protect()
     for attempt in (1, 2, 3):
@@ -279,8 +279,8 @@ def test_resume_point_is_replaced_before_another_source_writes(secondary: Second
         secondary.send(0, noise(2, 512), second)
     secondary.restart()
     secondary.begin()
-    assert secondary.disks.greeting is not None
-    assert secondary.disks.greeting.resume == second
+    assert secondary.disks.synced_disks is not None
+    assert secondary.disks.synced_disks.resume == second
 
 
 @pytest.mark.parametrize("alone", [True, False])
@@ -301,22 +301,22 @@ def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: 
     disks.admit(1, [zeroed(0, 0, 4 * REGION_BYTES)], final=True, alone=True)
     disks.commit(1)
     disks.begin(info, 1, 2)
-    assert disks.greeting is not None
-    points = disks.greeting.baselines[0].points
+    assert disks.synced_disks is not None
+    points = disks.synced_disks.baselines[0].points
     disks.admit(2, [written(0, REGION_BYTES, noise(1, 512), 2)], final=False, alone=True)  # still fits the journal
     disks.admit(2, [written(0, 3 * REGION_BYTES, noise(2), 2)], final=False, alone=True)
     disks.sync()
     secondary.restart()
     secondary.disks.begin(info, 1, 3)
-    assert secondary.disks.greeting is not None
-    assert secondary.disks.greeting.baselines == {0: (points, b"\0\1\0\1")}
+    assert secondary.disks.synced_disks is not None
+    assert secondary.disks.synced_disks.baselines == {0: (points, b"\0\1\0\1")}
 
 
 # ---------------------------------------------------------------- memory
 
 
 def test_regions_with_writes_scattered_by_the_guest_take_bounded_memory_and_complete() -> None:
-    count = 10 * regions.PARTIAL
+    count = 10 * regions.PARTIAL_MAX
     copy = ResyncTracker({"xvda": count * REGION_BYTES})
     tracemalloc.start()
     try:
@@ -325,8 +325,8 @@ def test_regions_with_writes_scattered_by_the_guest_take_bounded_memory_and_comp
         taken, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert taken < 600 * regions.PARTIAL
-    assert copy.lacking == count * (REGION_BYTES - 512)
+    assert taken < 600 * regions.PARTIAL_MAX
+    assert copy.missing_bytes == count * (REGION_BYTES - 512)
     for region in range(count):
         copy.written(0, region * REGION_BYTES, REGION_BYTES - 512)
-    assert copy.lacking == 0
+    assert copy.missing_bytes == 0
