@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 PER_VCPU: Final = MIB
 PAGING_SHARE: Final = 128
 PER_DOMAIN: Final = 4 * MIB
-# How many times the guest's memory xl may hold while it is fed: MOST_ROUNDS of hypervisor/xen/restore/feed.py.
+# How many times the guest's memory xl may hold while it is fed: MAX_EPOCH_GROWTH of hypervisor/xen/restore/feed.py.
 XL_ROUNDS: Final = 2
 # A larger difference of the clocks misleads whoever compares the logs of both hosts. Nothing else depends on it.
 CLOCKS_DIFFER_NS: Final = 1_000_000_000

@@ -13,62 +13,63 @@ import pytest
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.util import failpoints
 from tests.support.rigs import xen_primary
-from tests.support.rigs.backends import Adapter
+from tests.support.rigs.backends import EmbeddedRig
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import PATIENCE
 from tests.support.rigs.secondary import Lab, lab_in
 
 
 def open_fds() -> int:
-    """Count the open descriptors. Fewer than before are no fault: one of an earlier test may be closed late."""
+    """Count the open descriptors. A decrease is no error: one from an earlier test may be closed late."""
     return len(os.listdir("/proc/self/fd"))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--adapter",
+        "--backend",
         choices=["embedded", "xen"],
         default="embedded",
-        help="which adapter the conformance tests of the hypervisor port run on; xen: in dom0",
+        help="the hypervisor backend for the conformance tests; xen works only in dom0",
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
-        "markers", "embedded_only(reason): what the toolstack of a Xen guest cannot be told to do, or does elsewhere"
+        "markers",
+        "embedded_only(reason): a conformance test that Xen's toolstack cannot run, or that tests/system covers",
     )
 
 
-def make_adapter(kind: str, directory: Path) -> Any:
-    """Any: the tests use what both have, and each its own where they are marked so."""
+def make_backend(kind: str, directory: Path) -> Any:
+    """Return Any, because tests marked `embedded_only` use more than the common methods."""
     if kind == "embedded":
-        return Adapter(directory)
-    from tests.support.lab.adapter import XenAdapter  # only where there is a Xen
+        return EmbeddedRig(directory)
+    from tests.support.lab.adapter import XenAdapter  # only on a Xen host
 
     return XenAdapter(directory)
 
 
 @pytest.fixture
-def adapter(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
-    """The adapter of the hypervisor port that its conformance tests (test_port_*.py) run on."""
-    kind = request.config.getoption("--adapter", "embedded")
+def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
+    """The backend on which the conformance tests (hypervisor/test_*.py) run."""
+    kind = request.config.getoption("--backend", "embedded")
     mark = request.node.get_closest_marker("embedded_only")
     if kind != "embedded" and mark is not None:
         pytest.skip(mark.args[0])
     if kind != "embedded":
-        make_adapter(kind, tmp_path)  # Xen's libraries are opened once a process
+        make_backend(kind, tmp_path)  # opens Xen's libraries, whose descriptors stay open
     before = open_fds()
-    adapter = make_adapter(kind, tmp_path)
+    backend = make_backend(kind, tmp_path)
     try:
-        yield adapter
+        yield backend
     finally:
-        adapter.close()
+        backend.close()
     assert open_fds() <= before
 
 
 @pytest.fixture
 def client() -> Iterator[socket.socket]:
-    """A UDP socket of a user of a guest."""
+    """The UDP socket of a guest's client."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.settimeout(PATIENCE)
         yield udp
@@ -76,7 +77,7 @@ def client() -> Iterator[socket.socket]:
 
 @pytest.fixture
 def sides(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
-    """The primary's namespace of embedded guests, and the secondary's (test_embedded_*.py)."""
+    """The primary's and the secondary's namespaces of embedded guests."""
     before = open_fds()
     primary, secondary = Side(tmp_path, "primary"), Side(tmp_path, "secondary")
     try:
@@ -100,7 +101,7 @@ def secondary(sides: tuple[Side, Side]) -> Side:
 
 @pytest.fixture
 def lab(tmp_path: Path) -> Iterator[Lab]:
-    """A whole secondary over real sockets (test_secondary*.py)."""
+    """A complete secondary on real sockets."""
     with lab_in(tmp_path) as lab:
         yield lab
 

@@ -14,12 +14,12 @@ from hypothesis import HealthCheck, settings
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen import lib
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
-from tests.support.fakes.dom0 import Dom0, FakeWatcher
+from tests.support.fakes.dom0 import Dom0, FakeSupervisor
 from tests.support.fakes.hypervisor import Guest, compile_fake
 from tests.support.fakes.xl import FakeDomains, install
 from tests.support.oracles.leaks import nothing_leaks
 
-# The same examples every time, and no machine is too slow for one of them.
+# Deterministic examples, without time limits.
 settings.register_profile(
     "checkpointd",
     derandomize=True,
@@ -37,7 +37,7 @@ def fake(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 @pytest.fixture
 def make_guest(fake: Any) -> Iterator[Callable[..., Guest]]:
-    """Makes guests of the fake hypervisor (options: fields of Guest) and checks in the end what they left."""
+    """Create guests of the fake hypervisor (options: fields of Guest), and check for leaks at the end."""
     with ExitStack() as made:
         yield lambda **options: made.enter_context(closing(Guest(fake, **options)))
 
@@ -50,7 +50,7 @@ def guest(make_guest: Callable[..., Guest]) -> Guest:
 
 @pytest.fixture
 def xen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeDomains]:
-    """A host with the fake xl, and nothing of ours left behind."""
+    """A host with the fake xl. Checks for leaks at the end."""
     domains = install(tmp_path)
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
     with nothing_leaks():
@@ -69,13 +69,13 @@ def only_dom0(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dom0]:
 def dom0(only_dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> Dom0:
     """A dom0 with a new guest."""
     only_dom0.reset()
-    monkeypatch.setattr(domains, "SupervisorHandle", FakeWatcher)
+    monkeypatch.setattr(domains, "SupervisorHandle", FakeSupervisor)
     return only_dom0
 
 
 @pytest.fixture
 def ops(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> Iterator[XenDomainOps]:
-    """The calls by which a watcher, or another engine, acts on that guest."""
+    """The operations with which a supervisor or a later engine acts on that guest."""
     monkeypatch.setattr(lib, "open_libs", lambda **_: dom0.libs)
     made = XenDomainOps()
     yield made

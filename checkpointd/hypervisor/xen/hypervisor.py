@@ -96,7 +96,7 @@ class XenHypervisor:
         """See Hypervisor. The warm domain of a dead secondary process also counts as a copy."""
         if not migration_detect.is_guest(info.name, promoted=promoted):
             return False
-        return promoted or not IncomingFiles(self._run_dir / "xen").has_left(self._xl_domains(), info)
+        return promoted or not IncomingFiles(self._run_dir / "xen").is_orphan(self._xl_domains(), info)
 
     def attach(self, domid: int, *, output_limit: int | None = None) -> XenDomain:
         if domid == 0:

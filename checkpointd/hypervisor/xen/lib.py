@@ -1,4 +1,4 @@
-"""Loads the compiled half of the Xen adapter, which opens Xen's own libraries."""
+"""Loads the C extension of the Xen backend, opens Xen's libraries, and wraps xenstore and domain queries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from checkpointd.util.errors import REINSTALL_HINT, HypervisorError, NativeError
 try:
     from checkpointd._xen import ffi, lib
 except ImportError as error:
-    raise NativeError(f"the compiled Xen adapter cannot be loaded ({error}): {REINSTALL_HINT}") from error
+    raise NativeError(f"Cannot load the C extension of the Xen backend: {error}. {REINSTALL_HINT}") from error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,32 +29,32 @@ __all__ = ["EMULATORS", "Xenstore", "check", "ffi", "lib", "open_libs"]
 EMULATORS = b"/var/run/xen"  # where libxl puts the sockets of device models
 
 _SOURCES = Path(__file__).parent / "csrc"
-_PORT = _SOURCES.parents[2] / "csrc"
+_COMMON = _SOURCES.parents[2] / "csrc"
 check_up_to_date(
     "checkpointd._xen",
     ffi.string(lib.CK_SOURCE_HASH).decode(),
     _SOURCES,
-    _PORT / "hypervisor.h",  # whose struct it fills
-    _PORT / "bitmap.h",
-    _PORT / "clock.h",
-    _PORT / "strict.h",
+    _COMMON / "hypervisor.h",  # the extension implements its function table
+    _COMMON / "bitmap.h",
+    _COMMON / "clock.h",
+    _COMMON / "strict.h",
 )
 
 _lock = threading.Lock()
 _opened: dict[str, Any] = {}  # opened libraries by directory; Xen's handles stay open until the process ends
 
 
-def check(rc: int, doing: str) -> int:
-    """Return `rc`, or raise HypervisorError if it is a negative errno; `doing` says what failed."""
+def check(rc: int, failure: str) -> int:
+    """Return `rc`, or raise HypervisorError if it is a negative errno. `failure` starts the message."""
     if rc < 0:
-        said = ffi.string(lib.xen_libs_said()).decode(errors="replace")
-        raise HypervisorError(f"{doing}: {os.strerror(-rc)}{f' ({said})' if said else ''}")
+        logged = ffi.string(lib.xen_libs_said()).decode(errors="replace")
+        raise HypervisorError(f"{failure}: {os.strerror(-rc)}{f' ({logged})' if logged else ''}.")
     return rc
 
 
 def each_domain(libs: Any) -> Iterator[Any]:
-    """Yield the `struct xen_dominfo *` of each domain except dom0. All share one piece of memory, so use each before
-    the next. Raises HypervisorError.
+    """Yield the `struct xen_dominfo *` of each domain except dom0. The buffer is reused between iterations. Raises
+    HypervisorError.
     """
     info = ffi.new("struct xen_dominfo *")
     first = 1
@@ -62,15 +62,14 @@ def each_domain(libs: Any) -> Iterator[Any]:
         yield info
         first = info.domain + 1
     if rc != -errno.ESRCH:
-        check(rc, "Xen does not list its domains")
+        check(rc, "Cannot list the Xen domains")
 
 
 def open_libs(*, untested: bool = False, directory: str = "") -> Any:
-    """Open Xen's libraries and its interfaces, and return the `struct xen_libs *`, of which this process has only one.
+    """Open Xen's libraries and interfaces, and return the process-wide `struct xen_libs *`.
 
-    Raises HypervisorError if there is no Xen, an untested release (unless `untested`), no privilege, a library or
-    function that is missing, or an answer of another layout than this adapter knows. `directory`: where the libraries
-    are, for tests.
+    Raises HypervisorError without Xen or privileges, on an untested release (unless `untested`), if a library or
+    function is missing, or if a structure has an unexpected layout. `directory`: the library directory, for tests.
     """
     version = versions.running()
     versions.require_tested(version, untested=untested)
@@ -85,8 +84,8 @@ def _open(version: versions.XenVersion, directory: str) -> Any:
     libs = lib.xen_libs_open(version.major, version.minor, directory.encode(), error, len(error))
     if libs == ffi.NULL:
         raise HypervisorError(
-            f"Xen {version} is running, and its libraries cannot be used: {ffi.string(error).decode()}. "
-            "Run as root in dom0, with the libxenctrl of the running release (Debian: xen-utils)"
+            f"Cannot use the libraries of the running Xen {version}: {ffi.string(error).decode()}. "
+            "Run as root in dom0, and install the libxenctrl of the running release (Debian: xen-utils)."
         )
     try:
         _check_layout(libs)
@@ -97,9 +96,9 @@ def _open(version: versions.XenVersion, directory: str) -> Any:
 
 
 def _check_layout(libs: Any) -> None:
-    """Check that Xen describes dom0 in the layout that libs.h declares."""
+    """Check that Xen's domain info for dom0 is plausible in the layout that libs.h declares."""
     info = ffi.new("struct xen_dominfo *")
-    check(lib.xen_domain_state(libs, 0, info), "Xen does not describe dom0")
+    check(lib.xen_domain_state(libs, 0, info), "Cannot query dom0")
     sane = (
         info.domain == 0
         and not info.flags & (lib.XEN_STATE_DYING | lib.XEN_STATE_SHUTDOWN)
@@ -109,31 +108,31 @@ def _check_layout(libs: Any) -> None:
     )
     if not sane:
         raise HypervisorError(
-            "Xen's description of dom0 makes no sense in the layout that this adapter was made for: "
-            "its libraries are not of a release that checkpointd knows"
+            "Xen's domain info for dom0 has an unexpected layout. The installed Xen libraries are not supported. "
+            "Install a supported Xen release."
         )
 
 
 class Xenstore:
-    """A connection to xenstored. Any thread may call it, but only one may read which watches have fired."""
+    """A connection to xenstored. Thread-safe, except that only one thread may call fired()."""
 
     def __init__(self, libs: Any) -> None:
         self._libs = libs
         self._handle = libs.xs_open(0)
         if self._handle == ffi.NULL:
             raise HypervisorError(
-                f"xenstored does not answer ({os.strerror(ffi.errno)}): is it running, and are you root?"
+                f"Cannot connect to xenstored: {os.strerror(ffi.errno)}. Check that it is running, and run as root."
             )
 
     @property
     def handle(self) -> Any:
         """The `struct xen_store *`, for functions of `lib`; valid until close()."""
         if self._handle is None:
-            raise HypervisorError("the connection to xenstored is closed")
+            raise HypervisorError("The connection to xenstored is closed.")
         return self._handle
 
     def read(self, path: str, transaction: int = 0) -> str | None:
-        """Return the value at `path`, or None if there is none. A guest may have written any bytes: all are kept."""
+        """Return the value at `path`, or None. Preserves arbitrary bytes, which a guest may have written."""
         length = ffi.new("unsigned *")
         value = self._libs.xs_read(self.handle, transaction, path.encode(), length)
         if value == ffi.NULL:
@@ -151,7 +150,7 @@ class Xenstore:
             raise self._error(f"cannot write {path}")
 
     def list(self, path: str, transaction: int = 0) -> list[str]:
-        """Return the names of the nodes right below `path`."""
+        """Return the names of the children of `path`."""
         number = ffi.new("unsigned *")
         names = self._libs.xs_directory(self.handle, transaction, path.encode(), number)
         if names == ffi.NULL:
@@ -165,12 +164,12 @@ class Xenstore:
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
-        """Make one transaction of the reads and writes in the `with` block. All its writes take effect at once, or none
-        does if somebody else wrote meanwhile: Transaction.done says which.
+        """Run the `with` block as one transaction. It is discarded on a conflicting write; Transaction.done reports
+        whether it was committed.
         """
         number = self._libs.xs_transaction_start(self.handle)
         if number == 0:
-            raise self._error("xenstored begins no transaction")
+            raise self._error("cannot start a transaction")
         transaction = Transaction(number)
         try:
             yield transaction
@@ -179,11 +178,11 @@ class Xenstore:
             raise
         ok = self._libs.xs_transaction_end(self.handle, number, False)
         if not ok and ffi.errno != errno.EAGAIN:
-            raise self._error("xenstored does not end a transaction")
+            raise self._error("cannot commit a transaction")
         transaction.done = bool(ok)
 
     def watch(self, path: str, token: str) -> None:
-        """Watch `path`: fired() returns (path, token) for each change at or below it, and once at the beginning."""
+        """Watch `path`: fired() returns (path, token) for each change at or below it, and once initially."""
         if not self._libs.xs_watch(self.handle, path.encode(), token.encode()):
             raise self._error(f"cannot watch {path}")
 
@@ -211,21 +210,15 @@ class Xenstore:
             self._handle = None
 
     def _error(self, doing: str) -> HypervisorError:
-        return HypervisorError(f"xenstore: {doing}: {os.strerror(ffi.errno)}")
+        return HypervisorError(f"xenstore: {doing}: {os.strerror(ffi.errno)}.")
 
 
 class Transaction:
-    """A transaction of a Store. Give its `number` to each read and write in it. `done` says afterwards whether it took
-    effect.
-    """
+    """A xenstore transaction. Pass `number` to each read and write. Afterwards, `done` is whether it was committed."""
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.done = False
-
-
-# -------------------------------------------------------------------- shutdown_reason
-# Translates Xen's reasons for the end of a domain into those of the port. (Pure.)
 
 
 _REASONS: Final = {
@@ -233,17 +226,17 @@ _REASONS: Final = {
     lib.XEN_SHUTDOWN_REBOOT: EndReason.REBOOT,
     lib.XEN_SHUTDOWN_CRASH: EndReason.CRASH,
     lib.XEN_SHUTDOWN_WATCHDOG: EndReason.CRASH,
-    # The toolstack rebuilds the domain around the same memory, with another p2m: as good as a new one.
+    # The toolstack rebuilds the domain around the same memory, with a new p2m, which is equivalent to a reboot here.
     lib.XEN_SHUTDOWN_SOFT_RESET: EndReason.REBOOT,
 }
 
 
 def end_reason(flags: int) -> EndReason | None:
-    """Return why a domain with these flags (`struct xen_dominfo`) has ended. None: it lives, suspended or not."""
+    """Return why a domain with these `struct xen_dominfo` flags has terminated; None if it is running or suspended."""
     if flags & lib.XEN_STATE_SHUTDOWN:
         code = flags >> 16 & 0xFF
         if code in _REASONS:
             return _REASONS[code]
         if code != lib.XEN_SHUTDOWN_SUSPEND:
-            return EndReason.CRASH  # a reason that the guest has made up
+            return EndReason.CRASH  # an unknown code, chosen by the guest
     return EndReason.DESTROYED if flags & lib.XEN_STATE_DYING else None

@@ -1,7 +1,7 @@
-"""Tells whether this is the dom0 of a Xen host, which release runs, and whether the adapter was tested on it.
+"""Detects dom0 and the running Xen release, and checks that the backend was tested on that release.
 
-libxenctrl and libxenguest promise no stable ABI. Their declarations in csrc/libs.h were compared with the headers of
-the releases listed here, and the lab runs the adapter on them. Any other release is refused unless a user allows it.
+libxenctrl and libxenguest have no stable ABI. The declarations in csrc/libs.h were compared with the headers of the
+releases listed here, and the lab tests run on them. Other releases are refused unless the operator allows them.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from pathlib import Path
 
 from checkpointd.util.errors import HypervisorError
 
-TESTED = ((4, 17), (4, 20))  # Debian 12's and Debian 13's
-SYSFS = Path("/sys/hypervisor")  # sysfs-hypervisor-xen, in the documents of the kernel's ABI
+TESTED = ((4, 17), (4, 20))  # Debian 12 and 13
+SYSFS = Path("/sys/hypervisor")  # Linux, Documentation/ABI/stable/sysfs-hypervisor-xen
 _DOM0 = 1 << 11  # XENFEAT_dom0 (public/features.h)
 
 
@@ -30,9 +30,7 @@ class XenVersion:
 
 
 def is_dom0(sys_hypervisor: Path = SYSFS) -> bool:
-    """Tell whether this is the dom0 of a Xen host. Reads sysfs and not /proc/xen, because an init script mounts that
-    some time after the start, and a sandbox hides it.
-    """
+    """Return whether this is dom0. Uses sysfs, because /proc/xen is mounted late at boot and is hidden in a sandbox."""
     try:
         return bool(int((sys_hypervisor / "properties" / "features").read_text(encoding="ascii"), 16) & _DOM0)
     except (OSError, ValueError):
@@ -40,24 +38,22 @@ def is_dom0(sys_hypervisor: Path = SYSFS) -> bool:
 
 
 def running(sys_hypervisor: Path = SYSFS) -> XenVersion:
-    """Return the release of Xen that this host runs on. Raises HypervisorError if it runs on none, or hides it."""
+    """Return the running Xen release. Raises HypervisorError if Xen is not detected."""
     try:
         kind = (sys_hypervisor / "type").read_text(encoding="ascii").strip()
         numbers = [int((sys_hypervisor / "version" / name).read_text(encoding="ascii")) for name in ("major", "minor")]
     except (OSError, ValueError) as error:
-        raise HypervisorError(
-            f"this machine does not run on Xen, or hides it ({error}): run checkpointd in dom0 of a Xen host"
-        ) from error
+        raise HypervisorError(f"Xen was not detected: {error}. Run checkpointd in dom0 of a Xen host.") from error
     if kind != "xen":
-        raise HypervisorError(f"the hypervisor here is {kind!r}, not Xen: run checkpointd in dom0 of a Xen host")
+        raise HypervisorError(f"The hypervisor is {kind!r}, not Xen. Run checkpointd in dom0 of a Xen host.")
     return XenVersion(*numbers)
 
 
 def require_tested(version: XenVersion, *, untested: bool) -> None:
-    """Raise HypervisorError for a release that no test has run on, unless `untested` allows it."""
+    """Raise HypervisorError for an untested release, unless `untested` allows it."""
     if not version.tested and not untested:
         known = " and ".join(f"{major}.{minor}" for major, minor in TESTED)
         raise HypervisorError(
-            f"Xen {version} is not among the releases that checkpointd was tested on ({known}): "
-            "run one of those, or demand it by --unsafe-untested-xen"
+            f"checkpointd was not tested on Xen {version}. The tested releases are {known}. "
+            "Use one of those, or accept the risk with --unsafe-untested-xen."
         )

@@ -1,11 +1,11 @@
-"""Holds the output of one Xen guest: finds the vifs through which it sends, also those that are attached later.
+"""Buffers the output of one Xen guest on all of its vifs, including hotplugged ones.
 
-netback makes the interface of a new vif first. Only then does the toolstack's script connect it to a bridge, and only
-after that may the guest send (Linux, xen-netback/xenbus.c). So a new vif is held before its first packet, if somebody
-looks as soon as the kernel tells of the interface. The thread that watches the guest does so (domain.py).
+netback creates the interface of a new vif first. The hotplug script then adds it to a bridge, and only after that can
+the guest send (Linux, xen-netback/xenbus.c). The monitor thread in domain.py reacts to the kernel's link event, so a
+new vif is buffered before its first packet.
 
-An HVM guest has a second interface beside each vif, for the card that its device model emulates. The device model makes
-it before the guest runs, and removes it once the guest's own drivers have unplugged the card. It is held like a vif.
+An HVM guest has a second interface beside each vif, for its emulated NIC. The device model creates it before the guest
+runs, and removes it when the PV drivers unplug the NIC. It is buffered like a vif.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.xen.devices import Device
     from checkpointd.net.checks import InterfaceProblems
 
-RTMGRP_LINK, RTMGRP_TC = 1, 8  # linux/rtnetlink.h: news of interfaces, and of the filters on them
-NETLINK_READ_SIZE: Final = 1 << 16  # bytes for one read of such news, whose text does not matter
+RTMGRP_LINK, RTMGRP_TC = 1, 8  # linux/rtnetlink.h: link and tc filter events
+NETLINK_READ_SIZE: Final = 1 << 16  # bytes; the content of the events is ignored
 
 
 def vifs_among(domid: int, devices: Iterable[Device], present: Iterable[str]) -> list[str]:
-    """Return those of the interfaces `present` by which the guest sends: its vifs, and those of emulated cards. Each
-    has its first name, such as vif4.0, until the toolstack's script gives it one after the configured `vifname`.
+    """Return the guest's vifs and emulated NICs among the interfaces `present`. Each has its default name, such as
+    vif4.0, until the hotplug script renames it to the configured `vifname`.
     """
     named = {device.interface for device in devices if device.interface}
     first = re.compile(rf"{NETWORK}{domid}\.\d+")
@@ -43,7 +43,7 @@ def vifs_among(domid: int, devices: Iterable[Device], present: Iterable[str]) ->
 
 
 def obstacles_for(domid: int, devices: Sequence[Device]) -> InterfaceProblems:
-    """Say why the output of the guest's interfaces cannot be held (see check_interfaces())."""
+    """Return the guest's interfaces whose output cannot be buffered (see check_interfaces())."""
     return check_interfaces(_interfaces(domid, devices))
 
 
@@ -61,66 +61,62 @@ def _present() -> list[str]:
 
 
 class GuestNetwork:
-    """The held output of one guest, and the news by which later vifs are found.
+    """The output buffer of one guest, and the netlink socket that detects new vifs.
 
     One thread at a time calls follow(). `output` is for the engine.
     """
 
     def __init__(
-        self, info: DomainInfo, run_dir: Path, limit: int, devices: Iterable[Device], left_alone: Iterable[Device]
+        self, info: DomainInfo, run_dir: Path, limit: int, devices: Iterable[Device], unbuffered: Iterable[Device]
     ) -> None:
-        """Take over the guest's vifs. Their output is open or shut afterwards, as it was before. `limit`: how many
-        bytes can be held. `left_alone`: the vifs that are not to be held. Raises HypervisorError.
+        """Attach to the guest's vifs, except `unbuffered`. Their output stays blocked or unblocked, as it was. `limit`:
+        buffer size in bytes. Raises HypervisorError.
         """
         self._domid = info.domid
-        self._left_alone = {device.interface for device in left_alone}
-        self._note = state.path_of(run_dir, info.domid)
-        self._news = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+        self._unbuffered = {device.interface for device in unbuffered}
+        self._state_path = state.path_of(run_dir, info.domid)
+        self._events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
         try:
-            self._news.setblocking(False)
-            self._news.bind((0, RTMGRP_LINK | RTMGRP_TC))
+            self._events.setblocking(False)
+            self._events.bind((0, RTMGRP_LINK | RTMGRP_TC))
             self.output = NetworkOutput(
-                self._names(devices), self._note, limit, uuid=info.uuid, domid=info.domid, name=info.name
+                self._names(devices), self._state_path, limit, uuid=info.uuid, domid=info.domid, name=info.name
             )
         except BaseException:
-            self._news.close()
+            self._events.close()
             raise
 
     def fileno(self) -> int:
-        """Return a descriptor that is readable once interfaces of this machine, or filters, have changed, until
-        follow().
-        """
-        return self._news.fileno()
+        """Return a descriptor that becomes readable when a link or tc filter changes. follow() resets it."""
+        return self._events.fileno()
 
     def follow(self, devices: Iterable[Device]) -> None:
-        """Hold the output of vifs that have come since the last call, and of those that somebody else has let loose.
-        Raises HypervisorError.
-        """
+        """Buffer new vifs, and restore filters that another program has removed. Raises HypervisorError."""
         try:
-            self._read_news()
+            self._drain_events()
             self.output.sync_interfaces(self._names(devices))
         except (OSError, NativeError) as error:
-            raise HypervisorError(f"the guest may send by a new vif, which cannot be held: {error}") from error
+            raise HypervisorError(f"Cannot buffer the output of a new vif: {error}") from error
 
     def close(self, *, ended: bool) -> None:
-        """Remove everything of ours from the vifs if the output is open, and leave it shut otherwise. `ended`: the
-        guest is no more, so nothing is left for others to open. Raises HypervisorError.
+        """Remove the filters if the output is unbuffered; otherwise leave it blocked. `ended`: the guest has
+        terminated, so also remove the state file. Raises HypervisorError.
         """
-        self._news.close()
+        self._events.close()
         self.output.close()
         if ended:
-            self._note.unlink(missing_ok=True)
+            self._state_path.unlink(missing_ok=True)
 
     def _names(self, devices: Iterable[Device]) -> list[str]:
         found = vifs_among(self._domid, devices, _present())
-        return [name for name in found if name.removesuffix(EMULATED) not in self._left_alone]
+        return [name for name in found if name.removesuffix(EMULATED) not in self._unbuffered]
 
-    def _read_news(self) -> None:
+    def _drain_events(self) -> None:
         while True:
             try:
-                self._news.recv(NETLINK_READ_SIZE)
+                self._events.recv(NETLINK_READ_SIZE)
             except BlockingIOError:
                 return
             except OSError as error:
-                if error.errno != errno.ENOBUFS:  # some news are lost, which is news enough
+                if error.errno != errno.ENOBUFS:  # lost events are harmless, because the caller rescans
                     raise

@@ -1,4 +1,4 @@
-"""Every adapter of the hypervisor port records what a guest writes to its disks, for the engine and the next one."""
+"""Conformance: a backend logs a guest's disk writes, for the current engine and the next."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.hypervisor.base import Disks, Domain, DomainInfo
-    from tests.support.rigs.backends import Adapter, Table
+    from tests.support.rigs.backends import EmbeddedRig, Table
 
 SIZE = 8 << 20  # bytes
 LOAD = "disk:500@2"  # 1000 writes a second, all over the disk
@@ -35,7 +35,7 @@ def disks_of(domain: Domain) -> Disks:
 
 
 def epoch(table: Table, disks: Disks) -> tuple[int, int]:
-    """End an epoch as a pause does. Returns its number in the recorder's count, and the guest's step."""
+    """End an epoch as a checkpoint does. Returns its number in the write log, and the guest's step."""
     assert table.suspend() == 0
     closed = disks.recorder.close_epoch()
     step = Context.parse(table.context()).step
@@ -44,7 +44,7 @@ def epoch(table: Table, disks: Disks) -> tuple[int, int]:
 
 
 def copy(table: Table, disks: Disks, shadow: ShadowDisk, since: int = 0) -> tuple[int, int]:
-    """Copy the disk while the guest writes. Returns how many bytes were recorded meanwhile, and the last epoch."""
+    """Copy the disk while the guest writes. Returns the bytes logged meanwhile, and the last epoch."""
     disks.recorder.start()
     disks.watch()
     disks.copy(0, disks.recorder.written_after(0, since))
@@ -56,16 +56,16 @@ def copy(table: Table, disks: Disks, shadow: ShadowDisk, since: int = 0) -> tupl
     return recorded + shadow.take(disks.recorder, closed), closed
 
 
-def assert_equal(adapter: Adapter, info: DomainInfo, step: int, volume: Path) -> None:
-    with replay([adapter.hypervisor.namespace / str(info.domid) / "input.log"], step) as memory:
+def assert_equal(backend: EmbeddedRig, info: DomainInfo, step: int, volume: Path) -> None:
+    with replay([backend.hypervisor.namespace / str(info.domid) / "input.log"], step) as memory:
         assert memory.diff_disk(volume) == []
         assert len(memory.disk) > 10
 
 
-def test_each_epoch_has_what_the_guest_knows_to_be_written_and_nothing_later(adapter: Adapter, tmp_path: Path) -> None:
-    info = adapter.guest(LOAD, disk=SIZE)
+def test_epoch_contains_exactly_the_completed_writes(backend: EmbeddedRig, tmp_path: Path) -> None:
+    info = backend.guest(LOAD, disk=SIZE)
     assert info.disks == {"disk": SIZE}
-    domain, table = adapter.attach(info)
+    domain, table = backend.attach(info)
     disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
     wait_step(info, 300)
     recorded, _ = copy(table, disks, shadow)
@@ -73,29 +73,29 @@ def test_each_epoch_has_what_the_guest_knows_to_be_written_and_nothing_later(ada
     for _ in range(10):
         wait_step(info, toolstack.look(info).step + 50)
         closed, step = epoch(table, disks)
-        wait_step(info, step + 50)  # what it writes now is of the next epoch
+        wait_step(info, step + 50)  # these writes belong to the next epoch
         assert shadow.take(disks.recorder, closed) < SIZE // 4
-        assert_equal(adapter, info, step, shadow.path)
+        assert_equal(backend, info, step, shadow.path)
 
 
-def test_a_new_engine_copies_only_what_was_written_since(adapter: Adapter, tmp_path: Path) -> None:
-    info = adapter.guest(disk=SIZE)
-    domain, table = adapter.attach(info)
+def test_new_engine_copies_only_changed_regions(backend: EmbeddedRig, tmp_path: Path) -> None:
+    info = backend.guest(disk=SIZE)
+    domain, table = backend.attach(info)
     shadow = ShadowDisk(tmp_path / "shadow", SIZE)
     _, closed = copy(table, disks_of(domain), shadow)
     domain.close()
-    adapter.ask(info, "a 1 set k v")
-    adapter.ask(info, "a 2 save k")
-    domain, table = adapter.attach(info)
+    backend.ask(info, "a 1 set k v")
+    backend.ask(info, "a 2 save k")
+    domain, table = backend.attach(info)
     recorded, _ = copy(table, disks_of(domain), shadow, since=closed)
     assert recorded == REGION_BYTES
-    volume = adapter.hypervisor.volumes(info)["disk"]
+    volume = backend.hypervisor.volumes(info)["disk"]
     assert volume.read_bytes() == shadow.path.read_bytes()
 
 
-def test_a_copy_rests_where_the_engine_says(adapter: Adapter, tmp_path: Path) -> None:
-    info = adapter.guest(disk=SIZE)
-    domain, table = adapter.attach(info)
+def test_copy_pauses_at_requested_position(backend: EmbeddedRig, tmp_path: Path) -> None:
+    info = backend.guest(disk=SIZE)
+    domain, table = backend.attach(info)
     disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
     disks.recorder.start()
     disks.recorder.pause_copy_at(SIZE // 2)
@@ -105,11 +105,11 @@ def test_a_copy_rests_where_the_engine_says(adapter: Adapter, tmp_path: Path) ->
     while disks.recorder.copy_left > SIZE // 2:
         assert time.monotonic() < deadline
         shadow.take(disks.recorder, disks.recorder.close_epoch())
-    time.sleep(0.05)  # it would go on within 1 ms
+    time.sleep(0.05)  # an unpaused copy would advance within 1 ms
     assert disks.recorder.copy_left == SIZE // 2
     disks.recorder.pause_copy_at(0)
     copy(table, disks, shadow)
-    assert shadow.path.read_bytes() == adapter.hypervisor.volumes(info)["disk"].read_bytes()
+    assert shadow.path.read_bytes() == backend.hypervisor.volumes(info)["disk"].read_bytes()
 
 
 ENGINE = """
@@ -125,30 +125,28 @@ sys.stdin.read()
 """
 
 
-def test_the_death_of_an_engine_ends_recording_and_the_guest_writes_on(adapter: Adapter, tmp_path: Path) -> None:
-    info = adapter.guest(LOAD, disk=SIZE)
+def test_engine_death_stops_logging_but_not_guest_writes(backend: EmbeddedRig, tmp_path: Path) -> None:
+    info = backend.guest(LOAD, disk=SIZE)
     with dying_engine(ENGINE, tmp_path, info):
         pass
     wait_step(info, toolstack.look(info).step + 1000)
-    domain, table = adapter.attach(info)
+    domain, table = backend.attach(info)
     disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
     assert (disks.recorder.lost, disks.recorder.copy_left) == (False, 0)
     copy(table, disks, shadow)
     closed, step = epoch(table, disks)
     shadow.take(disks.recorder, closed)
-    assert_equal(adapter, info, step, shadow.path)
+    assert_equal(backend, info, step, shadow.path)
 
 
-def test_a_record_that_is_half_full_is_told_and_a_full_one_does_not_stop_the_guest(
-    adapter: Adapter, tmp_path: Path
-) -> None:
-    info = adapter.guest("disk:2000@1", disk=SIZE)
-    domain, table = adapter.attach(info)
+def test_half_full_log_signals_and_overflow_does_not_block_guest(backend: EmbeddedRig, tmp_path: Path) -> None:
+    info = backend.guest("disk:2000@1", disk=SIZE)
+    domain, table = backend.attach(info)
     disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
     copy(table, disks, shadow)
     if select.select([disks], [], [], 0)[0]:
         os.eventfd_read(disks.fileno())  # the copy has filled it, too
-    shadow.take(disks.recorder, epoch(table, disks)[0])  # each epoch tells once
+    shadow.take(disks.recorder, epoch(table, disks)[0])  # the signal fires once per epoch
     assert select.select([disks], [], [], PATIENCE)[0]
     assert not disks.recorder.lost
     os.eventfd_read(disks.fileno())
@@ -162,4 +160,4 @@ def test_a_record_that_is_half_full_is_told_and_a_full_one_does_not_stop_the_gue
     copy(table, disks, shadow)
     closed, step = epoch(table, disks)
     shadow.take(disks.recorder, closed)
-    assert_equal(adapter, info, step, shadow.path)
+    assert_equal(backend, info, step, shadow.path)

@@ -1,4 +1,4 @@
-"""Every adapter of the hypervisor port attaches, suspends, notices ends, and detaches."""
+"""Conformance: a backend attaches, suspends, detects termination, and detaches."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
-from tests.support.rigs.backends import CLEAN, CONTEXT_ROOM, PEEK, dying_engine, page, silent, talk
+from tests.support.rigs.backends import CLEAN, CONTEXT_MAX, PEEK, dying_engine, nothing_received, page, sender
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_step
 
 if TYPE_CHECKING:
     import socket
     from pathlib import Path
 
-    from tests.support.rigs.backends import Adapter
+    from tests.support.rigs.backends import EmbeddedRig
 
 
-def test_a_guest_is_found_by_domid_and_by_uuid(adapter: Adapter) -> None:
-    info = adapter.guest(name="web")
-    hypervisor = adapter.hypervisor
+def test_find_by_domid_and_uuid_returns_guest(backend: EmbeddedRig) -> None:
+    info = backend.guest(name="web")
+    hypervisor = backend.hypervisor
     assert [found.domid for found in hypervisor.domains() if found.uuid == info.uuid] == [info.domid]
     found = hypervisor.find(domid=info.domid)
     assert found == hypervisor.find(uuid=info.uuid)
@@ -38,20 +38,20 @@ def test_a_guest_is_found_by_domid_and_by_uuid(adapter: Adapter) -> None:
         hypervisor.find(domid=0x7FEE)
 
 
-def test_one_engine_at_a_time(adapter: Adapter) -> None:
-    info = adapter.guest()
-    domain, _ = adapter.attach(info)
+def test_second_attach_is_refused_until_close(backend: EmbeddedRig) -> None:
+    info = backend.guest()
+    domain, _ = backend.attach(info)
     with pytest.raises(DomainBusyError):
-        adapter.hypervisor.attach(info.domid)
+        backend.hypervisor.attach(info.domid)
     domain.close()
     domain.close()  # idempotent
-    adapter.attach(info)  # close() has detached when it returns
+    backend.attach(info)  # close() has detached when it returns
 
 
 @pytest.mark.embedded_only("reads the embedded guest's own step counter")
-def test_a_suspended_guest_stands_still_and_goes_on(adapter: Adapter) -> None:
-    info = adapter.guest("dirty:100@100")
-    _, table = adapter.attach(info)
+def test_suspend_stops_guest_and_resume_continues_it(backend: EmbeddedRig) -> None:
+    info = backend.guest("dirty:100@100")
+    _, table = backend.attach(info)
     base = table.map(0, 1)
     for _ in range(20):
         assert table.suspend() == 0
@@ -66,41 +66,41 @@ def test_a_suspended_guest_stands_still_and_goes_on(adapter: Adapter) -> None:
         wait_step(info, context.step + 1)
 
 
-def test_only_a_suspended_guest_has_a_context(adapter: Adapter) -> None:
-    info = adapter.guest("dirty:100@100")
-    _, table = adapter.attach(info)
-    buffer = ffi.new("uint8_t[]", CONTEXT_ROOM)
-    assert table.table.context(table.table.domain, buffer, CONTEXT_ROOM) == -errno.EINVAL
+def test_context_requires_suspended_guest(backend: EmbeddedRig) -> None:
+    info = backend.guest("dirty:100@100")
+    _, table = backend.attach(info)
+    buffer = ffi.new("uint8_t[]", CONTEXT_MAX)
+    assert table.table.context(table.table.domain, buffer, CONTEXT_MAX) == -errno.EINVAL
     assert table.suspend() == 0
     assert table.table.context(table.table.domain, buffer, 10) == -errno.ENOSPC
-    assert adapter.timeless(table.context()) == adapter.timeless(table.context())
+    assert backend.timeless(table.context()) == backend.timeless(table.context())
     assert table.resume() == 0
-    adapter.wait_running(info)
+    backend.wait_running(info)
 
 
-def test_a_suspend_that_times_out_is_withdrawn(adapter: Adapter) -> None:
-    info = adapter.guest("dirty:100@100")
-    _, table = adapter.attach(info)
-    adapter.stop(info)
+def test_timed_out_suspend_is_withdrawn(backend: EmbeddedRig) -> None:
+    info = backend.guest("dirty:100@100")
+    _, table = backend.attach(info)
+    backend.stop(info)
     assert table.suspend(SECOND // 20) == -errno.ETIMEDOUT
     assert table.resume() == 0
-    adapter.go_on(info)
-    adapter.wait_running(info)
+    backend.cont(info)
+    backend.wait_running(info)
     assert table.suspend() == 0
     assert table.resume() == 0
 
 
-@pytest.mark.embedded_only("a paused Xen guest cannot bring its drivers to rest: it cannot be suspended")
-def test_the_operators_pause_outlasts_engines(adapter: Adapter) -> None:
-    info = adapter.guest("dirty:100@100")
-    domain, table = adapter.attach(info)
+@pytest.mark.embedded_only("a paused Xen guest cannot quiesce its drivers, so it cannot be suspended")
+def test_pause_persists_across_engines(backend: EmbeddedRig) -> None:
+    info = backend.guest("dirty:100@100")
+    domain, table = backend.attach(info)
     domain.pause()
-    assert table.suspend() == 0  # it stands already
+    assert table.suspend() == 0  # it is already stopped
     assert table.resume() == 0
     domain.close()
     view = toolstack.look(info)
     assert view.paused
-    _, table = adapter.attach(info)
+    _, table = backend.attach(info)
     assert table.suspend() == 0
     assert Context.parse(table.context()).step == view.step
     assert table.resume() == 0
@@ -109,30 +109,30 @@ def test_the_operators_pause_outlasts_engines(adapter: Adapter) -> None:
 
 
 @pytest.mark.parametrize("how", ["poweroff", "crash"])
-def test_an_end_is_told_from_a_loss(adapter: Adapter, how: str) -> None:
-    info = adapter.guest()
-    domain, table = adapter.attach(info)
+def test_ended_reports_shutdown_reason(backend: EmbeddedRig, how: str) -> None:
+    info = backend.guest()
+    domain, table = backend.attach(info)
     assert domain.ended() is None
-    adapter.end(info, how)
+    backend.end(info, how)
     assert select.select([domain], [], [], PATIENCE)[0]
     assert domain.ended() is EndReason(how)
     assert table.suspend() == -errno.ESHUTDOWN
 
 
-def test_destroyed(adapter: Adapter) -> None:
-    info = adapter.guest()
-    domain, table = adapter.attach(info)
-    adapter.destroy(info)
+def test_ended_reports_destroyed_domain(backend: EmbeddedRig) -> None:
+    info = backend.guest()
+    domain, table = backend.attach(info)
+    backend.destroy(info)
     assert select.select([domain], [], [], PATIENCE)[0]
     assert domain.ended() is EndReason.DESTROYED
     assert table.suspend() == -errno.ESHUTDOWN
 
 
-@pytest.mark.embedded_only("Xen is the host: we are gone with it")
+@pytest.mark.embedded_only("on Xen, the engine dies with the host")
 @pytest.mark.parametrize("suspended", [False, True])
-def test_a_lost_host_hangs_nobody(adapter: Adapter, suspended: bool) -> None:
-    info = adapter.guest()
-    domain, table = adapter.attach(info)
+def test_killed_host_fails_calls_without_blocking(backend: EmbeddedRig, suspended: bool) -> None:
+    info = backend.guest()
+    domain, table = backend.attach(info)
     domain.enable_dirty_log()
     base = table.map(0, 16)
     if suspended:
@@ -144,7 +144,7 @@ def test_a_lost_host_hangs_nobody(adapter: Adapter, suspended: bool) -> None:
     assert table.resume() == -errno.EHOSTDOWN
     assert table.suspend() == -errno.EHOSTDOWN
     assert table.table.map(table.table.domain, 0, 1, ffi.new("void **")) == -errno.EHOSTDOWN
-    assert page(base, 0) == header  # what is mapped can still be read
+    assert page(base, 0) == header  # existing mappings stay readable
     assert table.unmap(base, 16) == 0
     with pytest.raises(HypervisorError):
         domain.pause()
@@ -167,27 +167,27 @@ sys.stdin.read()
 """
 
 
-@pytest.mark.embedded_only("tests/system/xen has the same with the watcher")
-def test_the_death_of_an_engine_leaves_the_guest_running_and_its_output_shut(
-    adapter: Adapter, tmp_path: Path, client: socket.socket
+@pytest.mark.embedded_only("tests/system/xen has the same test with the supervisor")
+def test_engine_death_resumes_guest_and_keeps_output_blocked(
+    backend: EmbeddedRig, tmp_path: Path, client: socket.socket
 ) -> None:
     port = free_port()
-    info = adapter.guest(address=f"127.0.0.1:{port}")
+    info = backend.guest(address=f"127.0.0.1:{port}")
     with dying_engine(ENGINE, tmp_path, info):
-        talk(client, port)("a 1 ping")  # the guest is suspended: not yet
+        sender(client, port)("a 1 ping")  # not answered while the guest is suspended
         assert toolstack.look(info).step == 0
     wait_step(info, 1)  # resumed without the engine
     view = toolstack.look(info)
     assert (view.engine, view.shut, view.held) == (False, True, 1)
-    assert silent(client)
+    assert nothing_received(client)
     assert toolstack.balloon_out(info, [900]) == 1
-    assert toolstack.balloon_in(info, [900]) == 1  # its mapping holds nothing back any more
-    domain, table = adapter.attach(info)
-    domain.enable_dirty_log()  # the dead engine's log is over
+    assert toolstack.balloon_in(info, [900]) == 1  # the dead engine's mapping no longer pins the frame
+    domain, table = backend.attach(info)
+    domain.enable_dirty_log()  # the dead engine's log was disabled
     assert table.harvest(PEEK) == set()
     assert domain.output.stats().buffered_packets == 1
     second = table.epoch()
-    assert second == 2  # numbers go on
+    assert second == 2  # epoch numbers continue
     domain.output.release(second)
     assert client.recv(2048) == b"a 1 1 ok"
 
@@ -205,12 +205,12 @@ sys.stdin.read()
 
 
 @pytest.mark.embedded_only("Xen takes no lock that a process could die with")
-def test_an_engine_that_dies_in_a_harvest_does_not_stop_the_guest(adapter: Adapter, tmp_path: Path) -> None:
-    info = adapter.guest("dirty:100@100")
+def test_engine_death_during_harvest_does_not_stop_guest(backend: EmbeddedRig, tmp_path: Path) -> None:
+    info = backend.guest("dirty:100@100")
     with dying_engine(LOCKER, tmp_path, info):
         pass
     wait_step(info, toolstack.look(info).step + 100)
-    domain, table = adapter.attach(info)
+    domain, table = backend.attach(info)
     domain.enable_dirty_log()
     while not table.harvest(CLEAN):
         pass

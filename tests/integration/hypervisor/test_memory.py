@@ -1,4 +1,4 @@
-"""Every adapter of the hypervisor port has a dirty log, maps pages, and follows the p2m."""
+"""Conformance: a backend has a dirty log, maps pages, and tracks p2m changes."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.errors import HypervisorError
-from tests.support.rigs.backends import CLEAN, FINAL, NOTAB, PEEK, XTAB, page, talk
+from tests.support.rigs.backends import CLEAN, FINAL, NOTAB, PEEK, XTAB, page, sender
 from tests.support.rigs.host_processes import free_port, stop_host, wait_step
 
 if TYPE_CHECKING:
     import socket
 
-    from tests.support.rigs.backends import Adapter
+    from tests.support.rigs.backends import EmbeddedRig
 
 
-@pytest.mark.embedded_only("the embedded guest's pages are counted one by one; test_what_a_harvest_refuses is for all")
-def test_harvest_modes(adapter: Adapter, client: socket.socket) -> None:
+@pytest.mark.embedded_only("counts the embedded guest's pages; test_harvest_with_invalid_arguments_fails covers Xen")
+def test_harvest_modes(backend: EmbeddedRig, client: socket.socket) -> None:
     port = free_port()
-    send = talk(client, port)
-    domain, table = adapter.attach(adapter.guest(address=f"127.0.0.1:{port}"))
+    send = sender(client, port)
+    domain, table = backend.attach(backend.guest(address=f"127.0.0.1:{port}"))
     assert table.harvest_status(CLEAN) == -errno.EINVAL  # the log is off
     domain.enable_dirty_log()
     with pytest.raises(HypervisorError):
@@ -53,8 +53,8 @@ def test_harvest_modes(adapter: Adapter, client: socket.socket) -> None:
     assert table.harvest(FINAL) == set()
 
 
-def test_what_a_harvest_refuses(adapter: Adapter) -> None:
-    domain, table = adapter.attach(adapter.guest("dirty:100@100"))
+def test_harvest_with_invalid_arguments_fails(backend: EmbeddedRig) -> None:
+    domain, table = backend.attach(backend.guest("dirty:100@100"))
     assert table.harvest_status(CLEAN) == -errno.EINVAL  # the log is off
     domain.enable_dirty_log()
     with pytest.raises(HypervisorError):
@@ -65,50 +65,49 @@ def test_what_a_harvest_refuses(adapter: Adapter) -> None:
         pass
     assert table.suspend() == 0
     dirty = table.harvest(PEEK)
-    assert table.harvest(PEEK) == dirty  # it stands still, and its log is kept
+    assert table.harvest(PEEK) == dirty  # the guest is suspended, and PEEK keeps the log
     assert table.harvest(FINAL) >= dirty
-    # The adapter may have marked some itself, to see that the log is whole (xen/csrc/dirty_log.c: XEN_CANARIES_OUT).
+    # The backend may have marked canary pages itself (xen/csrc/dirty_log.c: XEN_CANARIES_OUT).
     assert len(table.harvest(FINAL)) <= 4
     assert table.resume() == 0
 
 
-def test_no_write_is_lost_between_clean_and_store(adapter: Adapter) -> None:
-    """A copy kept up to date by the log alone, while the guest writes, ends up equal to its memory."""
-    info = adapter.guest("dirty:300@100")
-    domain, table = adapter.attach(info)
+def test_copy_updated_from_dirty_log_equals_guest_memory(backend: EmbeddedRig) -> None:
+    info = backend.guest("dirty:300@100")
+    domain, table = backend.attach(info)
     domain.enable_dirty_log()
     extents = {first: min(EXTENT_PAGES, info.ram_pages - first) for first in range(0, info.ram_pages, EXTENT_PAGES)}
     bases = {first: table.map(first, count) for first, count in extents.items()}
 
-    def look(pfn: int) -> bytes:
+    def read(pfn: int) -> bytes:
         return page(bases[pfn - pfn % EXTENT_PAGES], pfn % EXTENT_PAGES)
 
     copy = {
-        pfn: look(pfn)
+        pfn: read(pfn)
         for first, count in extents.items()
         for pfn, type_ in enumerate(table.types(*range(first, first + count)), first)
         if type_ == NOTAB
     }
-    dirt = 0
-    while dirt < 2000:
+    harvested = 0
+    while harvested < 2000:
         pfns = table.harvest(CLEAN)
-        dirt += len(pfns)
-        copy |= {pfn: look(pfn) for pfn in pfns & copy.keys()}
+        harvested += len(pfns)
+        copy |= {pfn: read(pfn) for pfn in pfns & copy.keys()}
     assert table.suspend() == 0
-    copy |= {pfn: look(pfn) for pfn in table.harvest(FINAL) & copy.keys()}
-    others = table.harvest(FINAL)  # what the hypervisor itself may write to, while the guest stands still
+    copy |= {pfn: read(pfn) for pfn in table.harvest(FINAL) & copy.keys()}
+    others = table.harvest(FINAL)  # pages that the hypervisor may write while the guest is suspended
     assert len(others) <= 4
-    assert [pfn for pfn in copy.keys() - others if look(pfn) != copy[pfn]] == []
+    assert [pfn for pfn in copy.keys() - others if read(pfn) != copy[pfn]] == []
     for first, count in extents.items():
         assert table.unmap(bases[first], count) == 0
     assert table.resume() == 0
 
 
 @pytest.mark.embedded_only("the lock is the embedded host's own")
-def test_no_step_stores_while_a_harvest_is_under_way(adapter: Adapter) -> None:
-    """The lock that CLEAN takes is the one that a step stores and marks under."""
-    info = adapter.guest("dirty:100@200")
-    domain, table = adapter.attach(info)
+def test_harvest_lock_blocks_guest_stores(backend: EmbeddedRig) -> None:
+    """CLEAN takes the lock under which a step stores and marks its pages."""
+    info = backend.guest("dirty:100@200")
+    domain, table = backend.attach(info)
     domain.enable_dirty_log()
     header = table.map(0, 1)
     control = lib.client_control(domain._client)  # type: ignore[attr-defined]  # embedded's own
@@ -128,9 +127,9 @@ def test_no_step_stores_while_a_harvest_is_under_way(adapter: Adapter) -> None:
 
 
 @pytest.mark.embedded_only("tests/system/xen/inside/test_invalidation.py is the same for Xen")
-def test_a_stale_mapping_shows_the_old_frame_and_is_paid_for(adapter: Adapter) -> None:
-    info = adapter.guest("dirty:1023@5")
-    domain, table = adapter.attach(info)
+def test_stale_mapping_shows_old_frame_and_keeps_it_charged(backend: EmbeddedRig) -> None:
+    info = backend.guest("dirty:1023@5")
+    domain, table = backend.attach(info)
     domain.enable_dirty_log()
     wait_step(info, 1023)  # every one of its pages has been written
     base = table.map(512, 512)
@@ -139,7 +138,7 @@ def test_a_stale_mapping_shows_the_old_frame_and_is_paid_for(adapter: Adapter) -
     before = [page(base, pfn - 512) for pfn in out]
     assert all(any(content) for content in before)  # the frames are still there
     wait_step(info, toolstack.look(info).step + 1000)
-    assert [page(base, pfn - 512) for pfn in out] == before  # and nobody else's
+    assert [page(base, pfn - 512) for pfn in out] == before  # and were not reused
     assert table.p2m_changes() == set(out)
     assert table.p2m_changes() == set()
     assert table.types(599, 600, 699, 700, 5000) == [NOTAB, XTAB, XTAB, NOTAB, XTAB]
@@ -157,9 +156,9 @@ def test_a_stale_mapping_shows_the_old_frame_and_is_paid_for(adapter: Adapter) -
 
 
 @pytest.mark.embedded_only("the toolstack of Xen cannot name the page that a guest gives back")
-def test_removal_marks_clean(adapter: Adapter) -> None:
-    info = adapter.guest()
-    domain, table = adapter.attach(info)
+def test_balloon_out_clears_dirty_bit(backend: EmbeddedRig) -> None:
+    info = backend.guest()
+    domain, table = backend.attach(info)
     domain.enable_dirty_log()
     assert toolstack.balloon_out(info, [1000]) == 1
     assert toolstack.balloon_in(info, [1000]) == 1
@@ -170,10 +169,10 @@ def test_removal_marks_clean(adapter: Adapter) -> None:
 
 
 @pytest.mark.embedded_only("the toolstack of Xen cannot name the pages that a guest gives back")
-def test_mappings_of_scattered_frames_show_each_its_page(adapter: Adapter) -> None:
-    """After ballooning the p2m is no straight line. The mapping of pfn p still shows pfn p."""
-    info = adapter.guest("dirty:1000@5")
-    domain, table = adapter.attach(info)
+def test_mapping_of_scattered_frames_shows_correct_pages(backend: EmbeddedRig) -> None:
+    """After ballooning the p2m is not linear. The mapping of pfn p must still show pfn p."""
+    info = backend.guest("dirty:1000@5")
+    domain, table = backend.attach(info)
     pfns = random.Random(5).sample(range(1, 1024), 500)
     assert toolstack.balloon_out(info, pfns) == 500
     assert toolstack.balloon_in(info, sorted(pfns)) == 500
@@ -191,9 +190,9 @@ def test_mappings_of_scattered_frames_show_each_its_page(adapter: Adapter) -> No
     assert len(contents) > 900  # and they differ from one another
 
 
-def test_bad_mapping_requests_are_refused(adapter: Adapter) -> None:
-    info = adapter.guest()
-    _, table = adapter.attach(info)
+def test_bad_mapping_requests_are_refused(backend: EmbeddedRig) -> None:
+    info = backend.guest()
+    _, table = backend.attach(info)
     base = ffi.new("void **")
     domain = table.table.domain
     end = info.nr_pfns
@@ -202,17 +201,17 @@ def test_bad_mapping_requests_are_refused(adapter: Adapter) -> None:
     assert table.table.types(domain, ffi.new("uint64_t[]", 1025), 1025) == -errno.E2BIG
 
 
-@pytest.mark.embedded_only("on Xen a mapping is the kernel's, and to end none is no error there")
-def test_a_mapping_ends_once(adapter: Adapter) -> None:
-    _, table = adapter.attach(adapter.guest())
+@pytest.mark.embedded_only("on Xen, munmap() of an unmapped range succeeds")
+def test_second_unmap_fails(backend: EmbeddedRig) -> None:
+    _, table = backend.attach(backend.guest())
     good = table.map(0, 16)
     assert table.unmap(good, 16) == 0
     assert table.unmap(good, 16) == -errno.EINVAL
 
 
 @pytest.mark.embedded_only("dom0 has no limit that a test could reach")
-def test_mappings_are_limited_and_come_free_again(adapter: Adapter) -> None:
-    domain, table = adapter.attach(adapter.guest())
+def test_mapping_slots_are_limited_and_reusable(backend: EmbeddedRig) -> None:
+    domain, table = backend.attach(backend.guest())
     bases = []
     base = ffi.new("void **")
     while (status := table.table.map(table.table.domain, 0, 8, base)) == 0:
@@ -228,10 +227,10 @@ def test_mappings_are_limited_and_come_free_again(adapter: Adapter) -> None:
 
 
 @pytest.mark.embedded_only("Xen is the host")
-@pytest.mark.slow  # waits for the adapter's own limit of a second, twice
-def test_a_stopped_host_hangs_no_mapping(adapter: Adapter) -> None:
-    info = adapter.guest("dirty:1023@5")
-    _, table = adapter.attach(info)
+@pytest.mark.slow  # waits twice for the backend's timeout of 1 s
+def test_map_with_stopped_host_times_out(backend: EmbeddedRig) -> None:
+    info = backend.guest("dirty:1023@5")
+    _, table = backend.attach(info)
     wait_step(info, 1023)
     kept = table.map(512, 8)
     stop_host(info)
@@ -239,7 +238,7 @@ def test_a_stopped_host_hangs_no_mapping(adapter: Adapter) -> None:
     assert table.table.map(table.table.domain, 0, 8, base) == -errno.ETIMEDOUT
     assert table.unmap(kept, 8) == 0
     os.kill(info.host.pid, signal.SIGCONT)
-    for first in (8, 512, 16):  # no late answer is taken for one of these
+    for first in (8, 512, 16):  # a late reply must not be mistaken for one of these
         mapped = table.map(first, 8)
         other = table.map(first, 4)
         assert table.suspend() == 0

@@ -65,7 +65,7 @@ class Guest:
     def stats(self) -> OutputStats:
         return OutputStats.of(self.gate.state)
 
-    def wait_held(self, frames: int) -> None:
+    def wait_buffered(self, frames: int) -> None:
         until(lambda: self.stats.buffered_packets == frames, f"{frames} frames held")
 
 
@@ -87,7 +87,7 @@ def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(guest: Guest) -> None
     for epoch in range(1, 11):
         for i in range(3):
             guest.send(f"{epoch} {i}")
-        guest.wait_held(3 * epoch)
+        guest.wait_buffered(3 * epoch)
         assert guest.pause() == epoch
     for first, last in ((1, 1), (2, 5), (6, 6), (7, 10)):
         guest.gate.release(last)
@@ -147,11 +147,11 @@ def test_interfaces_come_and_go_while_others_send(guest: Guest) -> None:
             tap = guest.take_in("vif1.1")
             guest.gate.plug()
             guest.send("first")
-            guest.wait_held(1)
+            guest.wait_buffered(1)
             guest.send("second", second)
-            guest.wait_held(2)
+            guest.wait_buffered(2)
             guest.send("third")
-            guest.wait_held(3)
+            guest.wait_buffered(3)
             if how == "removed":
                 guest.gate.remove("vif1.1")
             else:
@@ -170,7 +170,7 @@ def test_a_tap_that_was_down_carries_frames_again(guest: Guest) -> None:
     (tap,) = (name for _, name in socket.if_nameindex() if name.startswith("ck"))
     guest.gate.plug()
     guest.send("lost")
-    guest.wait_held(1)
+    guest.wait_buffered(1)
     guest.net.dom0.ip(f"link set {tap} down")
     guest.gate.unplug()
     assert guest.gate.flush(TIMEOUT)

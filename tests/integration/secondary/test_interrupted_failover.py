@@ -228,7 +228,7 @@ def test_memory_and_disk_of_a_guest_that_is_built_anew_are_of_one_epoch(scene: S
             assert domain["disks"]["epoch"] == EPOCH
 
 
-@pytest.mark.parametrize("point", ["xl.unnoted", "xl.after-release", "secondary.after-start"])
+@pytest.mark.parametrize("point", ["xl.incoming-removed", "xl.after-release", "secondary.after-start"])
 def test_a_guest_that_was_let_go_and_is_gone_is_not_built_a_second_time(scene: Scene, point: str) -> None:
     """The guest has run here, and ended or moved since. If it were built again from its image, there might be two."""
     (scene.folder / "images").mkdir()
@@ -254,7 +254,14 @@ def test_an_image_goes_when_the_next_life_finds_its_guest(scene: Scene) -> None:
 
 @pytest.mark.parametrize(
     "point",
-    ["xl.sealed", "xl.finished", "xl.before-release", "xl.unnoted", "xl.after-release", "secondary.after-start"],
+    [
+        "xl.sealed",
+        "xl.finished",
+        "xl.before-release",
+        "xl.incoming-removed",
+        "xl.after-release",
+        "secondary.after-start",
+    ],
 )
 def test_the_whole_last_acked_epoch_runs_in_the_next_life(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
@@ -275,7 +282,7 @@ def test_the_whole_last_acked_epoch_runs_in_the_next_life(scene: Scene, point: s
 
 def test_two_lives_that_die_are_followed_by_one_that_finishes(scene: Scene) -> None:
     scene.protect_and_die("xl.sealed")
-    with scene.process("xl.unnoted") as life:
+    with scene.process("xl.incoming-removed") as life:
         assert life.wait(TIMEOUT) == -signal.SIGKILL
     with scene.next_life() as last:
         told(last, SecondaryState.ACTIVE)

@@ -1,4 +1,4 @@
-"""A dom0 with one guest: the fake Xen under the names by which the adapter opens its libraries."""
+"""A fake dom0 with one guest: the fake Xen, installed under the library names that the backend opens."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from checkpointd.util.proc import HostIdentity
 from tests.support.fakes.libxen import DOMID, compile_fake_xen
 
 UUID = str(uuid.UUID(bytes=bytes(0x11 * i for i in range(16))))
-NR_PFNS, RAM = 1000, 900  # pfns, and how many of them have memory
+NR_PFNS, RAM = 1000, 900  # pfns, and how many of them are populated
 VERSION = versions.XenVersion(4, 17)
 SUSPEND = 2  # Xen's shutdown reason
 NAMES = (
@@ -25,14 +25,14 @@ NAMES = (
 NOTHING = UnsafeOptions(disk=False, output=False, untested=False)
 
 
-class FakeWatcher:
-    """Stands in for a watcher, and notes whether it was sent away."""
+class FakeSupervisor:
+    """A fake supervisor handle that records the calls it receives."""
 
     def __init__(self, domid: int, uuid: str, run_dir: Path, lock: states.DomainLock, **_: Any) -> None:
         self._domid, self._run_dir = domid, run_dir
         self.rested_with: states.EngineState | None = None  # what was noted of the engine then
         self.gone = False
-        self.word: object = None  # that it was told to say on
+        self.word: object = None  # the final message that was handed over
 
     def start(self) -> int:
         return 1
@@ -53,7 +53,7 @@ class FakeWatcher:
 
 
 class Dom0:
-    """The libraries are opened once for all tests of a run; each test begins with a new guest."""
+    """The libraries are opened once per test run. Each test starts with a new guest."""
 
     def __init__(self, directory: Path) -> None:
         library = directory / "fake_dom0.so"
@@ -69,7 +69,7 @@ class Dom0:
 
     @property
     def guest(self) -> Any:
-        """`struct guest`: facts to look at and to change."""
+        """`struct guest`: the state that tests inspect and modify."""
         return self.lib.guest
 
     @property
@@ -94,7 +94,7 @@ def info_of(nr_pfns: int = NR_PFNS) -> DomainInfo:
 
 
 class Attached:
-    """An engine's domain, and what its native half is called with."""
+    """An attached XenDomain, with access to its native function table."""
 
     def __init__(self, dom0: Dom0, run_dir: Path, **options: Any) -> None:
         self.dom0, self.run_dir = dom0, run_dir

@@ -1,4 +1,4 @@
-"""Compiles what stands in for Xen or its libraries in tests, with the sources of the real thing beside it."""
+"""Compiles the C fakes of Xen and its libraries, together with product sources."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ COMPILED = _PACKAGE.parent / ".state" / "fakes"
 CSRC = _PACKAGE / "csrc"
 XEN = _PACKAGE / "hypervisor" / "xen" / "csrc"
 declared = runpy.run_path(str(CSRC / "declared.py"))
-# struct ck_hypervisor and what it speaks of, as cffi takes them.
+# struct ck_hypervisor and the types that it uses, as cffi declarations.
 TABLE: str = declared["table"]()
 FLAGS = ["-shared", "-fPIC", "-O2", "-g", "-std=gnu11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-pthread"]
 
 
 def compile_library(library: Path, sources: Iterable[Path], *includes: Path) -> Path:
-    """Make `library` of these C sources, which find headers in `includes` and where the real ones are.
+    """Build `library` from these C sources, with headers from `includes` and from the product.
 
-    The compiler works once for each content of the sources, for all processes of all runs.
+    The result is cached by the content of the sources, across processes and test runs.
     """
     sources, places = list(sources), (*includes, CSRC, XEN)
     compiler = sysconfig.get_config_var("CC").split()[0]

@@ -1,7 +1,6 @@
-"""A fake Xen of one guest: libraries under the names and prototypes of Xen's own (xenlibs/), for tests without Xen.
+"""A fake Xen with one guest: libraries with the names and prototypes of Xen's (xenlibs/).
 
-What of the adapter a test is about decides how it is put together: fake_dom0 opens them as the adapter does, and
-fake_pause and fake_p2m have a part of the adapter compiled into them.
+dom0.py loads them with dlopen(), as the backend does. pause.py and p2m.py link parts of the backend into them.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ TYPES, MAP = range(2)  # enum call
 
 
 def compile_fake_xen(library: Path, beside: Sequence[Path] = (), cdef: str = "") -> Any:
-    """`library`, with these sources beside Xen's: (ffi, lib), of guest.h and what `cdef` declares.
+    """Build `library` from the fake and the sources `beside`. Return (ffi, lib) for guest.h and `cdef`.
 
-    `lib.guest` is `struct guest`: facts to look at and to change.
+    `lib.guest` is `struct guest`: the state that tests inspect and modify.
     """
     compile_library(library, [*sorted(LIBRARIES.glob("*.c")), *beside], LIBRARIES)
     ffi = FFI()
@@ -32,6 +31,5 @@ def compile_fake_xen(library: Path, beside: Sequence[Path] = (), cdef: str = "")
     return ffi, ffi.dlopen(str(library))
 
 
-def adapter(*names: str) -> list[Path]:
-    """Sources of the Xen adapter."""
+def backend_sources(*names: str) -> list[Path]:
     return [XEN / f"{name}.c" for name in names]

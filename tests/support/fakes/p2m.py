@@ -1,4 +1,4 @@
-"""The Xen adapter's p2m on the fake Xen (p2m.c), an engine's native half, and the replica that it keeps."""
+"""The Xen backend's p2m code on the fake Xen (p2m.c), with the native checkpoint code and a replica."""
 
 from __future__ import annotations
 
@@ -11,33 +11,33 @@ from checkpointd import native
 from checkpointd.native import TOO_MANY, Arena, Bitmap, CaptureResult, Mappings
 from tests.support.fakes.hypervisor import EXTENT, KEY, PAGE, SECOND, ZERO, staged, words_of
 from tests.support.fakes.library import declared
-from tests.support.fakes.libxen import adapter, compile_fake_xen
+from tests.support.fakes.libxen import backend_sources, compile_fake_xen
 
 OUT, IN, OUT_IN, LEAVE = range(4)  # enum change
 
 
 def compile_fake_p2m(directory: Path) -> Any:
-    """The adapter's p2m on the fake, compiled into `directory`: (ffi, lib)."""
+    """Build the backend's p2m code and the fake in `directory`. Return (ffi, lib)."""
     source = Path(__file__).with_suffix(".c")
     text = source.read_text(encoding="ascii")
     return compile_fake_xen(
         directory / "fake_p2m.so",
-        [source, *adapter("p2m", "invalidation", "async_call", "hypercall", "libs")],
+        [source, *backend_sources("p2m", "invalidation", "async_call", "hypercall", "libs")],
         declared["types"](text) + declared["functions"](text),
     )
 
 
 @dataclass
 class XenGuest:
-    """A guest on fake Xen, an engine's native half, and the replica that it keeps."""
+    """A guest on the fake Xen, the native checkpoint code, and the resulting replica."""
 
     fake: Any
     nr_pfns: int = 2 * EXTENT + 100
-    nr_frames: int = 1600  # half of them behind the first pfns
+    nr_frames: int = 1600  # half of them back the first pfns
     capacity: int = 600
     budget: int = 64  # extents
     marks: bool = False
-    deaf: bool = False
+    ignore_changes: bool = False
     gone: bool = False  # the domain was destroyed
     replica: dict[int, int] = field(default_factory=dict)
 
@@ -46,7 +46,7 @@ class XenGuest:
         self.facts = self.lib.guest
         table = self.lib.fake_new(self.nr_pfns, self.nr_frames, self.marks)
         assert table, "there is another guest"
-        self.server = self.lib.fake_begin(self.deaf)
+        self.server = self.lib.fake_begin(self.ignore_changes)
         assert self.server >= 0
         assert self.lib.fake_watch() == 0
         self.table = int(self.ffi.cast("uintptr_t", table))
@@ -60,20 +60,20 @@ class XenGuest:
         assert self.lib.fake_out(pfn), "the vcpu was never answered"
 
     def put(self, pfn: int, value: int) -> bool:
-        """A page comes in; False: there is one, or the guest has no frame left."""
+        """Populate a pfn. False: it is already populated, or the guest has no free frame."""
         return bool(self.lib.fake_give(pfn, value))
 
     def write(self, pfn: int, value: int) -> None:
         self.lib.fake_write(pfn, value)
 
     def value(self, pfn: int) -> int:
-        """The first 8 bytes of a page; -1: nothing is there."""
+        """Return the first 8 bytes of a page; -1: unpopulated."""
         return int(self.lib.fake_value(pfn))
 
     def memory(self) -> dict[int, int]:
         return {pfn: self.value(pfn) for pfn in range(self.nr_pfns) if self.value(pfn) >= 0}
 
-    def live_round(self) -> CaptureResult:
+    def precopy(self) -> CaptureResult:
         outcome = native.precopy(self.table, self.mappings, self.pending, self.carried, self.arena, cursor=self.cursor)
         self.cursor = outcome.cursor
         return self._take(outcome)
@@ -86,7 +86,7 @@ class XenGuest:
         )
 
     def _take(self, outcome: CaptureResult) -> CaptureResult:
-        """Ack and apply at once what was staged."""
+        """Acknowledge and apply the staged pages immediately."""
         if outcome.status == 0:
             pages = staged(self.arena) | dict.fromkeys(words_of(self.arena.zero_pfns), ZERO)
             self.replica |= {pfn: struct.unpack_from("<q", page)[0] for pfn, page in pages.items()}
@@ -94,14 +94,14 @@ class XenGuest:
         return outcome
 
     def epoch(self) -> None:
-        """Live rounds until what is left fits, and the pause."""
+        """Run pre-copy iterations until the remaining pages fit, and take a checkpoint."""
         while (outcome := self.pause()).status == TOO_MANY:
-            while self.live_round().remaining > self.capacity // 2:
+            while self.precopy().remaining > self.capacity // 2:
                 pass
         assert outcome.status == 0, outcome
 
     def wrong(self) -> dict[int, tuple[int, int | None]]:
-        """Pages of the guest that the replica does not have as they are: what it has, what they are."""
+        """Return the pages that differ, as (guest's value, replica's value)."""
         return {
             pfn: (value, self.replica.get(pfn))
             for pfn, value in self.memory().items()

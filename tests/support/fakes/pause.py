@@ -1,4 +1,4 @@
-"""The Xen adapter's pause on the fake Xen (pause.c), and the guest that it is attached to."""
+"""The Xen backend's suspend, dirty log and context code on the fake Xen (pause.c), with its guest."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.support.fakes.hypervisor import SECOND
 from tests.support.fakes.library import TABLE, XEN, declared
-from tests.support.fakes.libxen import NODE, adapter, compile_fake_xen
+from tests.support.fakes.libxen import NODE, backend_sources, compile_fake_xen
 from tests.support.fakes.plain_bitmap import PlainBitmap
 
 PARTS = ("domain", "suspend", "resume", "async_call", "dirty_log", "context", "emulator", "qmp", "libs")
@@ -15,11 +15,11 @@ PEEK, CLEAN, FINAL = 0, 1, 2  # CK_HARVEST_*
 
 
 def compile_fake_pause(directory: Path) -> Any:
-    """The adapter's suspend, log and context on the fake, compiled into `directory`: (ffi, lib)."""
+    """Build the backend's PARTS and the fake in `directory`. Return (ffi, lib)."""
     header = XEN / "domain.h"
     return compile_fake_xen(
         directory / "fake_pause.so",
-        [Path(__file__).with_suffix(".c"), *adapter(*PARTS)],
+        [Path(__file__).with_suffix(".c"), *backend_sources(*PARTS)],
         TABLE
         + declared["struct"]("xen_signs", header)
         + declared["functions"](header.read_text(encoding="ascii"))
@@ -68,21 +68,21 @@ class Guest:
 
     @property
     def node(self) -> bytes:
-        """control/shutdown."""
+        """The value of control/shutdown."""
         return bytes(self.ffi.string(self.lib.fake_get(NODE.encode())))
 
     def ask(self, word: bytes) -> None:
-        """Somebody else writes control/shutdown; or the guest, that it has answered: b""."""
+        """Write control/shutdown as another program would. b"" is the guest's acknowledgement."""
         self.lib.fake_put(NODE.encode(), word)
 
     def inherit(self) -> None:
-        """A request of a dead engine's is out."""
+        """Simulate a dead engine's pending suspend request."""
         self._asked[0] = 10 * SECOND
         self.lib.xen_domain_keep(self.domain, self._asked)
 
     @property
     def asked(self) -> int:
-        """ns within which the guest was to stop; 0: no request is out."""
+        """The timeout of the pending suspend request in ns; 0: none is pending."""
         return int(self._asked[0])
 
     @property

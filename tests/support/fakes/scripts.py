@@ -1,4 +1,4 @@
-"""Programs that tests put in the place of others."""
+"""Shell scripts that replace real programs in tests."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def script(path: Path, body: str) -> str:
-    """A shell script of that name, which may be run; the path, as a command has it."""
+    """Write an executable shell script, and return its path as a string."""
     path.write_text(f"#!/bin/sh\n{body}\n")
     path.chmod(0o755)
     return str(path)

@@ -1,15 +1,15 @@
 """A fake of `xl migrate-receive -r` for tests without Xen, and of the hypervisor beneath it.
 
-install() puts a program named xl into a folder for PATH. It reads its input in the order and the portions in which
-libxc and libxl do, so that what is left in the pipe means the same, and does what they do wherever the
-input ends: before the first whole epoch it fails and leaves no domain; within CHECKPOINT and CHECKPOINT_END it spins
-(here: sleeps) for ever; anywhere else it finishes the domain, renames it and takes away one pause. Facts:
-Xen 4.17 and 4.20, xg_sr_restore.c, libxl_stream_read.c, xl_migrate.c; tests/system/xen/inside/test_xl_restorer.py runs
-the same scenarios with the real one.
+install() puts a program named xl into a directory for PATH. It reads its input in the same order and portions as libxc
+and libxl, so the unread bytes in the pipe have the same meaning. It also handles end of input as they do. Before the
+first complete epoch, it fails and leaves no domain. Between CHECKPOINT and CHECKPOINT_END, it spins (here: sleeps)
+indefinitely. Anywhere else, it finishes the domain, renames it and removes one pause. Sources: xg_sr_restore.c,
+libxl_stream_read.c and xl_migrate.c of Xen 4.17 and 4.20. tests/system/xen/inside/test_xl_restorer.py runs the same
+scenarios with the real xl.
 
-Orders are files in the folder `orders`: `die-at-epoch`, `stop-at-epoch` (number), `mute`, `no-domain`, `fail` (text),
-`no-finish`, `gate` (a FIFO: each epoch is applied when an octet comes through), `drip` (so slow that it would take
-minutes, and never still), `no-destroy` (of the toolstack: `xl destroy` fails).
+Faults are injected by files in the directory `faults`: `die-at-epoch` and `stop-at-epoch` (a number), `mute`,
+`no-domain`, `fail` (a message), `no-finish`, `gate` (each epoch waits for a byte from a FIFO), `drip` (reads steadily,
+but would take minutes), `no-destroy` (`xl destroy` fails).
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
 from checkpointd.util.errors import HypervisorError
 
 PAGE = 4096
@@ -35,21 +35,14 @@ PAGE_DATA, CHECKPOINT, CHECKPOINT_END = 1, 0xE, 4
 EMULATOR_CONTEXT = 3  # libxl's
 
 
-@dataclass(frozen=True, slots=True)
-class Found:
-    domid: int
-    name: str
-    paused: bool
-
-
 class FakeDomains:
-    """The domains of a host that exists in a folder: what receiver.Domains asks for, and what tests look at."""
+    """A DomainControl whose domains are files in a directory, which tests can inspect."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        (folder / "orders").mkdir(exist_ok=True)
+        (folder / "faults").mkdir(exist_ok=True)
         (folder / "domains").mkdir(exist_ok=True)
-        self.strangers: list[Found] = []  # of the same UUID, whichever is asked for: started by hand
+        self.foreign: list[DomainEntry] = []  # manually started domains, returned for any UUID
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -65,16 +58,16 @@ class FakeDomains:
         return found
 
     def the(self, uuid: str) -> dict[str, Any]:
-        """The guest's domain, which has to be there."""
+        """Return the guest's domain, which must exist."""
         found = self.get(uuid)
         assert found is not None
         return found
 
     def put(self, uuid: str, **change: object) -> None:
-        """Make the domain, or change it."""
+        """Create or update the domain."""
         with self.locked():
             path = self.folder / "domains" / uuid
-            new = self.folder / f"{uuid}.new"  # not among the domains: its writer may be killed in between
+            new = self.folder / f"{uuid}.new"  # outside `domains`, because the writer may be killed before the rename
             new.write_text(json.dumps((self.get(uuid) or {}) | change))
             new.replace(path)
 
@@ -93,26 +86,26 @@ class FakeDomains:
         }
 
     def devices(self, uuid: str) -> bytes:
-        """The record from which the finished domain's device model was started; b"": the domain has none."""
+        """Return the record from which the finished domain's device model was started; b"": it has none."""
         return (self.folder / f"{uuid}.devices").read_bytes()
 
-    def order(self, name: str, text: str = "") -> None:
-        (self.folder / "orders" / name).write_text(text)
+    def inject(self, name: str, text: str = "") -> None:
+        (self.folder / "faults" / name).write_text(text)
 
-    def find(self, uuid: str) -> Found | None:
-        """Ours."""
+    def find(self, uuid: str) -> DomainEntry | None:
+        """Return the domain that the fake xl has created."""
         domain = self.get(uuid)
-        return Found(domain["domid"], domain["name"], domain["pauses"] > 0) if domain else None
+        return DomainEntry(domain["domid"], domain["name"], domain["pauses"] > 0) if domain else None
 
-    # ------------------------------------------------------------ what the restorer asks for
+    # ------------------------------------------------------------ DomainControl
 
-    def all_of(self, uuid: str) -> list[Found]:
+    def all_of(self, uuid: str) -> list[DomainEntry]:
         found = self.find(uuid)
-        return [*([found] if found else []), *self.strangers]
+        return [*([found] if found else []), *self.foreign]
 
     def has_name(self, name: str) -> bool:
         mine = (json.loads(path.read_text())["name"] for path in (self.folder / "domains").iterdir())
-        return name in mine or any(one.name == name for one in self.strangers)
+        return name in mine or any(one.name == name for one in self.foreign)
 
     def pause(self, domid: int) -> None:
         self.add_pauses(self._uuid(domid), 1)
@@ -121,7 +114,7 @@ class FakeDomains:
         uuid = self._uuid(domid)
         domain = self.get(uuid)
         if domain is not None and domain["pauses"] == 0:
-            raise HypervisorError(f"domain {domid}: Invalid argument")  # as Xen says of one that runs
+            raise HypervisorError(f"domain {domid}: Invalid argument")  # Xen's error for a running domain
         self.add_pauses(uuid, -1)
 
     def drop_pages(self, domid: int, pfns: Sequence[int]) -> None:
@@ -133,7 +126,7 @@ class FakeDomains:
         write_memory(self.folder / f"{uuid}.memory", left)
 
     def interfaces(self, domid: int) -> dict[str, str]:
-        """None, so that no test announces anything on this machine."""
+        """Return no interfaces, so that no test sends gratuitous ARP on this machine."""
         return {}
 
     def lower_target(self, domid: int, pages: int) -> None:
@@ -143,9 +136,9 @@ class FakeDomains:
             self.put(uuid, target=pages * PAGE // 1024)
 
     def destroy(self, domid: int, timeout: float) -> None:
-        if (self.folder / "orders" / "no-destroy").exists():
-            raise HypervisorError(f"`xl destroy {domid}` has not ended within {timeout:g} s")
-        assert domid not in (one.domid for one in self.strangers), "somebody else's"
+        if (self.folder / "faults" / "no-destroy").exists():
+            raise HypervisorError(f"`xl destroy {domid}` did not finish within {timeout:g} s")
+        assert domid not in (one.domid for one in self.foreign), "a foreign domain"
         (self.folder / "domains" / self._uuid(domid)).unlink()
 
     def _uuid(self, domid: int) -> str:
@@ -156,7 +149,7 @@ class FakeDomains:
 
 
 def install(folder: Path) -> FakeDomains:
-    """A host in `folder`, whose programs are in `folder`/bin."""
+    """Create a host in `folder`, with its programs in `folder`/bin."""
     (folder / "bin").mkdir()
     program = folder / "bin" / "xl"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} {__file__} {folder} "$@"\n')
@@ -170,8 +163,8 @@ def write_memory(path: Path, memory: dict[int, bytes]) -> None:
             file.write(pfn.to_bytes(8, "little") + page)
 
 
-def _say(text: str) -> None:
-    with suppress(BrokenPipeError):  # nobody listens any more, which is no reason to end
+def _log(text: str) -> None:
+    with suppress(BrokenPipeError):  # the reader is gone, which xl ignores
         os.write(2, text.encode())
 
 
@@ -182,18 +175,18 @@ class _EndedError(Exception):
 class _Receiver:
     def __init__(self, domains: FakeDomains) -> None:
         self.domains = domains
-        self.orders = domains.folder / "orders"
+        self.faults = domains.folder / "faults"
         self.uuid = ""
         self.name = ""
         self.memory: dict[int, bytes] = {}
         self.devices = b""
         self.epochs = 0  # applied
-        self.most = 0  # pages that the domain may have; 0: any number
+        self.most = 0  # page limit of the domain; 0: none
 
     def read(self, nbytes: int) -> bytes:
         data = b""
         while len(data) < nbytes:
-            drips = self.ordered("drip") is not None
+            drips = self.fault("drip") is not None
             some = os.read(0, nbytes - len(data) if not drips else 1)
             if drips:
                 time.sleep(0.02)  # of another process's time
@@ -202,17 +195,17 @@ class _Receiver:
             data += some
         return data
 
-    def ordered(self, name: str) -> str | None:
-        path = self.orders / name
+    def fault(self, name: str) -> str | None:
+        path = self.faults / name
         return path.read_text() if path.exists() else None
 
     def run(self) -> int:
-        if self.ordered("mute") is not None:
+        if self.fault("mute") is not None:
             time.sleep(3600)
         os.write(1, b"xl migration receiver ready, send binary domain data.\n")
-        _say("migration target: Ready to receive domain.\n")
-        if (text := self.ordered("fail")) is not None:
-            _say(text + "\n")
+        _log("migration target: Ready to receive domain.\n")
+        if (text := self.fault("fail")) is not None:
+            _log(text + "\n")
             return 1
         try:
             self.begin()
@@ -256,12 +249,12 @@ class _Receiver:
         config = json.loads(self.read(length)[4:-1])
         self.uuid, self.name = config["c_info"]["uuid"], config["c_info"]["name"]
         if target := config.get("b_info", {}).get("target_memkb", 0):
-            self.most = (target + 1024) * 1024 // PAGE  # libxl lets it have 1 MiB more
-        if self.ordered("no-domain") is not None:
+            self.most = (target + 1024) * 1024 // PAGE  # libxl allows 1 MiB more
+        if self.fault("no-domain") is not None:
             time.sleep(3600)
         others = list(self.others())
         if any(d["name"] == f"{self.name}--incoming" for d in others):  # libxl__domain_rename
-            _say(f'Domain with name "{self.name}--incoming" already exists.\n')
+            _log(f'Domain with name "{self.name}--incoming" already exists.\n')
             sys.exit(1)
         domid = 1 + max((d["domid"] for d in others), default=0)
         self.domains.put(
@@ -283,19 +276,19 @@ class _Receiver:
 
     def checkpoint(self, buffered: list[bytes]) -> None:
         if self.epochs:
-            if self.ordered("gate") is not None:
-                with (self.orders / "gate-open").open("rb") as gate:
+            if self.fault("gate") is not None:
+                with (self.faults / "gate-open").open("rb") as gate:
                     gate.read(1)
-            _say("xc: info: All records buffered\n")
+            _log("xc: info: All records buffered\n")
             for body in buffered:
                 self.apply(body)
-            _say("xc: info: All records processed\n")
+            _log("xc: info: All records processed\n")
         self.epochs += 1
-        dies = self.ordered("die-at-epoch") == str(self.epochs)
-        stops = self.ordered("stop-at-epoch") == str(self.epochs)
-        self.domains.put(self.uuid, epochs=self.epochs)  # from here on orders may change
+        dies = self.fault("die-at-epoch") == str(self.epochs)
+        stops = self.fault("stop-at-epoch") == str(self.epochs)
+        self.domains.put(self.uuid, epochs=self.epochs)  # from here on, the test may change the faults
         if dies:
-            _say("xc: error: something broke: Internal error\n")
+            _log("xc: error: something broke: Internal error\n")
             os.kill(os.getpid(), signal.SIGKILL)
         if stops:
             os.kill(os.getpid(), signal.SIGSTOP)
@@ -313,15 +306,15 @@ class _Receiver:
     def finish(self) -> int:
         if self.epochs == 0:
             (self.domains.folder / "domains" / self.uuid).unlink()
-            _say("migration target: Domain creation failed (code -3).\n")
+            _log("migration target: Domain creation failed (code -3).\n")
             return 1
-        if self.ordered("no-finish") is not None:
+        if self.fault("no-finish") is not None:
             time.sleep(3600)
         write_memory(self.domains.folder / f"{self.uuid}.memory", self.memory)
         (self.domains.folder / f"{self.uuid}.devices").write_bytes(self.devices)
         domain = self.domains.get(self.uuid)
         assert domain is not None
-        _say(f"migration target: Remus Failover for domain {domain['domid']}\n")
+        _log(f"migration target: Remus Failover for domain {domain['domid']}\n")
         self.domains.put(self.uuid, name=self.name, pauses=domain["pauses"] - 1)
         return 0
 

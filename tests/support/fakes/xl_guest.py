@@ -1,6 +1,6 @@
-"""A guest whose epochs are made here and committed to a replica, for tests of the xl restorer on a fake host.
+"""A synthetic guest whose epochs are committed to a replica, for tests of the xl restorer on a fake host.
 
-Run as a program it is a life of the secondary that tests kill: `xl_guest.py FOLDER` (see live_and_die()).
+`xl_guest.py FOLDER` acts as a secondary process that tests kill at failpoints (see run_secondary()).
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ XTAB = 0xF << 60
 STATIC = headers(DomainType.HVM) + record(RecordType.STATIC_DATA_END)
 CONFIG = f'{{"c_info":{{"name":"guest","uuid":"{UUID}"}}}}'
 INFO = DomainInfo(UUID, 7, "guest", NR_PFNS, NR_PFNS, "xen", HostIdentity("boot", 0, 0), {"xl": CONFIG})
-# In the place of a Claim: nothing is in the way.
-CLAIM: Any = SimpleNamespace(
-    make_way=lambda: None, started=lambda builder, domid=None: None, name=lambda wanted: wanted, made=True
+# A fake UuidReservation that always succeeds.
+RESERVATION: Any = SimpleNamespace(
+    acquire=lambda: None, started=lambda builder, domid=None: None, name=lambda wanted: wanted, made=True
 )
-# PATIENT is for tests in which nothing hangs: no limit is reached. HASTY is for those in which something does: each
-# limit is waited for, so all are short except a program's start, which may take long on a busy machine.
+# PATIENT is for tests in which nothing hangs. HASTY is for tests that wait for a timeout, so all are short except that
+# for starting xl, which may be slow on a busy machine.
 PATIENT = XlTimeouts(20.0, 20.0, 20.0, 20.0, 20.0)
 HASTY = XlTimeouts(banner=20.0, domain=2.0, stall=2.0, exit=2.0, destroy=2.0)
-PATIENCE = 20.0  # s; for what happens within milliseconds
+PATIENCE = 20.0  # s; for events that normally take milliseconds
 
 Pages = dict[int, bytes]
 
@@ -57,12 +57,12 @@ def tail(epoch: int) -> bytes:
 
 
 def devices(epoch: int) -> bytes:
-    """The state of a device model as large as QEMU's with many devices: 220 KB."""
+    """Return a device model state as large as QEMU's with many devices: 220 KB."""
     return record(LibxlType.EMULATOR_CONTEXT, Emulator(EmulatorId.QEMU_UPSTREAM, 0, b"%10d" % epoch * 22_000).pack())
 
 
 class Guest:
-    """Makes epochs of a guest, keeps the oracle of its memory, and commits them to a replica."""
+    """Generates a guest's epochs, records its expected memory, and commits the epochs to a replica."""
 
     def __init__(self, replica: Replica, seed: int = 1) -> None:
         self.replica = replica
@@ -75,7 +75,9 @@ class Guest:
         return struct.pack("<Q", self.random.getrandbits(64)) * 512
 
     def run(self, pages: int = 40, *, live: int = 0) -> int:
-        """Make and commit one more epoch: `pages` written, a tenth as many zeroed or gone; `live` in a part before."""
+        """Commit an epoch of `pages` written pages, and a tenth as many zeroed and unpopulated ones. `live`: pages in a
+        pre-copy part.
+        """
         self.epoch += 1
         for number, count in enumerate((live, pages) if live else (pages,)):
             data = {self.random.randrange(NR_PFNS): self.page() for _ in range(count)}
@@ -109,14 +111,14 @@ class Clock:
 
 
 def warm_up(restorer: XlRestorer, guest: Guest) -> None:
-    """Commit one more epoch, and wait until the domain that is kept ready has it."""
+    """Commit an epoch, and wait until the warm domain has applied it."""
     guest.run()
     restorer.committed(guest.replica)
     until(lambda: restorer.status().applied_epoch == guest.epoch, "not warm")
 
 
-def same(xen: FakeDomains, guest: Guest) -> None:
-    """Check that the domain has each page of the guest, and no other, and its device model the state of that epoch."""
+def assert_restored(xen: FakeDomains, guest: Guest) -> None:
+    """Check that the domain has exactly the guest's pages and device model state."""
     assert xen.pages(UUID) == guest.memory
     assert xen.devices(UUID) == devices(guest.epoch)
 
@@ -126,18 +128,18 @@ def runs(xen: FakeDomains) -> bool:
     return domain is not None and domain["pauses"] == 0
 
 
-def activations_in(folder: Path) -> FailoverLog:
+def failover_log_in(folder: Path) -> FailoverLog:
     return FailoverLog(OwnershipStore(folder))
 
 
 def fenced(epoch: int, *, phase: FailoverPhase = FailoverPhase.FEEDING) -> FailoverRecord:
-    """An activation of `epoch` in term 2, as it is noted once the old guest is stopped."""
+    """Return the record of a failover to `epoch` in term 2, after the old guest was stopped."""
     return FailoverRecord(UUID, "guest", "192.0.2.1", 2, epoch, phase, boot_id())
 
 
-def live_and_die(folder: Path) -> None:
-    """Two epochs, each applied, and an activation of a third, if none is noted yet; else that one is resumed."""
-    domains, activations = FakeDomains(folder), activations_in(folder)
+def run_secondary(folder: Path) -> None:
+    """Resume a recorded failover. If there is none, apply two epochs and fail over to a third."""
+    domains, activations = FakeDomains(folder), failover_log_in(folder)
     restorer = XlRestorer(domains, folder / "notes", activations, limits=PATIENT)
     left = activations.load(UUID)
     if left is not None:
@@ -155,9 +157,9 @@ def live_and_die(folder: Path) -> None:
 
 
 def dying_guest() -> Guest:
-    """The guest of the life that dies, as it begins: what is made of it can be made again."""
+    """Return the initial guest of run_secondary(). It is deterministic, so tests can recompute its memory."""
     return Guest(Replica(UUID, NR_PFNS, Budget(1 << 24)), seed=2)
 
 
 if __name__ == "__main__":
-    live_and_die(Path(sys.argv[1]))
+    run_secondary(Path(sys.argv[1]))

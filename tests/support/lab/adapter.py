@@ -74,7 +74,7 @@ class XenAdapter:
         """Pause the guest, which then responds to nothing."""
         check(lib.xen_pause(self._libs, info.domid), "pause")
 
-    def go_on(self, info: DomainInfo) -> None:
+    def cont(self, info: DomainInfo) -> None:
         check(lib.xen_unpause(self._libs, info.domid), "unpause")
 
     def end(self, info: DomainInfo, how: str) -> None:

@@ -1,4 +1,4 @@
-"""The adapters of the hypervisor port, each with the toolstack that its conformance tests need."""
+"""The rig and helpers for the conformance tests of the hypervisor interface."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
 PEEK, CLEAN, FINAL = lib.CK_HARVEST_PEEK, lib.CK_HARVEST_CLEAN, lib.CK_HARVEST_FINAL
 NOTAB, XTAB = 0x0, 0xF
-CONTEXT_ROOM = 1 << 16  # bytes; a Xen guest's takes some 2 KiB a vcpu
+CONTEXT_MAX = 1 << 16  # bytes; a Xen guest needs about 2 KiB per vCPU
 
 
 @contextmanager
 def dying_engine(script: str, run_dir: Path, info: DomainInfo) -> Iterator[None]:
-    """Run a script in a process of its own, with this run directory and this guest's domid as arguments, until it says
-    "ready". Kill it at the end of the `with` block.
+    """Run a script in a separate process, with the run directory and the domid as arguments, until it prints "ready".
+    Kill it at the end of the `with` block.
     """
     with subprocess.Popen(
         [sys.executable, "-c", script, str(run_dir), str(info.domid)],
@@ -49,7 +49,7 @@ def dying_engine(script: str, run_dir: Path, info: DomainInfo) -> Iterator[None]
 
 
 class Table:
-    """Calls the native table as the pause does."""
+    """Calls the native function table as the checkpoint code does."""
 
     def __init__(self, domain: Domain) -> None:
         self.table = ffi.cast("struct ck_hypervisor *", domain.table)
@@ -93,8 +93,8 @@ class Table:
         return int(self.table.unmap(self.table.domain, base, count))
 
     def context(self) -> bytes:
-        buffer = ffi.new("uint8_t[]", CONTEXT_ROOM)
-        size = self.table.context(self.table.domain, buffer, CONTEXT_ROOM)
+        buffer = ffi.new("uint8_t[]", CONTEXT_MAX)
+        size = self.table.context(self.table.domain, buffer, CONTEXT_MAX)
         assert size > 0
         return bytes(ffi.buffer(buffer, size))
 
@@ -117,7 +117,7 @@ def page(base: Any, index: int) -> bytes:
     return bytes(ffi.buffer(ffi.cast("uint8_t *", base) + index * PAGE_SIZE, PAGE_SIZE))
 
 
-class Adapter:
+class EmbeddedRig:
     """The embedded hypervisor with the toolstack that the tests need."""
 
     def __init__(self, run_dir: Path) -> None:
@@ -142,17 +142,17 @@ class Adapter:
         return domain, Table(domain)
 
     def stop(self, info: DomainInfo) -> None:
-        """Stop the guest's host, which answers nothing until go_on()."""
+        """Stop the guest's host process until cont()."""
         stop_host(info)
 
-    def go_on(self, info: DomainInfo) -> None:
+    def cont(self, info: DomainInfo) -> None:
         os.kill(info.host.pid, signal.SIGCONT)
 
     def wait_running(self, info: DomainInfo) -> None:
         wait_step(info, toolstack.look(info).step + 100)
 
     def ask(self, info: DomainInfo, request: str) -> str:
-        """Ask a guest that runs `kv`."""
+        """Send a request to a guest that runs `kv`, and return the reply."""
         host, _, port = str(info.config["address"]).rpartition(":")
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.settimeout(PATIENCE)
@@ -160,7 +160,7 @@ class Adapter:
             return client.recv(2048).decode()
 
     def end(self, info: DomainInfo, how: str) -> None:
-        """Let the guest end as if it had wanted to: "poweroff", "reboot", "crash"."""
+        """Make the guest terminate itself: "poweroff", "reboot" or "crash"."""
         host, _, port = str(info.config["address"]).rpartition(":")
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.sendto(f"toolstack 1 {how}".encode(), (host, int(port)))
@@ -170,7 +170,7 @@ class Adapter:
 
     @staticmethod
     def timeless(context: bytes) -> object:
-        """The part of a context that does not change while the guest stands still."""
+        """Return the part of a context that is constant while the guest is suspended."""
         return context
 
     def close(self) -> None:
@@ -184,16 +184,16 @@ class Adapter:
         assert self.hypervisor.domains() == []
 
 
-def talk(client: socket.socket, port: int) -> Callable[[str], None]:
+def sender(client: socket.socket, port: int) -> Callable[[str], None]:
     return lambda text: (client.sendto(text.encode(), ("127.0.0.1", port)), None)[1]
 
 
-def wait_held(domain: Domain, packets: int) -> None:
+def wait_buffered(domain: Domain, packets: int) -> None:
     deadline = time.monotonic() + PATIENCE
     while domain.output.stats().buffered_packets < packets:
-        assert time.monotonic() < deadline, f"{packets} packets are not held"
+        assert time.monotonic() < deadline, f"{packets} packets are not buffered"
         os.sched_yield()
 
 
-def silent(client: socket.socket) -> bool:
+def nothing_received(client: socket.socket) -> bool:
     return not select.select([client], [], [], 0)[0]

@@ -1,4 +1,4 @@
-"""Starts the device model of HVM guests, as Debian ships it for Xen, without a guest: it needs no Xen then."""
+"""Runs Debian's QEMU device model for Xen without a guest, which needs no Xen."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.fakes.libxen import DOMID
 from tests.support.processes import until
 
 PROGRAM = Path("/usr/libexec/xen-qemu-system-i386")  # of the package qemu-system-xen
-# What a guest has who is installed from a CD: 200 KB of state.
+# The devices of a typical guest installed from a CD: 200 KB of state.
 DEVICES = (
     *("-device", "VGA", "-device", "ahci,id=ahci"),
     *("-blockdev", "null-co,node-name=disk,size=1048576", "-device", "ide-hd,bus=ahci.0,drive=disk"),
@@ -28,17 +28,17 @@ BY_LBA, WRITE, BUSY, ERROR = 0xE0, 0x30, 0x80, 0x01
 
 
 def ide_disk(volume: str) -> tuple[str, ...]:
-    """Return the words by which libxl gives a guest an IDE disk."""
+    """Return the QEMU arguments with which libxl adds an IDE disk."""
     return ("-drive", f"file={volume},if=ide,index=0,media=disk,format=raw,cache=writeback")
 
 
 def missing() -> str:
-    """Say why this machine cannot run one; "": it can."""
+    """Return the reason to skip tests that need a device model, or "" if it is installed."""
     return "" if PROGRAM.exists() else "no device model here: apt install qemu-system-xen"
 
 
 class DeviceModel:
-    """One device model, running, with both sockets in `directory` that libxl gives it."""
+    """A running device model, with the two QMP sockets that libxl creates in `directory`."""
 
     def __init__(self, directory: Path, devices: Sequence[str] = DEVICES) -> None:
         self.directory = directory
@@ -54,25 +54,25 @@ class DeviceModel:
             stdin=subprocess.DEVNULL,
         )
         until(lambda: (self._socket.exists() and ours.exists()) or self.process.poll(), "the device model's sockets")
-        assert self.process.poll() is None, "it says above why it did not start"
+        assert self.process.poll() is None, "QEMU did not start; see its output above"
         self.ask("cont")
 
     def ask(self, command: str, **arguments: Any) -> Any:
-        """Give an order as libxl does: by a connection of its own. Returns the answer."""
+        """Run a QMP command over a new connection, as libxl does. Returns the result."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(str(self._socket))
             lines = connection.makefile("rb")
             lines.readline()  # the greeting
             answer = {}
-            for order in ({"execute": "qmp_capabilities"}, {"execute": command, "arguments": arguments}):
-                connection.sendall(json.dumps(order).encode())
+            for request in ({"execute": "qmp_capabilities"}, {"execute": command, "arguments": arguments}):
+                connection.sendall(json.dumps(request).encode())
                 while not {"return", "error"} & (answer := json.loads(lines.readline())).keys():
                     pass  # an event
         return answer["return"]
 
     def write_first_sector(self, content: bytes) -> None:
-        """Write to the IDE disk by its ports, as a guest without drivers for Xen does. Returns once the disk has told
-        the guest that the write has ended.
+        """Write to the IDE disk by port I/O, like a guest without PV drivers. Returns when the disk reports
+        completion.
         """
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("r") as answers:
             connection.connect(str(self._ports))
@@ -97,7 +97,7 @@ class DeviceModel:
     def hang(self) -> None:
         self.process.send_signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def cont(self) -> None:
         self.process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:

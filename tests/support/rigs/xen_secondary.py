@@ -48,7 +48,7 @@ class FakeXen:
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
         notes = IncomingFiles(self._folder / "notes")
-        left = not promoted and notes.has_left(FakeDomains(self._folder), info)
+        left = not promoted and notes.is_orphan(FakeDomains(self._folder), info)
         return migration_detect.is_guest(info.name, promoted=promoted) and not left
 
     def require_allowed(self, info: DomainInfo) -> None:

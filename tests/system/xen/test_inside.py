@@ -76,4 +76,4 @@ def test_xen_backend_conformance(
     hosts: dict[str, Machine], path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     """The Xen backend implements the hypervisor interface on real guests, as far as the toolstack can test it."""
-    run_inside(hosts["a"], record_property, str(path.relative_to(ROOT)), "--adapter", "xen")
+    run_inside(hosts["a"], record_property, str(path.relative_to(ROOT)), "--backend", "xen")

@@ -117,7 +117,7 @@ def test_guest_in_migration_is_refused(rig: Rig, way: str) -> None:
     log = primary.read_log()
     abort_migration(rig)
     assert code not in (0, 137), log
-    assert "it is being saved or migrated" in log, log
+    assert "It is being saved or migrated" in log, log
     rig.check_runs_on_a(running)
 
 

@@ -430,7 +430,7 @@ def test_memory_that_xl_may_come_to_hold_is_a_warning() -> None:
     item = the(with_peer(memory_free=most - 1), "memory there")
     assert item.verdict is Verdict.WARNING
     assert "320 MiB" in item.text
-    assert XL_ROUNDS == feed.MOST_ROUNDS
+    assert XL_ROUNDS == feed.MAX_EPOCH_GROWTH
 
 
 def test_memory_there_needs_disk_and_xens_own() -> None:

@@ -1,1 +1,1 @@
-"""Starts a Xen guest on the standby, from a domain that xl keeps ready or from the replica's image."""
+"""Starts a Xen guest on the secondary, from a warm domain or from the replica image."""

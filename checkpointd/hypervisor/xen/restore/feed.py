@@ -1,7 +1,7 @@
-"""Keeps a domain of the guest ready on the standby: a thread sends xl the replica's image, epoch after epoch.
+"""The thread that keeps a warm domain up to date, by streaming the replica image to xl epoch by epoch.
 
-The thread reads the image while commits change it, as a live migration reads a running guest. It sends pages that have
-changed behind it once more, and ends an epoch (*seals* it) only at a moment when no page is out of date.
+The thread reads the image while commits change it, as a live migration reads a running guest. It resends the pages that
+have changed, and ends (*seals*) an epoch only when no page is out of date.
 """
 
 from __future__ import annotations
@@ -28,54 +28,53 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.xen.restore.orphans import UuidReservation
     from checkpointd.stream.records import BytesLike
 
-CHUNK_PAGES = 256  # in one record: 1 MiB, which is all the memory that a feed takes in this process
-# How large one epoch may grow, in multiples of the guest's memory. It grows because commits change pages that were sent
-# already. Xl keeps an epoch in memory until it is whole, so a feed that never catches up has to end.
-MOST_ROUNDS = 2
-# Bytes/s at which any Xen host applies an epoch. A host that QEMU emulates in software does 300 MB/s.
+CHUNK_PAGES = 256  # per record: 1 MiB, which is all the memory that a feed uses in this process
+# Size limit of one epoch, in multiples of the guest's memory. An epoch grows when commits change pages that were
+# already sent. xl buffers an epoch until it is complete, so a feed that never catches up must be aborted.
+MAX_EPOCH_GROWTH = 2
+# Bytes/s; a lower bound for applying an epoch. Even a Xen host emulated by QEMU reaches 300 MB/s.
 APPLY_RATE = 50_000_000
 
 
 class Feed:
-    """One xl, and the thread that sends it the replica, from the first page to the end of xl's input.
+    """One xl process and the thread that streams the replica to it.
 
-    Whole epochs (invariant 2): the thread seals an epoch only at a moment when no commit is under way and no page has
-    changed since it was read. Then xl has got exactly the replica's committed epoch.
+    Complete epochs only (invariant 2): the thread seals an epoch only when no commit is in progress and no page has
+    changed since it was read. xl then has exactly the replica's committed epoch.
     """
 
     def __init__(
         self,
-        make_receive: Callable[[int], XlReceiver],
-        claim: UuidReservation,
+        make_receiver: Callable[[int], XlReceiver],
+        reservation: UuidReservation,
         info: DomainInfo,
         static_records: bytes,
         replica: Replica,
         limits: XlTimeouts,
         allowed: Sequence[str] = (),
     ) -> None:
-        """Start the thread. `make_receive` makes the receiver that runs xl, and gets the descriptor that will interrupt
-        it. `allowed`: see permissions.require_allowed(). Raises OSError or RuntimeError if
-        the system has no descriptor or no thread left.
+        """Start the thread. `make_receiver` creates the receiver from its interrupt descriptor. `allowed`: see
+        permissions.require_allowed(). Raises OSError or RuntimeError when out of descriptors or threads.
         """
         self.epoch: int | None = None  # the last epoch that was sealed
         self.applied: int | None = None  # the last epoch that xl has applied
-        self.sent = 0  # bytes of pages, in all
-        self.error: CheckpointdError | OSError | None = None  # why the thread has failed; None: it has not
-        self._claim = claim
+        self.sent = 0  # total bytes of pages
+        self.error: CheckpointdError | OSError | None = None  # why the thread has failed
+        self._reservation = reservation
         self._info = info
         self._static = static_records
         self._replica = replica
         self._limits = limits
         self._allowed = allowed
-        self._last = False  # set by catch_up(): the thread ends once xl has the replica's epoch
+        self._last = False  # set by catch_up(): the thread exits when xl has the replica's epoch
         self._parts: list[BytesLike] = []
-        self._there = native.Bitmap(replica.nr_pfns)  # pages that were sent, for which xl has taken memory
+        self._allocated = native.Bitmap(replica.nr_pfns)  # pages that were sent, and that xl has allocated
         with ExitStack() as undo:
             self._stop = os.eventfd(0, os.EFD_CLOEXEC)
             undo.callback(os.close, self._stop)
             self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
             undo.callback(os.close, self._wake)
-            self.receive = make_receive(self._stop)
+            self.receive = make_receiver(self._stop)
             self._thread = threading.Thread(target=self._run, name=f"xl-feed-{info.uuid[:8]}")
             self._thread.start()
             undo.pop_all()
@@ -85,40 +84,40 @@ class Feed:
         return self._thread.is_alive()
 
     @property
-    def claimed(self) -> bool:
-        """Whether the guest's UUID was free here, so that a domain that xl makes with it is ours."""
-        return self._claim.made
+    def reserved(self) -> bool:
+        """Whether the guest's UUID was reserved, so that a new domain with that UUID belongs to this feed."""
+        return self._reservation.made
 
     def committed(self) -> None:
-        """Tell the thread that the replica has a new epoch."""
+        """Notify the thread that the replica has a new epoch."""
         os.eventfd_write(self._wake, 1)
 
     def catch_up(self, limit: float) -> None:
-        """Wait until xl has applied the replica's epoch, `limit` seconds at most. The thread ends then. The caller
-        makes sure that no commit comes meanwhile. Raises HypervisorError.
+        """Wait at most `limit` seconds until xl has applied the replica's epoch; the thread then exits. The caller must
+        prevent concurrent commits. Raises HypervisorError.
         """
         self._last = True
         self.committed()
         self._thread.join(limit)
         if self._thread.is_alive():
-            raise HypervisorError(f"xl has not taken in epoch {self._replica.epoch} within {limit:.1f} s")
+            raise HypervisorError(f"xl did not apply epoch {self._replica.epoch} within {limit:.1f} s.")
         if self.error is not None:
             raise HypervisorError(str(self.error)) from self.error
         if self.applied != self._replica.epoch:
-            raise HypervisorError(f"xl has epoch {self.applied} and not {self._replica.epoch}")
+            raise HypervisorError(f"xl has applied epoch {self.applied} instead of {self._replica.epoch}.")
 
     def finish(self) -> int:
-        """Let xl finish the domain once catch_up() has returned, and return the domid. Also takes back the memory that
-        the guest has given up. Raises HypervisorError.
+        """After catch_up(), let xl finish the domain, and return the domid. Also frees the pages that the guest has
+        ballooned out. Raises HypervisorError.
         """
         domid = self.receive.finish()
         left = self._replica.populated
-        gone = native.Bitmap.from_bytes(self._replica.nr_pfns, _without(bytes(self._there), bytes(left)))
+        gone = native.Bitmap.from_bytes(self._replica.nr_pfns, _without(bytes(self._allocated), bytes(left)))
         self.receive.shrink(_chunks(gone, CHUNK_PAGES), left.count())
         return domid
 
     def close(self) -> None:
-        """End the thread, whatever it is doing, and stop following the replica. Does not end xl."""
+        """Stop the thread, and stop tracking the replica's changes. Does not terminate xl."""
         os.eventfd_write(self._stop, 1)
         self._thread.join()
         with self._replica.lock:
@@ -129,11 +128,11 @@ class Feed:
     # ------------------------------------------------------------ the thread
 
     def _run(self) -> None:
-        """Free the guest's UUID and feed xl. If that fails, note the error and end xl. Runs on the thread, so that no
-        commit waits for the toolstack.
+        """Reserve the guest's UUID and feed xl. On failure, store the error and abort xl. The reservation is made on
+        this thread, so that no commit waits for the toolstack.
         """
         try:
-            self._claim.make_way()
+            self._reservation.acquire()
             self._feed()
         except InterruptedFeedError:
             pass
@@ -142,27 +141,25 @@ class Feed:
             try:
                 self.receive.abort()
             except (CheckpointdError, OSError) as left:
-                self.error = HypervisorError(f"{error}; and its domain is left behind: {left}")
+                self.error = HypervisorError(f"{error} The incoming domain could not be destroyed. {left}")
 
     def _feed(self) -> None:
-        """Start xl and send it one epoch after another. Returns once xl has applied the last one that catch_up() waits
-        for.
-        """
+        """Start xl and send it one epoch after another, until catch_up() is satisfied."""
         with self._replica.lock:
             behind = native.Bitmap.from_bytes(self._replica.nr_pfns, bytes(self._replica.populated))
             self._replica.changed = native.Bitmap(self._replica.nr_pfns)
         config = with_name(
-            with_memory_for(str(self._info.config["xl"]), behind.count()), self._claim.name(self._info.name)
+            with_memory_for(str(self._info.config["xl"]), behind.count()), self._reservation.name(self._info.name)
         )
         # Admission has checked this too, but not for a replica that an earlier process has left on disk.
         require_allowed(config, self._allowed, self._info.disks)
         self.receive.start()
-        self._claim.started(self.receive.identity)
+        self._reservation.started(self.receive.identity)
         stream = RemusStream(self._parts.append)
         stream.begin(config, self._static)
         self._flush()
         self.receive.hold()
-        self._claim.started(self.receive.identity, self.receive.domid)
+        self._reservation.started(self.receive.identity, self.receive.domid)
         while True:
             size = self._epoch(stream, behind)
             self.receive.wait_applied(self._limits.stall + size / APPLY_RATE)
@@ -176,11 +173,9 @@ class Feed:
             behind = self._changed()
 
     def _epoch(self, stream: RemusStream, behind: native.Bitmap) -> int:
-        """Send one committed epoch: the pages in `behind`, which xl lacks, and those that change meanwhile. Returns how
-        many bytes of pages were sent.
-        """
+        """Send the pages in `behind` and those that change meanwhile, and seal the epoch. Returns the bytes sent."""
         replica = self._replica
-        most = MOST_ROUNDS * self._info.ram_pages * PAGE_SIZE
+        most = MAX_EPOCH_GROWTH * self._info.ram_pages * PAGE_SIZE
         size = 0
         while True:
             for pages in _chunks(behind, CHUNK_PAGES):
@@ -193,7 +188,7 @@ class Feed:
                 behind, replica.changed = replica.changed, native.Bitmap(replica.nr_pfns)
             if self.epoch is not None and size > most:
                 raise HypervisorError(
-                    f"the guest changes faster than xl takes it in: an epoch would need {size >> 20} MiB there"
+                    f"The guest's memory changes faster than xl receives it: one epoch has grown to {size >> 20} MiB."
                 )
         self.receive.feed(context)
         failpoints.point("xl.before-seal")
@@ -203,12 +198,12 @@ class Feed:
         return size
 
     def _pages(self, stream: RemusStream, pages: list[int]) -> int:
-        """Send these pages, and name those that the guest has given up. Returns how many bytes of pages were sent."""
+        """Send these pages, with unpopulated ones as XTAB. Returns the bytes of page data sent."""
         here = [pfn for pfn in pages if pfn in self._replica.populated]
         if here:
             stream.pages(self._replica.page_data(here))
             for pfn in here:
-                self._there.add(pfn)
+                self._allocated.add(pfn)
         if len(here) < len(pages):
             gone = set(pages).difference(here)
             stream.gone(_words(PageType.XTAB << TYPE_SHIFT | pfn for pfn in sorted(gone)))
@@ -218,7 +213,7 @@ class Feed:
         return len(here) * PAGE_SIZE
 
     def _changed(self) -> native.Bitmap:
-        """Return the pages that commits have changed since the last call, and begin to collect anew."""
+        """Return and reset the set of pages that commits have changed."""
         with self._replica.lock:
             behind = self._replica.changed
             assert behind is not None, "set by this thread"

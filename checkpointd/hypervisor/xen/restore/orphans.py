@@ -1,10 +1,10 @@
-"""Recognizes domains that an earlier process of this secondary left behind, and destroys them or lets them run.
+"""Identifies the domains that an earlier secondary process left behind, and destroys or unpauses them.
 
-When the process that feeds an xl dies, Xen keeps the domain, paused by our pause (receiver.py). Two notes say what such
-a domain is. The *incoming* note, in a folder that a reboot of the host empties, says that a domain of this UUID was
-being taken in, and by which process. Such a domain is a copy, so whoever takes the guest in again may destroy it. The
-*activation* note on stable storage (ha/failover_log.py) says how far an activation had come. If it says that the
-domain has the whole last acked epoch, the domain is let run.
+When the process that feeds an xl dies, the domain remains, paused by the extra pause (receiver.py). Two files describe
+such a domain. The *incoming* file, in a directory that is emptied at boot, records which process was receiving a domain
+with that UUID. The domain is then a copy, which the next process to receive the guest may destroy. The failover record
+on stable storage (ha/failover_log.py) holds the progress of a failover. If it shows that the domain has the complete
+last acknowledged epoch, the domain is unpaused.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from checkpointd.ha.failover_log import fence_summary, lost
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.restore import garp
-from checkpointd.hypervisor.xen.restore.receiver import hangs, lives_here
+from checkpointd.hypervisor.xen.restore.receiver import duplicate_uuid, unkillable
 from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
@@ -41,61 +41,50 @@ log = logging.getLogger(__name__)
 
 
 class IncomingFiles:
-    """Files that say which guests this host is taking in, and by which processes. A reboot of the host empties their
-    folder.
-    """
+    """State files that record which process is receiving which guest. `directory` must be emptied at boot."""
 
     def __init__(self, directory: Path) -> None:
-        """`directory`: a folder that a reboot of the host empties."""
         self._directory = directory
 
     def write(self, uuid: str, builder: HostIdentity | None = None, domid: int | None = None) -> None:
-        """Note that this process takes the guest in. `builder`: the xl that does it, once started. `domid`: the domain
-        that xl has made, once there is one.
-        """
+        """Record that this process is receiving the guest, with its xl process (`builder`) and domid once known."""
         make_private_directory(self._directory)
         path = self._path(uuid)
         temporary = path.with_suffix(".new")
-        note = {"uuid": uuid, "by": asdict(identify()), "builder": builder and asdict(builder), "domid": domid}
-        temporary.write_text(json.dumps(note), encoding="ascii")
+        state = {"uuid": uuid, "by": asdict(identify()), "builder": builder and asdict(builder), "domid": domid}
+        temporary.write_text(json.dumps(state), encoding="ascii")
         temporary.replace(path)
 
     def remove(self, uuid: str) -> None:
         self._path(uuid).unlink(missing_ok=True)
 
     def was_ours(self, uuid: str) -> bool:
-        """Return whether this process, or one that has ended, has written the file that says that it takes this guest
-        in. Files from before the host's last boot do not count.
-        """
+        """Return whether the guest has a valid file: one written in this boot, by this process or by a dead one."""
         return self._load(uuid) is not None
 
-    def has_left(self, domains: DomainControl, info: DomainInfo) -> bool:
-        """Return whether this domain is what a secondary was preparing when it died. Xl has given it the guest's own
-        name since, but nobody has let it run.
+    def is_orphan(self, domains: DomainControl, info: DomainInfo) -> bool:
+        """Return whether this is the warm domain of a dead secondary process: xl has renamed it to the guest's name,
+        but it is still paused.
         """
         paused = any(found.domid == info.domid and found.paused for found in domains.all_of(info.uuid))
         return paused and self.was_ours(info.uuid)
 
     def builder(self, uuid: str) -> HostIdentity | None:
-        """Return the xl process that builds the guest's domain, or did so until it ended, as the guest's file says.
-        None: there is no file that was_ours() counts, or no xl was started.
-        """
-        note = self._load(uuid)
-        return note[0] if note else None
+        """Return the xl process from the guest's valid file, if any. The process may have exited."""
+        state = self._load(uuid)
+        return state[0] if state else None
 
     def domid(self, uuid: str) -> int | None:
-        """Return the domid of the domain that xl has made for the guest, as the guest's file says. None: there is no
-        file that was_ours() counts, or xl had made no domain.
-        """
-        note = self._load(uuid)
-        return note[1] if note else None
+        """Return the domid from the guest's valid file, if any."""
+        state = self._load(uuid)
+        return state[1] if state else None
 
     def _load(self, uuid: str) -> tuple[HostIdentity | None, int | None] | None:
-        """Return the xl and the domid that the guest's file names. None: there is no file that was_ours() counts."""
+        """Return the xl process and domid from the guest's file, or None if it is not valid (see was_ours())."""
         try:
-            note = json.loads(self._path(uuid).read_text(encoding="ascii"))
-            by, builder = HostIdentity(**note["by"]), note["builder"]
-            found = HostIdentity(**builder) if builder else None, note.get("domid")
+            state = json.loads(self._path(uuid).read_text(encoding="ascii"))
+            by, builder = HostIdentity(**state["by"]), state["builder"]
+            found = HostIdentity(**builder) if builder else None, state.get("domid")
         except (OSError, ValueError, KeyError, TypeError):
             return None
         ours = by == identify() or start_time(by.pid) != by.start_time
@@ -106,204 +95,194 @@ class IncomingFiles:
 
 
 class UuidReservation:
-    """Makes sure that one guest's UUID is free on this host before xl makes a domain with it."""
+    """Ensures that a guest's UUID is unused on this host before xl creates a domain with it."""
 
-    def __init__(self, domains: DomainControl, notes: IncomingFiles, uuid: str, limits: XlTimeouts) -> None:
+    def __init__(self, domains: DomainControl, incoming_files: IncomingFiles, uuid: str, limits: XlTimeouts) -> None:
         self._domains = domains
-        self._notes = notes
+        self._incoming_files = incoming_files
         self._uuid = uuid
         self._limits = limits
-        self.made = False  # set by make_way(): the UUID is free, and the note says that the next domain is ours
+        self.made = False  # set by acquire(): the UUID is free, and the incoming file is written
 
-    def make_way(self) -> None:
-        """Free the guest's UUID, before xl is started: destroy what an earlier process has left of this guest.
+    def acquire(self) -> None:
+        """Free the guest's UUID before xl is started, and write the incoming file.
 
-        First kill the xl of that process, which may still make a domain. Then destroy paused domains that the note
-        shows to be ours. Then note that the next domain is ours. Raises HypervisorError if anybody else's domain has
-        the UUID.
+        First kills the xl of an earlier process, which could still create a domain. Then destroys that process's paused
+        domains. Raises HypervisorError if any other domain has the UUID.
         """
-        left = self._checked()
-        if builder := self._notes.builder(self._uuid):
-            end_builder(builder, 0, self._limits)
-            left = self._checked()
-        for found in left:
-            self._checked()  # again: the last destruction may have taken long, and somebody may have unpaused this one
-            log.warning(
-                "%s: destroying domain %d (%s), left by an earlier process", self._uuid, found.domid, found.name
-            )
+        orphans = self._checked()
+        if builder := self._incoming_files.builder(self._uuid):
+            stop_builder(builder, 0, self._limits)
+            orphans = self._checked()
+        for found in orphans:
+            self._checked()  # again: an operator may have unpaused it during the previous `xl destroy`
+            log.warning("%s: Destroying orphaned domain %d (%s).", self._uuid, found.domid, found.name)
             self._domains.destroy(found.domid, self._limits.destroy)
-        self._notes.write(self._uuid)
+        self._incoming_files.write(self._uuid)
         self.made = True
 
     def _paused(self) -> Sequence[DomainEntry]:
         return [found for found in self._domains.all_of(self._uuid) if found.paused]
 
     def _checked(self) -> Sequence[DomainEntry]:
-        """Return the domains with the guest's UUID. Raises HypervisorError if one of them is not a paused domain of
-        ours.
-        """
+        """Return the domains with the guest's UUID. Raises HypervisorError unless all are paused orphans."""
         here = self._domains.all_of(self._uuid)
         for found in here:
-            if not (found.paused and self._notes.was_ours(self._uuid)):
-                raise HypervisorError(lives_here(found, self._uuid))
+            if not (found.paused and self._incoming_files.was_ours(self._uuid)):
+                raise duplicate_uuid(found, self._uuid)
         return here
 
     def name(self, wanted: str) -> str:
-        """Return the name for the guest's domain: its own, or one with a part of its UUID if a domain of that name is
-        here or being taken in, because libxl wants names to be unique.
+        """Return the name for the guest's domain. libxl needs unique names, so append part of the UUID if a local or
+        incoming domain already has the name.
         """
         if not any(self._domains.has_name(name) for name in (wanted, wanted + INCOMING)):
             return wanted
         own = f"{wanted}-{self._uuid[:8]}"
-        log.warning("%s: another guest here is named %s: it would run as %s", self._uuid, wanted, own)
+        log.warning("%s: Another local guest is named %s. After a failover this guest is %s.", self._uuid, wanted, own)
         return own
 
     def started(self, builder: HostIdentity | None, domid: int | None = None) -> None:
-        """Note which xl builds the domain, and the domain as well once there is one. Call this before the first byte is
-        written to xl, because without input xl makes no domain.
+        """Record the xl process, and the domid once it is known. Call this before the first write to xl, which creates
+        no domain without input.
         """
-        self._notes.write(self._uuid, builder, domid)
+        self._incoming_files.write(self._uuid, builder, domid)
 
-    def give_up(self) -> None:
-        """Destroy the domain that an earlier process left paused, because this host does not take the guest in any
-        more. No other domain is destroyed, because it may be the guest on its way here by `xl migrate`. Raises
-        HypervisorError.
+    def cancel(self) -> None:
+        """Destroy the paused orphan named in the incoming file, because this host no longer replicates the guest. Any
+        other domain is kept: it may be the guest arriving by `xl migrate`. Raises HypervisorError.
         """
-        builder, domid = self._notes.builder(self._uuid), self._notes.domid(self._uuid)
+        builder, domid = self._incoming_files.builder(self._uuid), self._incoming_files.domid(self._uuid)
         if builder is not None and any(found.domid == domid for found in self._paused()):
-            end_builder(builder, 0, self._limits)
-        paused = self._paused()  # look again, because an xl may take long to end
+            stop_builder(builder, 0, self._limits)
+        paused = self._paused()  # check again, because xl may take long to exit
         for found in paused:
             if found.domid == domid:
-                log.info("%s: destroying domain %d (%s), left by an earlier process", self._uuid, domid, found.name)
+                log.info("%s: Destroying orphaned domain %d (%s).", self._uuid, domid, found.name)
                 self._domains.destroy(found.domid, self._limits.destroy)
-        # A paused domain that the note does not name may be ours, too: by the note make_way() may destroy it later.
+        # If the file has no domid, a paused domain may still be an orphan. Keep the file for a later acquire().
         if not paused or domid is not None:
-            self._notes.remove(self._uuid)
+            self._incoming_files.remove(self._uuid)
 
 
-def end_builder(builder: HostIdentity, patience: float, limits: XlTimeouts) -> None:
-    """Wait until an xl that an earlier process started is gone, and kill it after `patience` seconds. Raises
-    HypervisorError if it is still there.
+def stop_builder(builder: HostIdentity, grace: float, limits: XlTimeouts) -> None:
+    """Wait for the xl of an earlier process to exit, and kill it after `grace` seconds. Raises HypervisorError if it
+    survives.
     """
     watch = ProcessWatch(builder)
     try:
-        if watch.gone(patience) is not False:  # None: it ended with an earlier boot
+        if watch.gone(grace) is not False:  # None: it is from an earlier boot
             return
-        log.error("xl (pid %d) of an earlier process is there yet: killed", builder.pid)
+        log.error("Killing xl (pid %d), which an earlier secondary process left running.", builder.pid)
         with suppress(ProcessLookupError):
-            os.killpg(builder.pid, signal.SIGKILL)  # xl leads a group of its own
+            os.killpg(builder.pid, signal.SIGKILL)  # xl is a process group leader
         if not watch.gone(limits.kill):
-            raise HypervisorError(hangs(builder.pid, limits))
+            raise unkillable(builder.pid, limits)
     finally:
         watch.close()
 
 
 class FailoverResumer:
-    """Finishes an activation that an earlier process began. Its term is stored as ours, and the old guest was stopped.
+    """Finishes a failover that an earlier process started. The new term is stored, and the old guest is stopped.
 
-    Whole epochs (invariant 2): a domain is let run only if it certainly has the whole last acked epoch. Three things
-    show that. The note says SEALED, which is written once xl has applied that epoch, or FINISHED. The domain is the one
-    that the note names, in the same boot. Xl has finished the domain, as its name tells: xl gives it its own name right
-    before it unpauses the domain and exits. Any other domain stays paused, and status says so.
+    Complete epochs only (invariant 2): a domain is unpaused only if it is known to hold the last acknowledged epoch.
+    That takes three conditions. The failover record is in phase SEALED (xl has applied that epoch) or FINISHED. The
+    record names this domain, in the same boot. xl has finished the domain, which its name shows: xl renames it just
+    before it unpauses the domain and exits. Any other domain stays paused, and is reported in `status`.
 
-    One runner (invariant 4): a domain that may have been let run is never built a second time. If it is not here, it
-    has ended since or lives elsewhere. The incoming note is removed before the domain is let run. So even if a full
-    disk kept the activation note from saying FINISHED, the missing incoming note shows that the guest may have run.
+    No split brain (invariant 4): a domain that may have run is never rebuilt. If it is gone, it has terminated or
+    migrated. The incoming file is removed before the domain is unpaused. So a missing file shows that the guest may
+    have run, even if a full disk prevented writing FINISHED.
     """
 
     def __init__(
-        self, domains: DomainControl, notes: IncomingFiles, activations: FailoverLog, limits: XlTimeouts
+        self, domains: DomainControl, incoming_files: IncomingFiles, failover_log: FailoverLog, limits: XlTimeouts
     ) -> None:
         self._domains = domains
-        self._notes = notes
-        self._activations = activations
+        self._incoming_files = incoming_files
+        self._failover_log = failover_log
         self._limits = limits
 
-    def resume(self, left: FailoverRecord) -> int:
-        """Let the guest run, and return the domid. Raises HypervisorError, which says what is here and what to do. May
-        be called again.
-        """
-        same_boot = left.boot_id == boot_id()
-        builder = self._notes.builder(left.uuid)
-        if builder and same_boot and left.phase is not FailoverPhase.FINISHED:
-            # Xl may have come further than the note says, so wait for its end. After that no domain is made any more.
+    def resume(self, record: FailoverRecord) -> int:
+        """Unpause the guest, and return the domid. Raises HypervisorError. May be retried."""
+        same_boot = record.boot_id == boot_id()
+        builder = self._incoming_files.builder(record.uuid)
+        if builder and same_boot and record.phase is not FailoverPhase.FINISHED:
+            # xl may be ahead of the record, so wait for it to exit. No new domain can appear after that.
             self._end(builder)
-        # A domain that runs is the guest, whoever started it.
+        # A running domain is the guest, regardless of what started it.
         found = min(
-            self._domains.all_of(left.uuid), key=lambda one: (one.paused, one.domid != left.domid), default=None
+            self._domains.all_of(record.uuid), key=lambda one: (one.paused, one.domid != record.domid), default=None
         )
         if found is None:
-            if left.phase is FailoverPhase.FINISHED or (
-                left.phase is FailoverPhase.SEALED and not self._notes.was_ours(left.uuid)
+            if record.phase is FailoverPhase.FINISHED or (
+                record.phase is FailoverPhase.SEALED and not self._incoming_files.was_ours(record.uuid)
             ):
-                raise HypervisorError(_was_let_go(left))
-            raise NoCompleteCheckpointError(lost(left))
+                raise HypervisorError(_already_ran(record))
+            raise NoCompleteCheckpointError(lost(record))
         if not found.paused:
-            self._notes.remove(left.uuid)
-            log.info("%s: runs here as domain %d", left.uuid, found.domid)
-            garp.announce(self._domains, found.domid)  # an earlier process may have died before it did
+            self._incoming_files.remove(record.uuid)
+            log.info("%s: The guest is already running as domain %d.", record.uuid, found.domid)
+            garp.announce(self._domains, found.domid)  # the earlier process may have died before announcing
             return found.domid
-        if not (same_boot and _is_whole(left, found)):
-            raise NoCompleteCheckpointError(_uncertain(left, found))
-        if not (left.paused and left.phase is FailoverPhase.FINISHED):
-            self._let_go(left, found)
+        if not (same_boot and _is_complete(record, found)):
+            raise NoCompleteCheckpointError(_uncertain_epoch(record, found))
+        if not (record.paused and record.phase is FailoverPhase.FINISHED):
+            self._unpause(record, found)
         return found.domid
 
     def _end(self, builder: HostIdentity) -> None:
         try:
-            end_builder(builder, self._limits.exit, self._limits)
+            stop_builder(builder, self._limits.exit, self._limits)
         except HypervisorError as error:
-            log.error("%s", error)  # a killed xl that hangs in the kernel changes nothing any more
+            log.error("%s", error)  # a killed xl that is stuck in the kernel cannot change the domain
 
-    def _let_go(self, left: FailoverRecord, found: DomainEntry) -> None:
-        """Note that the guest may run from now on, and unpause its domain, unless it is to stay paused."""
+    def _unpause(self, record: FailoverRecord, found: DomainEntry) -> None:
+        """Record FINISHED, and unpause the domain unless it is to stay paused."""
         log.warning(
-            "%s: an earlier process died while it activated epoch %d (%s): domain %d has all of it, and is let go",
-            left.uuid,
-            left.epoch,
-            left.phase,
+            "%s: Resuming the interrupted failover to epoch %d (phase %s). Domain %d holds the complete epoch.",
+            record.uuid,
+            record.epoch,
+            record.phase,
             found.domid,
         )
-        if left.phase is FailoverPhase.SEALED:
-            log.warning("%s: memory that the guest had given up since it was first copied stays taken here", left.uuid)
-        self._activations.advance(left.uuid, FailoverPhase.FINISHED)
+        if record.phase is FailoverPhase.SEALED:
+            log.warning("%s: Pages that the guest has ballooned out since the full sync remain allocated.", record.uuid)
+        self._failover_log.advance(record.uuid, FailoverPhase.FINISHED)
         failpoints.point("xl.before-release")
-        self._notes.remove(left.uuid)
-        failpoints.point("xl.unnoted")
-        if not left.paused:
+        self._incoming_files.remove(record.uuid)
+        failpoints.point("xl.incoming-removed")
+        if not record.paused:
             garp.announce(self._domains, found.domid)
             self._domains.unpause(found.domid)
             failpoints.point("xl.after-release")
-            if any(one.domid == found.domid and one.paused for one in self._domains.all_of(left.uuid)):
+            if any(one.domid == found.domid and one.paused for one in self._domains.all_of(record.uuid)):
                 raise HypervisorError(
-                    f"domain {found.domid} ({found.name}) is let go by us, and paused by somebody else yet: "
-                    f"`xl unpause {found.domid}`"
+                    f"Domain {found.domid} ({found.name}) is still paused by another process. "
+                    f"Run `xl unpause {found.domid}`."
                 )
 
 
-def _is_whole(left: FailoverRecord, found: DomainEntry) -> bool:
-    """Tell whether a paused domain certainly has the whole last acked epoch. See FailoverResumer."""
-    if found.domid != left.domid:
+def _is_complete(record: FailoverRecord, found: DomainEntry) -> bool:
+    """Return whether a paused domain is known to hold the last acknowledged epoch. See FailoverResumer."""
+    if found.domid != record.domid:
         return False
-    finished = left.phase is FailoverPhase.SEALED and not found.name.endswith(INCOMING)
-    return finished or left.phase is FailoverPhase.FINISHED
+    finished = record.phase is FailoverPhase.SEALED and not found.name.endswith(INCOMING)
+    return finished or record.phase is FailoverPhase.FINISHED
 
 
-def _was_let_go(left: FailoverRecord) -> str:
-    """Say that the guest has run here already, and what to do if it is to run again."""
+def _already_ran(record: FailoverRecord) -> str:
     return (
-        f"an earlier process finished domain {left.domid} of {left.name}, and it is not here any more: it has run, and "
-        "has ended or was moved since, so that nothing is built anew. If it is to run, start it on this machine (seen "
-        f"within 10 s); if it runs elsewhere, or is not to, run `checkpointd discard {left.name}`"
+        f"The failover of {record.name} finished, but domain {record.domid} has since terminated or migrated. "
+        "It is not rebuilt from the replica. To run the guest here, start it with `xl create`; it is detected "
+        f"within 10 s. Otherwise run `checkpointd discard {record.name}`."
     )
 
 
-def _uncertain(left: FailoverRecord, found: DomainEntry) -> str:
-    """Say that a paused domain may lack a part of the last acked epoch, and what an operator can do with it."""
+def _uncertain_epoch(record: FailoverRecord, found: DomainEntry) -> str:
     return (
-        f"{fence_summary(left)}, and nobody runs {left.name}: the process died that activated epoch {left.epoch}, and "
-        f"domain {found.domid} ({found.name}), paused, is what xl had taken in by then: that epoch or an earlier one, "
-        f"or part of one if its name ends in {INCOMING}; nothing starts it by itself. If it is good enough, "
-        f"`xl unpause {found.domid}`; else `xl destroy {found.domid}`, and start the guest anew on this machine"
+        f"The failover of {record.name} was interrupted, and the guest is not running. {fence_summary(record)} "
+        f"Paused domain {found.domid} ({found.name}) may be older than epoch {record.epoch}, or incomplete if its name "
+        f"ends in {INCOMING}. It is not started automatically. To use it, run `xl unpause {found.domid}`. "
+        f"Otherwise run `xl destroy {found.domid}`, and boot the guest on this host."
     )

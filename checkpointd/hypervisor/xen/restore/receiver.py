@@ -1,14 +1,14 @@
-"""Starts, feeds and ends one `xl migrate-receive -r`, which is xl's own receiver of Remus streams.
+"""Runs and feeds one `xl migrate-receive -r`, xl's receiver for Remus streams.
 
-Libxl builds the domain at the start of the stream and keeps it paused, under the name NAME--incoming. It applies an
-epoch once it has read the epoch's CHECKPOINT_END. It takes the end of its input, wherever that comes, for the loss of
-the primary. Then it finishes the domain as of the last whole epoch, gives it its own name and unpauses it. The code
-below relies on three facts, each seen on Xen 4.17 and 4.20:
+libxl builds the domain at the start of the stream and keeps it paused as NAME--incoming. It applies an epoch when it
+has read its CHECKPOINT_END. It treats end of input at any point as the loss of the primary: it finishes the domain as
+of the last complete epoch, renames it and unpauses it. This module relies on three facts, observed on Xen 4.17 and
+4.20:
 
-- Xl unpauses once. So a second pause, which we take, keeps the guest still.
-- Input that ends between CHECKPOINT and CHECKPOINT_END makes xl spin for ever and take more and more memory.
-- Libxl reads the header of the next record only after it has applied an epoch. So as long as bytes of that header are
-  in the pipe, the epoch is not applied.
+- xl unpauses only once, so an extra pause keeps the guest from running.
+- If the input ends between CHECKPOINT and CHECKPOINT_END, xl spins indefinitely and leaks memory.
+- libxl reads the next record header only after it has applied an epoch. While that header is in the pipe, the epoch
+  has not been applied.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ import termios
 import threading
 import time
 from collections import deque
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Protocol, TypeVar
@@ -42,91 +41,48 @@ if TYPE_CHECKING:
     from checkpointd.util.proc import HostIdentity
 
 log = logging.getLogger(__name__)
-
-
-# -------------------------------------------------------------------- pipe
-# Writes to a pipe so that its reader gets all of it or nothing, whatever kills this process.
-
-
-PIPE_SIZE = 1 << 20  # bytes: the most that an unprivileged process may have
-
-
-def enlarge(pipe: int) -> None:
-    """Let the pipe hold PIPE_SIZE bytes. If the system refuses that, it stays at 64 KiB, which is slower and works."""
-    with suppress(OSError):
-        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_SIZE)
-
-
-def write_whole(pipe: int, data: BytesLike) -> None:
-    """Write `data` to an empty pipe in one step. Raises HypervisorError if the pipe is too small, and BrokenPipeError
-    if nobody reads it any more; it gets nothing then.
-
-    A write of more than PIPE_BUF bytes may end early, because of a signal or for want of memory. So the data goes into
-    a pipe of our own first. From there splice() moves it, page by page, under the locks of both pipes. As long as there
-    is room, the kernel allocates nothing meanwhile, and looks at no signal.
-    """
-    source, sink = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-    try:
-        enlarge(sink)
-        room = min(fcntl.fcntl(end, fcntl.F_GETPIPE_SZ) for end in (sink, pipe))
-        if len(data) > room:
-            raise HypervisorError(
-                f"the end of an epoch has {len(data)} bytes, with the state of the guest's device model, and a pipe "
-                f"holds {room}: run the secondary as root, or raise the system's limit fs.pipe-user-pages-soft"
-            )
-        if os.write(sink, data) < len(data):
-            raise HypervisorError(f"the kernel has no memory for the {len(data)} bytes that end an epoch")
-        moved = os.splice(source, pipe, len(data))
-        assert moved == len(data), "there was room"
-    finally:
-        os.close(source)
-        os.close(sink)
-
-
 T = TypeVar("T")
 
 COMMAND = ("xl", "migrate-receive", "-r")
 BANNER = b"xl migration receiver ready, send binary domain data.\n"
 
-POLL = 0.005  # s between two looks for what no event announces: a new domain, an emptied pipe
-LINES_KEPT = 20  # of xl's stderr, for the message that says why xl failed
-LINE_MAX = 1000  # bytes of one such line
-# Libxc says these of every epoch (xc_sr_restore.c). Ten times a second they would fill the journal, and push the one
-# line that matters out of those kept.
+PIPE_SIZE = 1 << 20  # bytes; the maximum for an unprivileged process
+POLL = 0.005  # s; poll interval for a new domain and for an empty pipe, neither of which raises an event
+LINES_KEPT = 20  # of xl's stderr, for error messages
+LINE_MAX = 1000  # bytes per line
+# libxc logs these for every epoch (xc_sr_restore.c). They would flood the journal and displace the relevant lines.
 EVERY_EPOCH = ("All records buffered", "All records processed")
-LAST_WORDS = 1.0  # s; for the stderr of a dead xl to end, which a helper of xl's may keep open
+STDERR_TIMEOUT = 1.0  # s; how long to drain the stderr of a dead xl, which one of its helpers may keep open
 
 
 @dataclass(frozen=True, slots=True)
 class XlTimeouts:
-    """How long to wait for an xl that hangs, in seconds. Each limit is a part of how long an activation may take.
+    """Timeouts in seconds for a hung xl. Each adds to the worst-case failover time.
 
-    Xl answers within milliseconds, and within ten times that on a busy host.
+    xl normally responds within milliseconds, and ten times more slowly on a busy host.
     """
 
-    banner: float = 10.0  # from xl's start to its first words
-    domain: float = 60.0  # until xl has made the domain, for which it may wait for free memory
+    banner: float = 10.0  # from xl's start to its banner
+    domain: float = 60.0  # until xl has created the domain; it may have to wait for free memory
     stall: float = 10.0  # while xl reads nothing from its pipe
-    # From the end of its input to xl's exit. Meanwhile libxl connects the devices: it gives up on a device model after
-    # 60 s, on disks after 50, and then on network cards after 50 (libxl_internal.h: a backend 10, its script 40).
+    # From end of input to xl's exit. libxl connects the devices in this time. It waits up to 60 s for the device model,
+    # 50 s for disks, and then 50 s for NICs (libxl_internal.h: 10 s for a backend, 40 s for its script).
     exit: float = 180.0
     destroy: float = 30.0  # for `xl destroy`
-    kill: float = 5.0  # from SIGKILL to xl's end, which only a call that hangs in the kernel delays
+    kill: float = 5.0  # from SIGKILL to xl's exit; exceeded only if xl is stuck in the kernel
 
 
-class DomainEntry(Protocol):
-    """The part of domains.Found that this package needs."""
+@dataclass(frozen=True, slots=True)
+class DomainEntry:
+    """A local domain."""
 
-    @property
-    def domid(self) -> int: ...
-    @property
-    def name(self) -> str: ...
-    @property
-    def paused(self) -> bool: ...
+    domid: int
+    name: str
+    paused: bool  # its pause count is above zero
 
 
 class DomainControl(Protocol):
-    """The part of domains.Domains that this package needs, so that tests can do without Xen."""
+    """Operations on local domains. Implemented in domains.py, and by a fake in the tests."""
 
     def all_of(self, uuid: str) -> Sequence[DomainEntry]: ...
     def has_name(self, name: str) -> bool: ...
@@ -139,18 +95,18 @@ class DomainControl(Protocol):
 
 
 class InterruptedFeedError(HypervisorError):
-    """Ends a wait for xl, because the caller has interrupted this receiver. The caller then ends xl by abort()."""
+    """A wait for xl was interrupted by the caller, which must then call abort()."""
 
 
 class XlReceiver:
-    """Feeds one xl, which builds one domain. One thread at a time uses a receiver.
+    """Feeds one xl, which builds one domain. Not thread-safe.
 
-    The guest never runs by accident (invariant 5), by this order: xl is started; the stream's headers make it create
-    the domain; hold() takes a pause of our own; only then is the first CHECKPOINT_END written, without which xl lets
-    nothing run. So the death of this process, which closes the pipe, leaves a paused domain behind.
+    The guest never runs by accident (invariant 5), because of this order: xl starts; the stream headers make it create
+    the domain; hold() adds the extra pause; only then is the first CHECKPOINT_END written, without which xl starts
+    nothing. If this process dies, the pipe closes and the domain stays paused.
 
-    Whole epochs only (invariant 2): the records from CHECKPOINT to CHECKPOINT_END, with the state of the guest's device
-    model between them, get into the pipe wholly or not at all, whatever kills this process (receiver.py).
+    Complete epochs only (invariant 2): the records from CHECKPOINT to CHECKPOINT_END, which enclose the device model
+    state, enter the pipe atomically, even if this process is killed (write_atomically()).
     """
 
     def __init__(
@@ -162,10 +118,10 @@ class XlReceiver:
         limits: XlTimeouts | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`interrupt`: a descriptor that becomes readable once the caller wants this receiver to end."""
+        """`interrupt`: a descriptor that interrupts all waits when it becomes readable."""
         self.uuid = uuid
         self.domid: int | None = None  # set by hold()
-        self.identity: HostIdentity | None = None  # xl's, by which a later process finds it if this one dies
+        self.identity: HostIdentity | None = None  # of xl, so that a later process can find it
         self._domains = domains
         self._interrupt = interrupt
         self._limits = limits or XlTimeouts()
@@ -173,11 +129,11 @@ class XlReceiver:
         self._process: subprocess.Popen[bytes] | None = None
         self._exited = -1  # pidfd of xl
         self._pipe = -1
-        self._owed = b""  # the rest of the record whose header seal() has written
+        self._probe_rest = b""  # the rest of the record whose header seal() has written
         self._lines: deque[str] = deque(maxlen=LINES_KEPT)
         self._listener: threading.Thread | None = None
 
-    # ------------------------------------------------------------ begin
+    # ------------------------------------------------------------ start
 
     def start(self) -> None:
         """Start xl and wait for its banner. Raises HypervisorError."""
@@ -190,64 +146,58 @@ class XlReceiver:
                 stderr=subprocess.PIPE,
                 bufsize=0,
                 cwd="/",
-                # A signal to our process group, such as Ctrl-C, must not reach xl; and by xl's own group abort() finds
-                # its helper.
+                # A separate process group shields xl from Ctrl-C, and lets abort() kill xl's helper too.
                 start_new_session=True,
             )
         except OSError as error:
-            raise HypervisorError(f"cannot run xl ({error.strerror}): install xen-utils") from None
+            raise HypervisorError(f"Cannot run xl: {error.strerror}. Install xen-utils.") from None
         self._process = process
-        assert process.stdin is not None, "asked for"
-        assert process.stderr is not None, "asked for"
+        assert process.stdin is not None
+        assert process.stderr is not None
         listener = threading.Thread(
             target=self._listen, args=(process.stderr,), name=f"xl-stderr-{self.uuid[:8]}", daemon=True
         )
         listener.start()
         self._listener = listener
-        with contextlib.suppress(ProcessLookupError):  # xl has ended already: _await_banner() raises
+        with contextlib.suppress(ProcessLookupError):  # xl has already exited; _await_banner() reports that
             self.identity = identify(process.pid)
         self._exited = os.pidfd_open(process.pid)
         self._pipe = process.stdin.fileno()
         os.set_blocking(self._pipe, False)
         enlarge(self._pipe)
-        with contextlib.suppress(OSError):  # xl has ended
-            # When memory runs out the kernel spares this process, because it holds replicas. Xl has inherited that, and
-            # can be started again.
+        with contextlib.suppress(OSError):  # xl has exited
+            # xl inherits the OOM protection that this process has for its replicas. Drop it: xl can be restarted.
             Path(f"/proc/{process.pid}/oom_score_adj").write_text("0", encoding="ascii")
         self._await_banner()
 
     def _await_banner(self) -> None:
         assert self._process is not None, "started"
-        assert self._process.stdout is not None, "asked for"
+        assert self._process.stdout is not None
         descriptor = self._process.stdout.fileno()
         deadline = self._clock() + self._limits.banner
-        said = b""
-        while len(said) < len(BANNER):
+        banner = b""
+        while len(banner) < len(BANNER):
             if not self._wait(descriptor, select.POLLIN, deadline - self._clock()):
-                raise self._failed(f"did not say that it is ready within {self._limits.banner:g} s")
-            some = os.read(descriptor, len(BANNER) - len(said))
-            if not some:
-                raise self._failed("ended before it was ready")
-            said += some
-        if said != BANNER:
-            raise self._failed(f"began with {said!r}, which is no receiver's banner")
+                raise self._failed(f"did not become ready within {self._limits.banner:g} s")
+            chunk = os.read(descriptor, len(BANNER) - len(banner))
+            if not chunk:
+                raise self._failed("exited before it was ready")
+            banner += chunk
+        if banner != BANNER:
+            raise self._failed(f"printed {banner!r} instead of the receiver's banner")
 
     def hold(self) -> None:
-        """Wait for the domain, which xl makes once the stream's headers are written, and keep it paused. Raises
-        HypervisorError.
-        """
-        # No event tells of the domain before it is introduced to xenstored, which libxl does last. A domain without a
-        # name does not count: libxl gives it up for another one if its domid was in use lately.
-        made = self._look_for(lambda: [found for found in self._incoming() if found.name], self._limits.domain)
+        """Wait for xl to create the domain from the stream headers, and add the extra pause. Raises HypervisorError."""
+        # There is no event before the domain is introduced to xenstored, which libxl does last. Ignore a domain without
+        # a name: libxl replaces it if its domid was used recently.
+        made = self._poll_until(lambda: [found for found in self._incoming() if found.name], self._limits.domain)
         if not made:
-            raise self._failed(f"made no domain within {self._limits.domain:g} s")
+            raise self._failed(f"created no domain within {self._limits.domain:g} s")
         self._domains.pause(made[0].domid)
         self.domid = made[0].domid
 
     def _incoming(self) -> list[DomainEntry]:
-        """Return the guest's domains that xl has made and not finished, be it this xl or an earlier one. Some have no
-        name yet, because xl names a domain a moment after it has made it.
-        """
+        """Return the guest's unfinished domains, from this xl or an earlier one. A new domain briefly has no name."""
         return [
             found
             for found in self._domains.all_of(self.uuid)
@@ -258,32 +208,32 @@ class XlReceiver:
         """Raise HypervisorError if this host has a domain with the guest's UUID that hold() has not paused."""
         for found in self._domains.all_of(self.uuid):
             if found.domid != self.domid:
-                raise HypervisorError(lives_here(found, self.uuid))
+                raise duplicate_uuid(found, self.uuid)
 
     # ------------------------------------------------------------ feed
 
     def feed(self, data: BytesLike) -> None:
-        """Write a part of an epoch to xl, without the seal that ends the epoch, and return once all of it is in the
-        pipe. Raises HypervisorError if xl has died, or has read nothing for as long as `stall`.
+        """Write epoch data, excluding the seal, and block until it is all in the pipe. Raises HypervisorError if xl has
+        died, or has read nothing for `stall` seconds.
         """
-        owed, self._owed = self._owed, b""
-        self._write(memoryview(owed))
+        rest, self._probe_rest = self._probe_rest, b""
+        self._write(memoryview(rest))
         self._write(memoryview(data).cast("B"))
 
     def seal(self, ending: BytesLike, context: BytesLike = b"") -> None:
-        """End the epoch, all of which was fed, by the records from CHECKPOINT to CHECKPOINT_END (`ending`). If xl's
-        input ends from here on, xl finishes the domain as of this epoch. `context`: the epoch's tail records, by which
-        wait_applied() learns that xl has applied the epoch. Raises HypervisorError.
+        """End the epoch with `ending`, the records from CHECKPOINT to CHECKPOINT_END. If its input ends after this, xl
+        finishes the domain as of this epoch. `context`: the epoch's tail records, which supply the probe for
+        wait_applied(). Raises HypervisorError.
         """
-        assert self.domid is not None, "an epoch that counts, and nothing that holds the guest"
+        assert self.domid is not None, "hold() must precede the first seal"
         self.feed(b"")
         self._await_empty()
         probe = _probe(context)
         try:
-            write_whole(self._pipe, b"".join((ending, probe[:8])))
+            write_atomically(self._pipe, b"".join((ending, probe[:8])))
         except BrokenPipeError:
             raise self._failed("closed its pipe") from None
-        self._owed = probe[8:]
+        self._probe_rest = probe[8:]
 
     @property
     def unread(self) -> int:
@@ -293,8 +243,8 @@ class XlReceiver:
         return int.from_bytes(unread, "little")
 
     def wait_applied(self, limit: float) -> None:
-        """Wait until xl has applied the epoch that was sealed last, `limit` seconds at most. Raises HypervisorError."""
-        if not self._look_for(lambda: not self.unread, limit):
+        """Wait at most `limit` seconds until xl has applied the last sealed epoch. Raises HypervisorError."""
+        if not self._poll_until(lambda: not self.unread, limit):
             raise self._failed(f"has not applied an epoch within {limit:g} s")
 
     def wait(self, wake: int) -> None:
@@ -307,11 +257,11 @@ class XlReceiver:
             try:
                 view = view[os.write(self._pipe, view) :]
             except BlockingIOError:
-                self._await_room()
+                self._await_writable()
             except BrokenPipeError:
                 raise self._failed("closed its pipe") from None
 
-    def _await_room(self) -> None:
+    def _await_writable(self) -> None:
         if not self._wait(self._pipe, select.POLLOUT, self._limits.stall):
             raise self._hangs()
 
@@ -326,14 +276,14 @@ class XlReceiver:
             elif self._clock() - since > self._limits.stall:
                 raise self._hangs()
 
-    def _look_for(self, look: Callable[[], T], limit: float) -> T:
-        """Call `look` until it finds something or `limit` seconds are over, and return its last result. The last look
-        comes after the limit, because this process may have been stopped while xl did its work.
+    def _poll_until(self, probe: Callable[[], T], limit: float) -> T:
+        """Call `probe` until its result is true or `limit` seconds have passed, and return the last result. The last
+        call is made after the deadline, because this process may have been stopped while xl did its work.
         """
         deadline = self._clock() + limit
         while True:
             last = self._clock() > deadline
-            if (found := look()) or last:
+            if (found := probe()) or last:
                 return found
             self._wait(None, 0, POLL)
 
@@ -343,7 +293,7 @@ class XlReceiver:
 
     def _wait(self, descriptor: int | None, events: int, timeout: float | None) -> bool:
         """Return whether `descriptor` is ready for `events` within `timeout` seconds. Raises HypervisorError if xl has
-        died, InterruptedFeedError if the caller wants this receiver to end.
+        died, InterruptedFeedError if interrupted.
         """
         poll = select.poll()
         poll.register(self._exited, select.POLLIN)
@@ -353,18 +303,18 @@ class XlReceiver:
             poll.register(descriptor, events)
         ready = dict(poll.poll(None if timeout is None else max(0.0, timeout) * 1000))
         if self._interrupt in ready:
-            raise InterruptedFeedError("given up")
+            raise InterruptedFeedError("The feed was interrupted.")
         if self._exited in ready:
             assert self._process is not None, "it has a pidfd"
             code = self._process.wait()
-            raise self._failed(f"was killed by signal {-code}" if code < 0 else f"ended with code {code}")
+            raise self._failed(f"was killed by signal {-code}" if code < 0 else f"exited with code {code}")
         return descriptor in ready
 
-    # ------------------------------------------------------------ end
+    # ------------------------------------------------------------ finish
 
     def finish(self) -> int:
-        """Close xl's input, so that xl finishes the domain as of the last epoch that seal() has ended. Return the
-        domid. The domain stays paused until release(). Raises HypervisorError; call abort() then.
+        """Close xl's input, so that it finishes the domain as of the last sealed epoch, and return the domid. The
+        domain stays paused until release(). On HypervisorError, call abort().
         """
         assert self._process is not None, "started"
         assert self.domid is not None, "held"
@@ -376,31 +326,28 @@ class XlReceiver:
         except subprocess.TimeoutExpired:
             raise self._failed(f"did not finish the domain within {self._limits.exit:g} s") from None
         if code:
-            raise self._failed(f"ended with code {code} instead of finishing the domain")
+            raise self._failed(f"exited with code {code} instead of finishing the domain")
         found = self._held()
         if found is None:
-            raise self._failed(f"has ended well, but domain {self.domid} is not here")
+            raise self._failed(f"exited successfully, but domain {self.domid} does not exist")
         if not found.paused:
-            log.warning("domain %d runs already: somebody has unpaused it", found.domid)
+            log.warning("Domain %d is already running: another process has unpaused it.", found.domid)
         if found.name.endswith(INCOMING):
-            log.warning(
-                "domain %d keeps the name %s, for xl could not change it; `xl rename` does", found.domid, found.name
-            )
-        self._let_go(self._process)
+            log.warning("xl could not rename domain %d (%s). Use `xl rename`.", found.domid, found.name)
+        self._close_descriptors(self._process)
         return found.domid
 
     def _held(self) -> DomainEntry | None:
-        """Return the domain that hold() has paused. None: it is not here any more."""
+        """Return the domain that hold() has paused, if it still exists."""
         here = self._domains.all_of(self.uuid)
         return next((found for found in here if found.domid == self.domid), None)
 
     def shrink(self, gone: Iterable[Sequence[int]], left: int) -> None:
-        """Take away the memory that the guest had given up. Call this between finish() and release().
+        """Free the pages that the guest has ballooned out. Call this between finish() and release().
 
-        `gone`: pfns, some at a time, that the guest has given up since they were sent. Xl still has memory for them,
-        and as long as it does, the guest cannot grow again. `left`: how many pages the guest has. Xl sets the balloon's
-        target by the configuration, which is older, and a guest that was made smaller since would take all that memory
-        again.
+        `gone`: batches of pfns that were ballooned out after they were sent. While they are allocated, the guest cannot
+        grow again. `left`: the guest's current page count. xl takes the balloon target from the older configuration, so
+        a guest that has shrunk since would otherwise grow back.
         """
         assert self.domid is not None, "held"
         try:
@@ -408,32 +355,30 @@ class XlReceiver:
             for pfns in gone:
                 self._domains.drop_pages(self.domid, pfns)
         except HypervisorError as error:
-            log.warning("domain %d has memory that the guest had given up, or takes it again: %s", self.domid, error)
+            log.warning("Could not shrink domain %d to its ballooned size. %s", self.domid, error)
 
     def release(self) -> None:
-        """Let the guest run, by taking back the pause of hold(). It stays still if somebody else has paused it, too.
-        Raises HypervisorError.
-        """
+        """Remove the extra pause. The guest runs unless another process has paused it too. Raises HypervisorError."""
         assert self.domid is not None, "held"
         self._refuse_others()
         try:
             self._domains.unpause(self.domid)
         except HypervisorError:
-            # Xen refuses to unpause a domain that runs, because somebody has unpaused it already.
+            # Xen refuses to unpause a domain that another process has already unpaused.
             found = self._held()
             if found is None or found.paused:
                 raise
 
     def abort(self) -> None:
-        """Kill xl and its helper, and destroy the domain. Tries that once, within the limits `kill` and `destroy`, and
-        does nothing when called again. Raises HypervisorError if xl or the domain is still there.
+        """Kill xl and its helper, and destroy the domain, within the timeouts `kill` and `destroy`. Later calls do
+        nothing. Raises HypervisorError if xl or the domain remains.
         """
         process, self._process = self._process, None
         if process is None:
             return
         if process.poll() is None or self._pipe >= 0:
             with contextlib.suppress(ProcessLookupError):
-                # Xl may be dead and its helper alive: the group exists as long as either does.
+                # The helper may outlive xl. The process group exists as long as either does.
                 os.killpg(process.pid, signal.SIGKILL)
         dead = True
         try:
@@ -441,15 +386,15 @@ class XlReceiver:
         except subprocess.TimeoutExpired:
             dead = False
         self._close_pipe(process)
-        self._let_go(process)
-        # An xl that was killed before hold() may have made a domain. No other domain is destroyed, because it may be
-        # the guest: somebody may have started it by hand, or be migrating it here.
+        self._close_descriptors(process)
+        # An xl that was killed before hold() may have created a domain. Any other domain is kept: it may be the guest,
+        # started manually or arriving by migration.
         held, left = self._held(), [] if self.domid is not None else self._incoming()
         self.domid = None
         for found in [held] if held else left:
             self._domains.destroy(found.domid, self._limits.destroy)
         if not dead:
-            raise HypervisorError(hangs(process.pid, self._limits))
+            raise unkillable(process.pid, self._limits)
 
     def _close_pipe(self, process: subprocess.Popen[bytes]) -> None:
         if self._pipe >= 0:
@@ -457,12 +402,12 @@ class XlReceiver:
             process.stdin.close()
             self._pipe = -1
 
-    def _let_go(self, process: subprocess.Popen[bytes]) -> None:
-        """Close our ends of the pipes to an xl that has ended. (The process that xl leaves to look after the guest has
-        closed our end of its stderr.)
-        """
+    def _close_descriptors(self, process: subprocess.Popen[bytes]) -> None:
+        """Close the descriptors of an xl that has exited. The monitor process that xl leaves has closed its stderr."""
         if self._listener is not None:
-            self._listener.join(LAST_WORDS)  # the thread closes the stderr, even if a helper keeps that open for longer
+            self._listener.join(
+                STDERR_TIMEOUT
+            )  # the thread closes stderr itself, even if a helper keeps it open for longer
             self._listener = None
         if process.stdout is not None:
             process.stdout.close()
@@ -470,24 +415,24 @@ class XlReceiver:
             os.close(self._exited)
             self._exited = -1
 
-    # ------------------------------------------------------------ what it says
+    # ------------------------------------------------------------ xl's output
 
     def _listen(self, stderr: IO[bytes]) -> None:
-        """Pass each line of xl's stderr to _said(), until the stderr ends. Runs on a thread."""
+        """Log xl's stderr until it is closed. Runs on a thread."""
         rest = b""
         with stderr:
             while some := os.read(stderr.fileno(), 4096):
                 *lines, rest = (rest + some).split(b"\n")
                 for line in lines:
-                    self._said(line)
+                    self._log_line(line)
                 if len(rest) > LINE_MAX:
-                    self._said(rest)
+                    self._log_line(rest)
                     rest = b""
         if rest:
-            self._said(rest)
+            self._log_line(rest)
 
-    def _said(self, line: bytes) -> None:
-        """Log a line of xl's, and keep it for the message of _failed(). Drops what xl says of every epoch."""
+    def _log_line(self, line: bytes) -> None:
+        """Log a line, and keep it for _failed(). Drops the per-epoch messages."""
         text = line[:LINE_MAX].decode(errors="replace").strip()
         if text and not text.endswith(EVERY_EPOCH):
             self._lines.append(text)
@@ -497,35 +442,64 @@ class XlReceiver:
         return self._failed(f"hangs: it has read nothing for {self._limits.stall:g} s")
 
     def _failed(self, what: str) -> HypervisorError:
-        """Make the error that says what xl did (`what`, a predicate) and what it said last."""
+        """Build an error from the predicate `what` and xl's last output."""
         if self._listener is not None and self._process is not None and self._process.poll() is not None:
-            self._listener.join(LAST_WORDS)
-        said = "; it said: " + " | ".join(self._lines) if self._lines else ""
-        return HypervisorError(f"xl, which was to take in {self.uuid}, {what}{said}")
+            self._listener.join(STDERR_TIMEOUT)
+        output = f" Last output: {' | '.join(self._lines).removesuffix('.')}." if self._lines else ""
+        return HypervisorError(f"The xl receiver for {self.uuid} {what}.{output}")
 
 
-def lives_here(found: DomainEntry, uuid: str) -> str:
-    """Return the message that somebody else's domain with the guest's UUID is on this host."""
-    return (
-        f"domain {found.domid} ({found.name}) with UUID {uuid} lives here, and two of them cannot: "
-        f"if it is not needed, `xl destroy {found.domid}`"
+def duplicate_uuid(found: DomainEntry, uuid: str) -> HypervisorError:
+    return HypervisorError(
+        f"Domain {found.domid} ({found.name}) with UUID {uuid} already exists on this host. The guest cannot be "
+        f"restored beside it. If that domain is not needed, run `xl destroy {found.domid}`."
     )
 
 
-def hangs(pid: int, limits: XlTimeouts) -> str:
-    """Return the message that an xl was killed and is still there."""
-    return (
-        f"xl (pid {pid}) is not dead {limits.kill:g} s after SIGKILL: it hangs in the kernel, and this host may have "
-        "to be started anew"
+def unkillable(pid: int, limits: XlTimeouts) -> HypervisorError:
+    return HypervisorError(
+        f"xl (pid {pid}) is still running {limits.kill:g} s after SIGKILL: it hangs in the kernel. This host may have "
+        "to be rebooted."
     )
+
+
+def enlarge(pipe: int) -> None:
+    """Grow the pipe to PIPE_SIZE. If the system refuses, it stays at 64 KiB, which is merely slower."""
+    with contextlib.suppress(OSError):
+        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_SIZE)
+
+
+def write_atomically(pipe: int, data: BytesLike) -> None:
+    """Write `data` to an empty pipe atomically, even if this process is killed. Raises HypervisorError if the pipe is
+    too small, and BrokenPipeError if it has no reader; nothing is written then.
+
+    A write of more than PIPE_BUF bytes may be cut short by a signal or a memory shortage. So the data is staged in a
+    private pipe, and splice() moves its pages under the locks of both pipes. If the data fits, the kernel neither
+    allocates memory nor checks for signals during the move.
+    """
+    source, sink = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+    try:
+        enlarge(sink)
+        capacity = min(fcntl.fcntl(end, fcntl.F_GETPIPE_SZ) for end in (sink, pipe))
+        if len(data) > capacity:
+            raise HypervisorError(
+                f"The final records of an epoch take {len(data)} bytes with the device model state, but a pipe "
+                f"holds {capacity}. Run the secondary as root, or raise the sysctl fs.pipe-user-pages-soft."
+            )
+        if os.write(sink, data) < len(data):
+            raise HypervisorError(f"The kernel has no memory to buffer the final {len(data)} bytes of an epoch.")
+        moved = os.splice(source, pipe, len(data))
+        assert moved == len(data), "the pipe is large enough"
+    finally:
+        os.close(source)
+        os.close(sink)
 
 
 def _probe(tail: BytesLike) -> bytes:
-    """Return a record that may begin any epoch and changes nothing. Its header, written behind a seal, stays in the
+    """Return an idempotent record with which any epoch may start. Its header is written after a seal, and stays in the
     pipe until xl has applied the epoch.
 
-    The record is the epoch's own X86_TSC_INFO once more. Every epoch of every kind of guest has one, and that of the
-    next epoch replaces it.
+    The record is a copy of the epoch's X86_TSC_INFO. Every epoch of every guest type has one, and the next replaces it.
     """
     for kind, body in split_records(tail):
         if kind == RecordType.X86_TSC_INFO:

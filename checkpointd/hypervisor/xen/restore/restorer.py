@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import PAGE_SIZE, WarmDomainStatus
 from checkpointd.hypervisor.xen.restore import garp
-from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MOST_ROUNDS, Feed
+from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MAX_EPOCH_GROWTH, Feed
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation
-from checkpointd.hypervisor.xen.restore.receiver import LAST_WORDS, XlReceiver, XlTimeouts
+from checkpointd.hypervisor.xen.restore.receiver import STDERR_TIMEOUT, XlReceiver, XlTimeouts
 from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, StateError
@@ -38,23 +38,23 @@ log = logging.getLogger(__name__)
 RESTART = 30.0  # s; delay before restarting a failed xl, because an initial feed costs as much as a live migration
 # After this many consecutive feeds without an applied epoch, a failover is reported as likely to fail. One failure may
 # be a brief memory shortage. A second one 30 s later has a persistent cause, such as a rejected CPU policy.
-BARREN = 2
+MAX_FAILED_FEEDS = 2
 # Concurrent builds from images, across all guests. Sixty builds that share a disk would all time out and restart.
 BUILDERS = 4
 AFTER_DESTROY = 1.0  # s; for a timed-out `xl destroy` to exit after SIGKILL (KILL_TIMEOUT in domains.py)
 
 
-def longest_begin(limits: XlTimeouts) -> float:
+def max_setup_time(limits: XlTimeouts) -> float:
     """Return the maximum seconds until a new xl accepts pages, including the removal of an orphaned xl and domain."""
     return limits.kill + limits.destroy + AFTER_DESTROY + limits.banner + limits.domain
 
 
-def longest_feed(limits: XlTimeouts, memory: int, rounds: int) -> float:
+def max_feed_time(limits: XlTimeouts, memory: int, rounds: int) -> float:
     """Return the maximum seconds for xl to receive `rounds` times the guest's `memory` (bytes)."""
     return limits.stall + rounds * memory / APPLY_RATE
 
 
-def longest_start(limits: XlTimeouts, memory: int) -> float:
+def max_start_time(limits: XlTimeouts, memory: int) -> float:
     """Return the maximum seconds from the start of a promotion until the guest runs or an error is raised. `memory`:
     the guest's size in bytes.
 
@@ -62,9 +62,9 @@ def longest_start(limits: XlTimeouts, memory: int) -> float:
     from the image. This excludes waiting for one of the BUILDERS, and writing keep-images. docs/design/xen.md states
     the limit.
     """
-    undo = limits.kill + 2 * LAST_WORDS + limits.destroy + AFTER_DESTROY
-    one = longest_begin(limits) + limits.exit + undo
-    return 2 * one + longest_feed(limits, memory, MOST_ROUNDS) + longest_feed(limits, memory, 1)
+    undo = limits.kill + 2 * STDERR_TIMEOUT + limits.destroy + AFTER_DESTROY
+    one = max_setup_time(limits) + limits.exit + undo
+    return 2 * one + max_feed_time(limits, memory, MAX_EPOCH_GROWTH) + max_feed_time(limits, memory, 1)
 
 
 class XlRestorer:
@@ -82,21 +82,21 @@ class XlRestorer:
     def __init__(
         self,
         domains: DomainControl,
-        notes: Path,
-        activations: FailoverLog,
+        incoming_files: Path,
+        failover_log: FailoverLog,
         *,
         limits: XlTimeouts | None = None,
         clock: Callable[[], float] = time.monotonic,
         builders: threading.Semaphore | None = None,
         allowed: Sequence[str] = (),
     ) -> None:
-        """`notes`: a directory that is emptied at boot. `builders`: limits concurrent builds across all guests.
-        `allowed`: the secondary's allow-guest-settings.
+        """`incoming_files`: a directory that is emptied at boot. `builders`: limits concurrent builds across all
+        guests. `allowed`: the secondary's allow-guest-settings.
         """
         self._domains = domains
         self._allowed = allowed
-        self._notes = IncomingFiles(notes)
-        self._activations = activations
+        self._incoming_files = IncomingFiles(incoming_files)
+        self._failover_log = failover_log
         self._limits = limits or XlTimeouts()
         self._clock = clock
         self._builders = builders or threading.Semaphore(BUILDERS)
@@ -104,14 +104,14 @@ class XlRestorer:
         self._static = b""
         self._feed: Feed | None = None  # the warm domain's
         self._not_before = 0.0  # when the next xl may be started, on self._clock
-        self._barren = 0  # consecutive feeds that failed before xl had applied an epoch
+        self._failed_feeds = 0  # consecutive feeds that failed before xl had applied an epoch
         self._last_error = ""  # of the last failed feed
         self.alarm: Problem | None = None  # why there is no warm domain; cleared by the next feed
 
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         if (info, static_records) != (self._info, self._static):
             self.discard()
-            self._barren = 0  # xl may accept the new description although it rejected the previous one
+            self._failed_feeds = 0  # xl may accept the new description although it rejected the previous one
         self._info, self._static = info, static_records
 
     def prepare(self, info: DomainInfo, replica: Replica) -> None:
@@ -123,44 +123,44 @@ class XlRestorer:
         """
         feed = self._feed
         if feed is not None and not feed.alive:
-            self._gone(feed)
+            self._drop_failed(feed)
         if self._feed is not None:
             self._feed.committed()
         elif self._clock() >= self._not_before:
             try:
-                self._feed = self._begin_feed(replica)
+                self._feed = self._start_feed(replica)
             except (OSError, RuntimeError) as error:  # out of descriptors or threads
                 self._alarm(_no_warm_domain(error))
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
-        """Start the guest: finish the warm domain, or build one from the image if that fails. Takes longest_start() at
+        """Start the guest: finish the warm domain, or build one from the image if that fails. Takes max_start_time() at
         most.
         """
         if not replica.is_complete:
             raise StateError("Cannot start the guest: the replica does not hold a complete epoch.")
-        self._activations.advance(info.uuid, FailoverPhase.FEEDING, domid=None)
+        self._failover_log.advance(info.uuid, FailoverPhase.FEEDING, domid=None)
         memory = max(info.ram_pages, replica.populated.count()) * PAGE_SIZE
         warm = self._feed
         if warm is not None:
-            limit = longest_feed(self._limits, memory, MOST_ROUNDS)
+            limit = max_feed_time(self._limits, memory, MAX_EPOCH_GROWTH)
             if warm.applied is None:
-                limit += longest_begin(self._limits)
+                limit += max_setup_time(self._limits)
             try:
                 return self._finish(warm, info, limit, paused=paused)
             except (CheckpointdError, OSError) as error:
                 log.error("%s: The warm domain failed. Building a domain from the replica image. %s", info.uuid, error)
-                self._begin_again()
-        limit = longest_begin(self._limits) + longest_feed(self._limits, memory, 1)
+                self._reset()
+        limit = max_setup_time(self._limits) + max_feed_time(self._limits, memory, 1)
         with self._builders:
-            self._feed = self._begin_feed(replica)
+            self._feed = self._start_feed(replica)
             try:
                 return self._finish(self._feed, info, limit, paused=paused)
             except BaseException:
-                self._begin_again()
+                self._reset()
                 raise
 
     def resume(self, left: FailoverRecord) -> int:
-        return FailoverResumer(self._domains, self._notes, self._activations, self._limits).resume(left)
+        return FailoverResumer(self._domains, self._incoming_files, self._failover_log, self._limits).resume(left)
 
     def status(self) -> WarmDomainStatus:
         if (feed := self._feed) is None:
@@ -179,13 +179,13 @@ class XlRestorer:
         if feed is not None and feed.applied is not None:
             return None
         failed = feed is not None and not feed.alive and feed.error is not None
-        barren = self._barren + int(failed)
-        if barren < BARREN:
+        failures = self._failed_feeds + int(failed)
+        if failures < MAX_FAILED_FEEDS:
             return None
         cause = feed.error if feed is not None and failed else self._last_error
         return Problem(
             "restore-failing",
-            f"xl has applied no epoch in {barren} attempts, so a failover is likely to fail. Replication continues, "
+            f"xl has applied no epoch in {failures} attempts, so a failover is likely to fail. Replication continues, "
             f"and xl is restarted every {RESTART:g} s. Last error: {cause}",
         )
 
@@ -197,31 +197,31 @@ class XlRestorer:
         uuid = feed.receive.uuid
         try:
             feed.receive.abort()
-            if feed.claimed and not any(found.paused for found in self._domains.all_of(uuid)):
-                self._notes.remove(uuid)
+            if feed.reserved and not any(found.paused for found in self._domains.all_of(uuid)):
+                self._incoming_files.remove(uuid)
         except (CheckpointdError, OSError) as error:
             self._alarm(_not_destroyed(error))
 
     def purge(self, uuid: str) -> None:
         self.discard()
         try:
-            UuidReservation(self._domains, self._notes, uuid, self._limits).give_up()
+            UuidReservation(self._domains, self._incoming_files, uuid, self._limits).cancel()
         except (CheckpointdError, OSError) as error:
             self._alarm(_not_destroyed(error))
 
-    def _begin_again(self) -> None:
+    def _reset(self) -> None:
         """Reset the failover record to FEEDING, and then destroy the domain of the failed attempt."""
         if self._info is not None:
-            self._activations.advance(self._info.uuid, FailoverPhase.FEEDING, domid=None)
+            self._failover_log.advance(self._info.uuid, FailoverPhase.FEEDING, domid=None)
         self.discard()
 
-    def _begin_feed(self, replica: Replica) -> Feed:
+    def _start_feed(self, replica: Replica) -> Feed:
         assert self._info is not None, "set_guest() was called"
         uuid = self._info.uuid
         self.alarm = None
         return Feed(
             lambda stop: XlReceiver(self._domains, uuid, interrupt=stop, limits=self._limits),
-            UuidReservation(self._domains, self._notes, uuid, self._limits),
+            UuidReservation(self._domains, self._incoming_files, uuid, self._limits),
             self._info,
             self._static,
             replica,
@@ -234,14 +234,14 @@ class XlRestorer:
         new domid.
         """
         feed.catch_up(limit)
-        self._activations.advance(info.uuid, FailoverPhase.SEALED, domid=feed.receive.domid, paused=paused)
+        self._failover_log.advance(info.uuid, FailoverPhase.SEALED, domid=feed.receive.domid, paused=paused)
         failpoints.point("xl.sealed")
         domid = feed.finish()
         failpoints.point("xl.finished")
-        self._activations.advance(info.uuid, FailoverPhase.FINISHED)
+        self._failover_log.advance(info.uuid, FailoverPhase.FINISHED)
         failpoints.point("xl.before-release")
-        self._notes.remove(info.uuid)
-        failpoints.point("xl.unnoted")
+        self._incoming_files.remove(info.uuid)
+        failpoints.point("xl.incoming-removed")
         if not paused:
             garp.announce(self._domains, domid)
             feed.receive.release()
@@ -250,10 +250,10 @@ class XlRestorer:
         failpoints.point("xl.after-release")
         return replace(info, domid=domid)
 
-    def _gone(self, feed: Feed) -> None:
+    def _drop_failed(self, feed: Feed) -> None:
         """Drop a failed feed, and raise the alarm. The incoming file stays, so that the next feed can clean up."""
         self._feed = None
-        self._barren = self._barren + 1 if feed.applied is None else 0
+        self._failed_feeds = self._failed_feeds + 1 if feed.applied is None else 0
         self._last_error = str(feed.error)
         self._alarm(_no_warm_domain(feed.error))
         feed.close()

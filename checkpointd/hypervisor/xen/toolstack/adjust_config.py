@@ -1,4 +1,4 @@
-"""Adapts an older libxl configuration of a guest to the guest as it is now, and to this host. (Pure.)"""
+"""Adjusts a stored libxl configuration to the guest's current size and to this host (pure)."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import json
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 
-SLACK = 1024  # KiB that libxl lets a domain have beyond its target (LIBXL_MAXMEM_CONSTANT)
+SLACK = 1024  # KiB that libxl allows a domain beyond its target (LIBXL_MAXMEM_CONSTANT)
 
 
 def with_memory_for(config: str, pages: int) -> str:
-    """Change `config`, an older JSON of libxl's, so that the guest can be built with the `pages` that it has now.
+    """Raise the memory target in `config` (libxl's JSON) so that it covers `pages`, up to the configured maximum.
 
-    Libxl gives a domain only its target (b_info.target_memkb, and SLACK). That is too little for a guest that was
-    ballooned up since, or has not come down to its target yet. The maximum stays. A domid is removed, because another
-    domain may have it here. Text that is no such JSON is returned as it is, for xl to complain of.
+    libxl allows a domain only b_info.target_memkb plus SLACK. That is too little for a guest that has since ballooned
+    up, or has not yet ballooned down. Also removes the domid, which may be in use on this host. Malformed input is
+    returned unchanged, for xl to reject.
     """
     try:
         fields = json.loads(config)
@@ -29,7 +29,7 @@ def with_memory_for(config: str, pages: int) -> str:
 
 
 def with_name(config: str, name: str) -> str:
-    """Change the name in `config`. Text that is no such JSON is returned as it is, for xl to complain of."""
+    """Set the name in `config`. Malformed input is returned unchanged, for xl to reject."""
     try:
         fields = json.loads(config)
         fields["c_info"]["name"] = name
@@ -39,7 +39,7 @@ def with_name(config: str, name: str) -> str:
 
 
 def page_limit(config: str) -> int | None:
-    """Return how many pages a domain may have by this configuration. None: it is not one of libxl's."""
+    """Return how many pages this configuration allows a domain, or None if it is malformed."""
     try:
         return (int(json.loads(config)["b_info"]["target_memkb"]) + SLACK) * 1024 // PAGE_SIZE
     except (ValueError, TypeError, KeyError):

@@ -1,11 +1,10 @@
-"""Does the toolstack's part when a guest ends, if nobody else does it.
+"""Applies a guest's on_poweroff, on_reboot and on_crash actions in place of xl.
 
-The process that `xl create` leaves beside a domain, to destroy it when it powers off and to create it anew when it
-reboots, ends as soon as it sees the domain suspended, and our first epoch is a suspend. (`xl save -c` has the same
-effect.) Without this module a protected guest that reboots would not come back.
+`xl create` leaves a monitor process that destroys or restarts the domain when it shuts down. That process exits when it
+sees the domain suspended, which happens at the first checkpoint (or with `xl save -c`). Without this module, a
+protected guest would stay down after a reboot.
 
-The domain's configuration decides, as it would for xl. Core dumps and renaming are not done: such a domain is left
-alone, and a log line says so.
+The core dump and rename actions are not implemented: such a domain is preserved, with a log message.
 """
 
 from __future__ import annotations
@@ -37,17 +36,17 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# s; xl's own process, or libvirt, acts as soon as xenstored reports the shutdown. Short, because the guest is down
-# meanwhile, and long enough for a busy dom0.
+# s; how long to wait for xl's monitor process or libvirt, which act as soon as xenstored reports the shutdown. Short,
+# because the guest is down in the meantime, but long enough for a busy dom0.
 MONITOR_TIMEOUT: Final = 3.0
-LOOK: Final = 0.1  # s; between two looks whether somebody else acts
-# s; libxl gives up on a device's backend or script after 40 s, one after the other, and Xen frees a terabyte of guest
-# in a minute. A toolstack that takes longer hangs, or has died.
+POLL: Final = 0.1  # s
+# s; libxl waits up to 40 s for each backend or hotplug script in turn, and Xen frees about a terabyte per minute. A
+# toolstack that takes longer has hung or died.
 TOOLSTACK_TIMEOUT: Final = 300.0
 
 
 class ShutdownAction(StrEnum):
-    """What to do with a domain that has shut down: destroy it, start it again, or leave it to an operator."""
+    """What to do with a domain that has shut down."""
 
     DESTROY = "destroy"
     RESTART = "restart"
@@ -55,15 +54,13 @@ class ShutdownAction(StrEnum):
 
 
 # libxl's action_on_shutdown (libxl_types.idl), as its JSON spells it.
-_DEEDS: Final = {
+_ACTIONS: Final = {
     "destroy": ShutdownAction.DESTROY,
     "restart": ShutdownAction.RESTART,
-    # Only libxl within xl keeps the memory for what the guest boots into (kexec): a guest that is up again is better
-    # than none.
+    # Only xl can preserve the memory for kexec. A plain restart is better than leaving the guest down.
     "soft_reset": ShutdownAction.RESTART,
 }
-# What libxl does by default, which it leaves out of the JSON. Xl's own defaults, such as "restart" for on_reboot, are
-# written there.
+# libxl's default, which it omits from the JSON. xl's defaults, such as on_reboot=restart, are written explicitly.
 _DEFAULT: Final = "destroy"
 _KEYS: Final = {
     lib.XEN_SHUTDOWN_POWEROFF: "on_poweroff",
@@ -78,32 +75,32 @@ _KEYS: Final = {
 class ShutdownDecision:
     """What to do with a domain that has shut down, and why."""
 
-    deed: ShutdownAction
-    why: str  # the configuration's words, such as "on_reboot=restart"
+    action: ShutdownAction
+    setting: str  # such as "on_reboot=restart"
 
 
 def decide(config: str, code: int) -> ShutdownDecision:
-    """Decide what to do with a domain that shut down with Xen's reason `code`. `config`: as `xl list -l` gives it."""
+    """Choose the action for Xen's shutdown reason `code`. `config`: libxl's JSON."""
     key = _KEYS.get(code)
     if key is None:
         return ShutdownDecision(ShutdownAction.DESTROY, f"unknown shutdown reason {code}")  # as xl does
     action = str(json.loads(config).get(key, _DEFAULT))
-    return ShutdownDecision(_DEEDS.get(action, ShutdownAction.LEAVE), f"{key}={action}")
+    return ShutdownDecision(_ACTIONS.get(action, ShutdownAction.LEAVE), f"{key}={action}")
 
 
 @dataclass(frozen=True, slots=True)
 class StoppedDomain:
-    """A domain that has shut down and is still there."""
+    """A domain that has shut down but has not been destroyed."""
 
     code: int  # Xen's shutdown reason
-    paused: bool  # libxl may be destroying the domain, because it pauses it first
+    paused: bool  # libxl pauses a domain first when it destroys it
 
 
 class Toolstack(Protocol):
-    """Looks at a domain that has ended, and acts on it. Each call raises HypervisorError if it fails."""
+    """Queries and acts on a terminated domain. Each method raises HypervisorError on failure."""
 
-    def left(self, domid: int, uuid: str) -> StoppedDomain | None:
-        """Look at a domain that has shut down. None: somebody else has dealt with it."""
+    def stopped(self, domid: int, uuid: str) -> StoppedDomain | None:
+        """Query a domain that has shut down. None: another toolstack has already handled it."""
         ...
 
     def configuration(self, domid: int) -> str: ...
@@ -111,7 +108,7 @@ class Toolstack(Protocol):
     def destroy(self, domid: int) -> None: ...
 
     def restart(self, domid: int, uuid: str, config: str) -> int:
-        """Destroy the domain, and create it anew by `config`. Returns the new domid."""
+        """Destroy the domain, and recreate it from `config`. Returns the new domid."""
         ...
 
 
@@ -124,56 +121,54 @@ def handle_shutdown(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Do the toolstack's part of a domain's end if nobody else does (see Hypervisor.settle). `limit`: s; how long
-    another toolstack has to do it first.
-    """
-    who = f"domain {info.domid} ({info.name})"
+    """See Hypervisor.handle_shutdown(). `limit`: seconds to wait for another toolstack to act first."""
+    who = f"Domain {info.domid} ({info.name})"
     if reason is None:
         log.warning(
-            "%s lives on, and nobody looks after its end: xl's own process went when an epoch suspended the guest. "
-            "Protect it again; or, once it has shut down, `xl destroy %d`, and `xl create` if it is to run again",
+            "%s is running without xl's monitor process, which exited at the first checkpoint. The domain will not be "
+            "restarted or destroyed when it shuts down. Protect it again, or run `xl destroy %d` and `xl create` after "
+            "its shutdown.",
             who,
             info.domid,
         )
     if reason not in (EndReason.POWEROFF, EndReason.REBOOT, EndReason.CRASH):
         return
     began = clock()
-    while (left := toolstack.left(info.domid, info.uuid)) is not None:
-        if clock() - began >= (TOOLSTACK_TIMEOUT if left.paused else limit):
+    while (stopped := toolstack.stopped(info.domid, info.uuid)) is not None:
+        if clock() - began >= (TOOLSTACK_TIMEOUT if stopped.paused else limit):
             break
-        sleep(LOOK)
-    if left is None:
+        sleep(POLL)
+    if stopped is None:
         return
     config = _configuration(info, toolstack)
-    if toolstack.left(info.domid, info.uuid) is None:  # looks again, because xl may have taken long to answer
+    if toolstack.stopped(info.domid, info.uuid) is None:  # check again, because xl may have been slow
         return
-    decision = decide(config, left.code)
-    match decision.deed:
+    decision = decide(config, stopped.code)
+    match decision.action:
         case ShutdownAction.DESTROY:
             toolstack.destroy(info.domid)
-            log.info("%s has ended: destroyed (%s), for no xl did it", who, decision.why)
+            log.info("%s has shut down and was destroyed (%s).", who, decision.setting)
         case ShutdownAction.RESTART:
             domid = toolstack.restart(info.domid, info.uuid, config)
             log.info(
-                "%s is domain %d now (%s), for no xl did it: nor will one look after its next end, unless it is "
-                "protected again",
+                "%s was restarted as domain %d (%s). Its next shutdown is handled only if it is protected again.",
                 who,
                 domid,
-                decision.why,
+                decision.setting,
             )
         case ShutdownAction.LEAVE:
             log.warning(
-                "%s has ended and is left as it is (%s): look at it, then `xl destroy %d`, and `xl create` if it is to "
-                "run again",
+                "%s has shut down and is preserved (%s). Inspect it, then run `xl destroy %d`, and `xl create` to "
+                "restart it.",
                 who,
-                decision.why,
+                decision.setting,
                 info.domid,
             )
 
 
 def _configuration(info: DomainInfo, toolstack: Toolstack) -> str:
-    """Read the configuration as it is now, because devices and memory may have changed; if that fails, take the one
-    from the beginning of protection.
+    """Read the current configuration, because devices and memory may have changed. Fall back to the one from the start
+    of protection.
     """
     try:
         return toolstack.configuration(info.domid)
@@ -184,18 +179,18 @@ def _configuration(info: DomainInfo, toolstack: Toolstack) -> str:
 
 
 class XlToolstack:
-    """Acts on domains of this host, through Xen, xl and libxl."""
+    """The Toolstack of this host, implemented with Xen, xl and libxl."""
 
     def __init__(self, libs: Any, run_dir: Path) -> None:
         self._libs = libs
         self._run_dir = run_dir
 
-    def left(self, domid: int, uuid: str) -> StoppedDomain | None:
+    def stopped(self, domid: int, uuid: str) -> StoppedDomain | None:
         info = ffi.new("struct xen_dominfo *")
         if lib.xen_domain_state(self._libs, domid, info) < 0:
             return None
         ours = str(uuids.UUID(bytes=bytes(ffi.buffer(info.handle)))) == uuid
-        # Xen says "dying" only once it has freed all memory.
+        # Xen sets the dying flag only after it has freed all memory.
         shut_down = info.flags & lib.XEN_STATE_SHUTDOWN and not info.flags & lib.XEN_STATE_DYING
         code = int(info.flags >> 16 & 0xFF)
         if not (ours and shut_down) or code == lib.XEN_SHUTDOWN_SUSPEND:
@@ -203,34 +198,31 @@ class XlToolstack:
         return StoppedDomain(code, bool(info.flags & lib.XEN_STATE_PAUSED))
 
     def configuration(self, domid: int) -> str:
-        # No patience: the domain was complete long ago, or is being destroyed.
-        return xl.configuration(domid, patience=0).text
+        # Do not wait: the domain has long been complete, or is being destroyed.
+        return xl.configuration(domid, wait_for=0).text
 
     def destroy(self, domid: int) -> None:
         run(("xl", "destroy", str(domid)))
 
     def restart(self, domid: int, uuid: str, config: str) -> int:
-        """See Toolstack. The configuration is kept on disk until the guest runs again, because xl loses it with the
-        domain.
-        """
+        """See Toolstack. Saves the configuration until the guest runs again, because xl deletes it with the domain."""
         path = self._run_dir / "xen" / f"{uuid}.ended.json"
         command = module_command("checkpointd.hypervisor.xen.toolstack.recreate")
         try:
             make_private_directory(path.parent)
-            path.touch(mode=0o600)  # it may name secrets of the guest
+            path.touch(mode=0o600)  # it may contain secrets
             path.write_text(config, encoding="utf-8")
-            said = run((*command, "--replace", str(domid)), config)
-            new = int(said)
+            new = int(run((*command, "--replace", str(domid)), config))
         except (OSError, ValueError, HypervisorError) as error:
             raise HypervisorError(
-                f"domain {domid} has ended and could not be started again: {error}. See what is left by `xl list`, "
-                f"then `xl create` it, or, by the configuration that it had, `{' '.join(command)} < {path}`"
+                f"Could not restart domain {domid} after its shutdown. {error} Check `xl list`. Then start the guest "
+                f"with `xl create`, or from its last configuration with `{' '.join(command)} < {path}`."
             ) from error
         path.unlink()
-        if less := recreate.given_up(config):
+        if less := recreate.lost_kib(config):
             log.warning(
-                "domain %d began with the memory that the guest had at last, and cannot get the other %d MiB of its "
-                "maximum before it is created by `xl create`",
+                "Domain %d was restarted at its ballooned size. The remaining %d MiB of its maximum are unavailable "
+                "until it is recreated with `xl create`.",
                 new,
                 less >> 10,
             )
@@ -238,18 +230,18 @@ class XlToolstack:
 
 
 def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIMEOUT, unit: bool | None = None) -> str:
-    """Run `command` with `text` on its input, and return what it prints. Raises HypervisorError if it fails, or takes
-    longer than `limit` s.
+    """Run `command` with `text` as its input, and return its output. Raises HypervisorError if it fails or exceeds
+    `limit` s.
 
-    `unit`: run it as a systemd unit of its own; None: if this process is one. What libxl starts for a domain has to
-    outlive this process, and may write where our unit must not.
+    `unit`: run it as a separate systemd unit; None: only if this process runs as one. The processes that libxl starts
+    must outlive this process, and may write to paths that are read-only for this unit.
     """
     if unit is None:
         unit = "INVOCATION_ID" in os.environ and shutil.which("systemd-run") is not None
-    # Processes that the command leaves belong to the guest, such as a QEMU that serves a disk: they are not killed.
+    # Processes that outlive the command, such as a QEMU disk backend, belong to the guest and must not be killed.
     wrapped = (*("systemd-run", "--quiet", "--pipe", "--wait", "--collect", "--property=KillMode=process"), *command)
     words = " ".join(command)
-    # Files and not pipes: a pipe stays open as long as a process that outlives the command has it.
+    # Use files, because a process that outlives the command would keep a pipe open.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         try:
             done = subprocess.run(
@@ -258,15 +250,15 @@ def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIME
                 stdout=output,
                 stderr=errors,
                 timeout=limit,
-                start_new_session=True,  # a Ctrl-C must not reach a domain that is half built
+                start_new_session=True,  # Ctrl-C must not interrupt a half-built domain
             )
         except OSError as error:
-            raise HypervisorError(f"`{words}` cannot be run: {error.strerror}") from error
+            raise HypervisorError(f"Cannot run `{words}`: {error.strerror}.") from error
         except subprocess.TimeoutExpired:
-            raise HypervisorError(f"`{words}` has not ended within {limit:g} s") from None
+            raise HypervisorError(f"`{words}` timed out after {limit:g} s.") from None
         if done.returncode:
-            said = _read(errors).strip() or f"exit code {done.returncode}"
-            raise HypervisorError(f"`{words}` failed: {said}")
+            cause = _read(errors).strip() or f"exit code {done.returncode}"
+            raise HypervisorError(f"`{words}` failed: {cause.removesuffix('.')}.")
         return _read(output)
 
 

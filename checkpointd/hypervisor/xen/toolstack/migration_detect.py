@@ -1,4 +1,4 @@
-"""Finds out whether somebody else is saving or migrating a domain. Its suspend and its dirty log are then theirs."""
+"""Detects a save or migration of a domain by another program, which then owns its suspend and dirty log."""
 
 from __future__ import annotations
 
@@ -12,31 +12,28 @@ from checkpointd.util.proc import is_trusted
 PROC: Final = Path("/proc")
 # The file name of libxl's helper, as /proc/PID/exe shows it before and after an upgrade of Xen's packages.
 _HELPER: Final = ("libxl-save-helper", "libxl-save-helper (deleted)")
-# Xl ends the name of a domain in this way if the domain is not the guest (xl_migrate.c): INCOMING while xl still builds
-# it, AWAY if its copy may run elsewhere by now and xl destroys it next.
+# Name suffixes that xl uses during a migration (xl_migrate.c): INCOMING while it builds the destination domain, and
+# AWAY on the source domain once the destination may be running.
 INCOMING: Final = "--incoming"
 AWAY: Final = "--migratedaway"
-# `xl list` shows this for a domain without a name: xl is creating it, or destroying it, which takes as long as there is
-# memory to free.
+# `xl list` shows this while xl creates or destroys a domain. Destruction lasts until all memory is freed.
 NAMELESS: Final = "(null)"
 
 
 def is_guest(name: str, *, promoted: bool) -> bool:
-    """Tell a guest's domain by its name from one that xl is bringing here or has sent away. A guest that this host has
-    activated may keep the mark of an incoming one, if another domain has the guest's own name. Raises HypervisorError
-    while the domain has no name.
+    """Return whether `name` is that of a guest, and not of an incoming or migrated-away copy. A promoted guest may keep
+    the INCOMING suffix if another domain has its name. Raises HypervisorError while the domain has no name.
     """
     if name == NAMELESS:
-        raise HypervisorError("xl is creating or destroying its domain")
+        raise HypervisorError("xl is creating or destroying the guest's domain.")
     return not name.endswith((AWAY,) if promoted else (INCOMING, AWAY))
 
 
 def helper_of(domid: int, proc: Path = PROC) -> int | None:
-    """Return the pid of the process by which libxl, in whatever toolstack, saves or migrates this domain. None: nobody
-    does.
+    """Return the pid of the libxl-save-helper that is saving or migrating this domain, if there is one.
 
-    That process is started with "--save-domain STREAM BACK-CHANNEL DOMID ..." (libxl_save_callout.c of Xen 4.17 to
-    4.20), and lives from before the dirty log begins until all memory has left.
+    Its arguments are "--save-domain STREAM BACK-CHANNEL DOMID ..." (libxl_save_callout.c of Xen 4.17 to 4.20). It runs
+    from before the dirty log is enabled until all memory is sent.
 
     Any user can start a process with these arguments, so the executable and the user are checked too. They are checked
     first, because a hostile process can make a read of its command line block. csrc/migration_detect.c applies the same
@@ -50,7 +47,7 @@ def helper_of(domid: int, proc: Path = PROC) -> int | None:
                 continue
             words = (entry / "cmdline").read_bytes().split(b"\0")
         except OSError:
-            continue  # the process has just ended, or is a kernel thread
+            continue  # the process has just exited, or is a kernel thread
         if words[1:2] == [b"--save-domain"] and words[4:5] == [b"%d" % domid]:
             return int(entry.name)
     return None

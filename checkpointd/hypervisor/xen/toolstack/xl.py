@@ -1,4 +1,4 @@
-"""Asks dom0's toolstack, xl, about domains: their configurations, which Xen does not know."""
+"""Runs xl, and reads domain configurations, which only the toolstack stores."""
 
 from __future__ import annotations
 
@@ -20,28 +20,26 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# s; `xl list -l` takes 0.1 s. Xl waits for the lock of the domain's configuration, which others hold as briefly; a
-# process that holds it for longer hangs.
+# s; `xl list -l` takes 0.1 s. xl waits for the domain's configuration lock, which other processes hold just as briefly
+# unless they hang.
 TIMEOUT: Final = 20.0
-# s; how long to wait for a domain that is being created, such as one that has just rebooted. Xl lists its configuration
-# only once the domain is complete with disks and networks. That takes a second or so; xl allows each device 40 s.
-CREATION: Final = 60.0
-CREATION_POLL: Final = 0.5  # s between two looks; each starts a process
+# s; how long to wait for a domain under construction, e.g. after a reboot. xl lists its configuration only when all
+# devices are attached. That takes about a second, but xl allows each device 40 s.
+CREATION_TIMEOUT: Final = 60.0
+CREATION_POLL: Final = 0.5  # s; each poll starts a process
 _CALL_HOOKS: Final = ("vif-bridge", "vif-route", "vif-nat")  # the scripts of Xen that source vif-post.d/*.hook
 
 
 @dataclass(frozen=True, slots=True)
 class XlConfig(BuildInfo):
-    """A domain's configuration, as `xl list -l` gives it under "config"."""
+    """A domain's configuration: the "config" object of `xl list -l`."""
 
     text: str = ""  # JSON
     max_pages: int = 0  # `maxmem`, in pages; 0: not given
 
     @classmethod
     def of(cls, text: str) -> XlConfig:
-        """Parse the JSON of one configuration. Raises ValueError, TypeError, KeyError or AttributeError if `text` is
-        something else.
-        """
+        """Parse libxl's JSON. Raises ValueError, TypeError, KeyError or AttributeError if it is malformed."""
         config = json.loads(text)
         build = config.get("b_info", {})
         hvm = build.get("type.hvm", {})  # has the older spellings of two settings
@@ -70,7 +68,7 @@ class XlConfig(BuildInfo):
             return None
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise HypervisorError(
-                f"xl's description of domain {domid} is not understood ({error!r}): see what `xl list -l {domid}` says"
+                f"Cannot parse xl's configuration of domain {domid}: {error!r}. Check `xl list -l {domid}`."
             ) from error
 
 
@@ -86,7 +84,7 @@ def _bypasses_start_gate(config: dict[str, Any]) -> bool:
 
 
 def _is_on(value: object) -> bool:
-    """Read a switch of libxl's (defbool): a text, or not there."""
+    """Read a libxl_defbool, which is a string or absent."""
     return value in (True, "True")
 
 
@@ -95,59 +93,55 @@ def configuration(
     *,
     xl: str = "xl",
     timeout: float = TIMEOUT,
-    patience: float = CREATION,
+    wait_for: float = CREATION_TIMEOUT,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> XlConfig:
-    """Ask xl for a domain's configuration. Waits up to `patience` s for a domain that is being created, and for an xl
-    that answers late because its host is busy. Each question gets at least `timeout` s.
-
-    Raises NoSuchDomainError, or HypervisorError with what xl said.
+    """Read a domain's configuration. Waits up to `wait_for` s for a domain under construction, or for a slow xl. Each
+    call of xl gets at least `timeout` s. Raises NoSuchDomainError or HypervisorError.
     """
-    deadline, left = clock() + patience, patience
+    deadline, left = clock() + wait_for, wait_for
     waits = False
     while (found := XlConfig.parse(_listing(domid, xl, max(timeout, left)), domid)) is None:
         left = deadline - clock()
         if left <= 0:
             raise HypervisorError(
-                f"xl does not know the configuration of domain {domid}: it is still being created after "
-                f"{patience:g} s, or was not created by xl. See what `xl list -l {domid}` says"
+                f"xl has no configuration for domain {domid} after {wait_for:g} s. The domain is still being created, "
+                f"or was not created by xl. Check the output of `xl list -l {domid}`."
             )
         if not waits:
-            log.info("domain %d is being created: waiting for its configuration", domid)
+            log.info("Domain %d is being created. Waiting for its configuration.", domid)
             waits = True
         sleep(CREATION_POLL)
     return found
 
 
 def _listing(domid: int, xl: str, timeout: float) -> str:
-    """Return what `xl list -l` prints about this domain. Raises NoSuchDomainError, HypervisorError."""
+    """Return the output of `xl list -l` for this domain. Raises NoSuchDomainError or HypervisorError."""
     try:
         return run(xl, "list", "-l", str(domid), timeout=timeout)
     except HypervisorError as error:
         if "does not exist" in str(error) or "invalid domain identifier" in str(error):
-            raise NoSuchDomainError(f"there is no domain {domid}: {error}") from None
+            raise NoSuchDomainError(f"There is no domain {domid}. {error}") from None
         raise
 
 
 def run(*command: str, timeout: float) -> str:
-    """Run a command of xl's, for `timeout` s at most, and return what it prints. Raises HypervisorError with what xl
-    complained of.
-    """
+    """Run xl for at most `timeout` s, and return its output. Raises HypervisorError with xl's error message."""
     try:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=timeout, text=True, errors="replace"
         )
     except OSError as error:
         raise HypervisorError(
-            f"cannot run xl ({error.strerror}): install it (Debian: xen-utils), and put it on the PATH"
+            f"Cannot run xl: {error.strerror}. Install it (Debian: xen-utils), and add it to the PATH."
         ) from error
     except subprocess.TimeoutExpired:
         raise HypervisorError(
-            f"`{' '.join(command)}` has not answered within {timeout:g} s: look who holds /var/lock/xl "
-            "or the domain's configuration"
+            f"`{' '.join(command)}` did not finish within {timeout:g} s. Check which process holds /var/lock/xl "
+            "or the domain's configuration lock."
         ) from None
     if done.returncode:
-        said = done.stderr.strip() or f"exit code {done.returncode}"
-        raise HypervisorError(f"`{' '.join(command)}` failed: {said}")
+        cause = done.stderr.strip() or f"exit code {done.returncode}"
+        raise HypervisorError(f"`{' '.join(command)}` failed: {cause.removesuffix('.')}.")
     return done.stdout

@@ -19,8 +19,8 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.lib import open_libs
-from checkpointd.hypervisor.xen.restore.domains import DomainEntry, LocalXenDomains
-from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
+from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
+from checkpointd.hypervisor.xen.restore.receiver import DomainEntry, XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
@@ -226,7 +226,7 @@ def test_secondary_crash_leaves_the_guest_paused_and_a_restart_recovers(
     recorded.start()
 
 
-@pytest.mark.parametrize("point", ["xl.sealed", "xl.finished", "xl.before-release", "xl.unnoted"])
+@pytest.mark.parametrize("point", ["xl.sealed", "xl.finished", "xl.before-release", "xl.incoming-removed"])
 def test_interrupted_failover_is_finished_after_a_restart(recording: Path, tmp_path: Path, point: str) -> None:
     crash_at(recording, tmp_path, point)
     before = tick_count()

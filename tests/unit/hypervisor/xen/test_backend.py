@@ -129,7 +129,7 @@ def test_configuration_waits_for_domain_under_construction(tmp_path: Path) -> No
 
 
 def test_configuration_of_unlisted_domain_times_out(tmp_path: Path) -> None:
-    times = iter([0.0, 1.0, xl.CREATION])
+    times = iter([0.0, 1.0, xl.CREATION_TIMEOUT])
     with pytest.raises(HypervisorError, match="not created by xl"):
         xl.configuration(3, xl=script(tmp_path / "xl", "echo '[]'"), clock=lambda: next(times), sleep=lambda _: None)
 
@@ -137,7 +137,7 @@ def test_configuration_of_unlisted_domain_times_out(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("body", "kind", "message"),
     [
-        ("echo 'libxl: error: Domain 3 does not exist.' >&2; exit 1", NoSuchDomainError, "Domain 3 does not exist"),
+        ("echo 'libxl: error: Domain 3 does not exist.' >&2; exit 1", NoSuchDomainError, "no domain 3"),
         ("echo 'cannot open privcmd' >&2; exit 2", HypervisorError, "cannot open privcmd"),
         ("exit 7", HypervisorError, "exit code 7"),
         ("exec cat /proc/self/fd/0 /dev/zero > /dev/null", HypervisorError, "within"),
@@ -146,7 +146,7 @@ def test_configuration_of_unlisted_domain_times_out(tmp_path: Path) -> None:
 def test_configuration_reports_xl_error(tmp_path: Path, body: str, kind: type, message: str) -> None:
     limit = 0.5 if message == "within" else 20
     with pytest.raises(kind, match=message):
-        xl.configuration(3, xl=script(tmp_path / "xl", body), timeout=limit, patience=limit)
+        xl.configuration(3, xl=script(tmp_path / "xl", body), timeout=limit, wait_for=limit)
 
 
 def test_configuration_waits_for_slow_xl(tmp_path: Path) -> None:

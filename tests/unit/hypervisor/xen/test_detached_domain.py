@@ -1,4 +1,4 @@
-"""A Xen domain as those see it who are not attached to it: an engine's successor, its watcher, a restorer."""
+"""Operations on a Xen domain without attaching to it, as used by cleanup, the supervisor and the restorer."""
 
 from __future__ import annotations
 
@@ -18,36 +18,36 @@ from tests.support.fakes.libxen import DOMID, NODE
 OTHER = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 
 
-def test_what_is_left_of_a_domain_is_what_xen_says(dom0: Dom0, tmp_path: Path) -> None:
+def test_stopped_domain_follows_xen_state(dom0: Dom0, tmp_path: Path) -> None:
     ops = lifecycle.XlToolstack(dom0.libs, tmp_path)
-    assert ops.left(DOMID, UUID) is None, "it lives"
+    assert ops.stopped(DOMID, UUID) is None, "it is running"
     dom0.stop(1)
-    assert ops.left(DOMID, UUID) == lifecycle.StoppedDomain(1, paused=False)
-    assert ops.left(DOMID, OTHER) is None, "another one has its number"
+    assert ops.stopped(DOMID, UUID) == lifecycle.StoppedDomain(1, paused=False)
+    assert ops.stopped(DOMID, OTHER) is None, "the domid was reused"
     dom0.guest.flags |= xen.lib.XEN_STATE_PAUSED
-    assert ops.left(DOMID, UUID) == lifecycle.StoppedDomain(1, paused=True)
+    assert ops.stopped(DOMID, UUID) == lifecycle.StoppedDomain(1, paused=True)
     dom0.guest.flags |= xen.lib.XEN_STATE_DYING
-    assert ops.left(DOMID, UUID) is None
+    assert ops.stopped(DOMID, UUID) is None
 
 
 @pytest.mark.parametrize(
     ("reason", "end"), [(0, EndReason.POWEROFF), (5, EndReason.REBOOT), (200, EndReason.CRASH), (SUSPEND, None)]
 )
-def test_a_dead_engines_guest_ends_as_it_would_under_a_living_one(
+def test_query_reports_same_end_reason_as_engine(
     dom0: Dom0, ops: XenDomainOps, reason: int, end: EndReason | None
 ) -> None:
-    """A guest may also end by a soft reset, or for a reason that Xen does not know."""
+    """This includes a soft reset and an unknown shutdown code."""
     dom0.stop(reason)
     seen = ops.query(DOMID)
     assert seen is not None
     assert (seen.uuid, seen.ended, seen.suspended) == (UUID, end, end is None)
 
 
-def test_pages_are_taken_from_an_incoming_domain(dom0: Dom0) -> None:
+def test_drop_pages_frees_populated_pages(dom0: Dom0) -> None:
     incoming = LocalXenDomains(dom0.libs)
     incoming.drop_pages(DOMID, [3, 5, 8])
     assert dom0.guest.tot_pages == RAM - 3
-    with pytest.raises(HypervisorError, match=r"1 pages of domain 4 cannot be taken back: .* busy"):
+    with pytest.raises(HypervisorError, match=r"Cannot free 1 pages of domain 4: .* busy"):
         incoming.drop_pages(DOMID, [NR_PFNS])
     incoming.close()
 
@@ -56,14 +56,12 @@ def test_pages_are_taken_from_an_incoming_domain(dom0: Dom0) -> None:
     ("target", "left"),
     [
         ("5120", "5120"),  # KiB
-        ("5121", "3072"),  # whole MiB
+        ("5121", "3072"),  # rounded down to MiB
         ("3000", "3000"),
         (None, None),
     ],
 )
-def test_the_balloon_of_an_incoming_domain_aims_at_what_the_guest_has(
-    dom0: Dom0, target: str | None, left: str | None
-) -> None:
+def test_lower_target_sets_balloon_to_current_size(dom0: Dom0, target: str | None, left: str | None) -> None:
     if target is not None:
         dom0.put(f"/local/domain/{DOMID}/memory/target", target)
     incoming = LocalXenDomains(dom0.libs)
@@ -72,7 +70,7 @@ def test_the_balloon_of_an_incoming_domain_aims_at_what_the_guest_has(
     incoming.close()
 
 
-def test_a_request_of_somebody_else_is_seen_whatever_the_guest_did_with_it(dom0: Dom0, ops: XenDomainOps) -> None:
+def test_foreign_suspend_request_is_detected_even_after_guest_acknowledged_it(dom0: Dom0, ops: XenDomainOps) -> None:
     dom0.put(NODE, "suspend")
     assert ops.withdraw_suspend(DOMID)
     assert not ops.foreign_suspend_requested(DOMID)
@@ -87,7 +85,7 @@ def test_a_request_of_somebody_else_is_seen_whatever_the_guest_did_with_it(dom0:
     assert not ops.withdraw_suspend(DOMID)
     dom0.put(NODE, "suspend")
     dom0.put(NODE, "")
-    assert ops.foreign_suspend_requested(DOMID), "asked and answered between two looks"
+    assert ops.foreign_suspend_requested(DOMID), "requested and acknowledged between two polls"
 
 
 def process(proc: Path, pid: int, *words: str) -> None:
@@ -98,10 +96,10 @@ def process(proc: Path, pid: int, *words: str) -> None:
     (proc / str(pid) / "cmdline").write_bytes(b"".join(word.encode() + b"\0" for word in words))
 
 
-def test_who_saves_a_domain_is_seen(tmp_path: Path) -> None:
+def test_helper_of_finds_save_helper_of_domain(tmp_path: Path) -> None:
     (tmp_path / "self").mkdir()
-    (tmp_path / "17").mkdir()  # ends just now
-    process(tmp_path, 18)  # of the kernel, or a zombie
+    (tmp_path / "17").mkdir()  # is exiting
+    process(tmp_path, 18)  # a kernel thread or zombie
     process(tmp_path, 19, "xl", "save", "4", "file")
     process(tmp_path, 20, "/usr/lib/xen/bin/libxl-save-helper", "--restore-domain", "9", "8", "4", "1")
     process(tmp_path, 21, "/usr/lib/xen/bin/libxl-save-helper", "--save-domain", "9", "4", "14", "1")
@@ -111,7 +109,7 @@ def test_who_saves_a_domain_is_seen(tmp_path: Path) -> None:
     assert migration_detect.helper_of(14, tmp_path) == 21
 
 
-def test_a_domain_that_xl_has_migrated_away_is_in_its_hands(dom0: Dom0, ops: XenDomainOps) -> None:
+def test_migrated_away_domain_belongs_to_xl(dom0: Dom0, ops: XenDomainOps) -> None:
     assert ops.foreign_saver(DOMID) == ""
     dom0.put(f"/local/domain/{DOMID}/name", "shop--migratedaway")
     assert "xl migrate" in ops.foreign_saver(DOMID)

@@ -158,7 +158,7 @@ def test_a_write_that_the_guest_saw_end_is_in_the_disks_epoch(
         assert engine.suspend(SHORT if planted else 10**10) == (-errno.ETIMEDOUT if planted else 0)
         assert dom0.suspended
         in_the_epoch = file.read_bytes()[:SECTOR]
-        model.go_on()
+        model.cont()
         assert engine.resume() == 0
     assert in_the_epoch == (bytes(SECTOR) if planted else written)
 
@@ -274,7 +274,7 @@ def test_a_guest_waits_for_a_device_model_that_hangs(
         with pytest.raises(HypervisorError, match="has to wait for it"):
             ops.resume(DOMID)
         assert dom0.suspended
-    model.go_on()
+    model.cont()
     monkeypatch.setattr(ops, "_emulator_timeout", releases.EMULATOR_TIMEOUT)
     ops.resume(DOMID)
     assert not dom0.suspended
@@ -288,7 +288,7 @@ def test_release_waits_longer_for_a_device_model_than_the_watcher_does(
     model.hang()
     assert engine.suspend(SHORT) == -errno.ETIMEDOUT
     assert engine.state is not None
-    threading.Timer(3 * supervisor.EMULATOR_TIMEOUT, model.go_on).start()
+    threading.Timer(3 * supervisor.EMULATOR_TIMEOUT, model.cont).start()
     assert "resumed the guest" in releases.clean_up(tmp_path, engine.state, ops).done
     assert model.runs
     assert not dom0.suspended

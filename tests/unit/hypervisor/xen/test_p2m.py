@@ -56,7 +56,7 @@ def test_out_and_in_within_one_epoch_is_taken_from_the_new_frame(make: Callable[
 
 @pytest.mark.parametrize("marks", [False, True], ids=["4.17", "4.20.3"])
 def test_switched_off_the_old_contents_are_taken(make: Callable[..., XenGuest], *, marks: bool) -> None:
-    guest = make(marks=marks, deaf=True)
+    guest = make(marks=marks, ignore_changes=True)
     guest.epoch()
     guest.out(5)
     assert guest.put(5, 77)
@@ -271,7 +271,7 @@ def test_a_page_that_a_toolstack_took_out_is_found_once_the_guest_runs(guest: Xe
     assert guest.mappings.refresh() == guest.nr_pfns, "everything is asked for anew"
     outcome = guest.pause()
     while outcome.status == TOO_MANY:
-        guest.live_round()
+        guest.precopy()
         outcome = guest.pause()
     assert guest.value(5) == -1
     assert outcome.status == 0
@@ -321,7 +321,7 @@ def test_a_host_without_room_for_mappings(make: Callable[..., XenGuest], error: 
 
 
 def test_a_page_that_is_not_there_in_the_pause_though_nobody_took_it_is_an_error(make: Callable[..., XenGuest]) -> None:
-    guest = make(deaf=True)
+    guest = make(ignore_changes=True)
     guest.epoch()
     guest.out(3)  # unheard
     guest.mappings.invalidate_all()
@@ -336,7 +336,7 @@ def test_a_page_that_leaves_while_its_extent_is_mapped_is_not_touched(guest: Xen
     guest.write(4, 44)
     # It has left, and neither the number of frames nor a request tells of it yet: touching it would be a SIGSEGV.
     guest.lib.fake_hook(TYPES, 1, LEAVE, 3)
-    guest.live_round()
+    guest.precopy()
     assert guest.value(3) == -1
     assert guest.lib.fake_left()
     assert guest.put(3, 333)
@@ -399,7 +399,7 @@ def test_whatever_the_guest_does_and_when_the_replica_is_exact(make: Callable[..
                 rng.randrange(guest.nr_pfns),
             )
         if rng.randrange(3) == 0:
-            guest.live_round()
+            guest.precopy()
         guest.epoch()
         assert not guest.wrong()
 

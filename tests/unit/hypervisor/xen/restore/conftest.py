@@ -1,4 +1,4 @@
-"""A host with the fake xl, a guest whose epochs are committed there, and restorers of it."""
+"""Fixtures: a host with the fake xl, a guest that commits epochs to a replica, and its restorers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica import Replica
 from tests.support.fakes.xl import FakeDomains
-from tests.support.fakes.xl_guest import INFO, NR_PFNS, PATIENT, STATIC, UUID, Guest, activations_in
+from tests.support.fakes.xl_guest import INFO, NR_PFNS, PATIENT, STATIC, UUID, Guest, failover_log_in
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def guest(xen: FakeDomains) -> Iterator[Guest]:
 
 @pytest.fixture
 def old_xl() -> Iterator[subprocess.Popen[bytes]]:
-    """A process that an earlier life may have started to take in a domain: alive, and the leader of its group."""
+    """A stand-in for the xl of an earlier secondary process: running, and a process group leader."""
     with subprocess.Popen(["sleep", "600"], start_new_session=True) as process:
         yield process
         process.kill()
@@ -38,7 +38,7 @@ def make(xen: FakeDomains) -> Iterator[Callable[..., XlRestorer]]:
     made: list[XlRestorer] = []
 
     def make(limits: XlTimeouts = PATIENT, clock: Callable[[], float] = time.monotonic) -> XlRestorer:
-        activations = activations_in(xen.folder)
+        activations = failover_log_in(xen.folder)
         made.append(XlRestorer(xen, xen.folder / "notes", activations, limits=limits, clock=clock))
         made[-1].set_guest(INFO, STATIC)
         return made[-1]

@@ -1,4 +1,4 @@
-"""The feed of xl: whole epochs, whatever comes between."""
+"""The feed sends xl only complete epochs, regardless of concurrent commits."""
 
 from __future__ import annotations
 
@@ -13,16 +13,25 @@ import pytest
 from checkpointd.hypervisor.xen.restore.feed import Feed
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.remus import seal
-from tests.support.fakes.xl_guest import CLAIM, INFO, NR_PFNS, PATIENCE, PATIENT, STATIC, Guest, Pages, devices, tail
+from tests.support.fakes.xl_guest import (
+    INFO,
+    NR_PFNS,
+    PATIENCE,
+    PATIENT,
+    RESERVATION,
+    STATIC,
+    Guest,
+    Pages,
+    devices,
+    tail,
+)
 from tests.support.processes import until
 
 
-class Recorder:
-    """Stands in for an XlReceiver: keeps what it is fed, applies it at each seal, and lets something happen between
-    any two records.
-    """
+class FakeReceiver:
+    """A fake XlReceiver that applies its input at each seal, and calls `happen` after each record."""
 
-    identity = domid = None  # it is no process
+    identity = domid = None  # there is no process
 
     def __init__(self, happen: Callable[[], None]) -> None:
         self.happen = happen
@@ -65,7 +74,7 @@ class Recorder:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_each_sealed_epoch_is_one_committed_epoch_though_commits_go_on(guest: Guest, seed: int) -> None:
+def test_sealed_epoch_equals_committed_epoch_with_concurrent_commits(guest: Guest, seed: int) -> None:
     chance = random.Random(seed)
     left = 12  # commits that happen in the middle of a feed
 
@@ -76,8 +85,8 @@ def test_each_sealed_epoch_is_one_committed_epoch_though_commits_go_on(guest: Gu
             guest.run(chance.choice((1, 40, 300)), live=chance.choice((0, 20)))
 
     guest.run(NR_PFNS)
-    recorder = Recorder(happen)
-    feed = Feed(lambda stop: recorder, CLAIM, INFO, STATIC, guest.replica, PATIENT)  # type: ignore[arg-type, return-value]  # the recorder
+    receiver = FakeReceiver(happen)
+    feed = Feed(lambda stop: receiver, RESERVATION, INFO, STATIC, guest.replica, PATIENT)  # type: ignore[arg-type, return-value]  # the recorder
     try:
         for _ in range(4):
             feed.committed()
@@ -88,8 +97,8 @@ def test_each_sealed_epoch_is_one_committed_epoch_though_commits_go_on(guest: Gu
         assert feed.error is None
     finally:
         feed.close()
-    assert recorder.seals
-    for ending, context, memory in recorder.seals:
+    assert receiver.seals
+    for ending, context, memory in receiver.seals:
         epochs = [epoch for epoch in guest.history if tail(epoch) == context]
         (epoch,) = epochs
         assert ending == seal(devices(epoch))
@@ -97,23 +106,23 @@ def test_each_sealed_epoch_is_one_committed_epoch_though_commits_go_on(guest: Gu
         assert {pfn: memory.get(pfn) for pfn in expected} == expected, f"epoch {epoch}"
 
 
-def test_a_guest_that_changes_faster_than_xl_takes_it_in_is_given_up(guest: Guest) -> None:
-    """xl holds an epoch until it is whole, and would grow without bound."""
+def test_feed_that_never_catches_up_is_aborted(guest: Guest) -> None:
+    """xl buffers an epoch until it is complete, and would grow without bound."""
 
     def happen() -> None:
-        if recorder.seals:
+        if receiver.seals:
             guest.run(5)
 
     guest.run(NR_PFNS)
-    recorder = Recorder(happen)
+    receiver = FakeReceiver(happen)
     small = replace(INFO, ram_pages=20)
-    feed = Feed(lambda stop: recorder, CLAIM, small, STATIC, guest.replica, PATIENT)  # type: ignore[arg-type, return-value]  # the recorder
+    feed = Feed(lambda stop: receiver, RESERVATION, small, STATIC, guest.replica, PATIENT)  # type: ignore[arg-type, return-value]  # the recorder
     try:
-        until(lambda: recorder.seals, "not fed")
+        until(lambda: receiver.seals, "not fed")
         guest.run(5)
         feed.committed()
-        until(lambda: not feed.alive, "it goes on")
-        assert "changes faster than xl takes it in" in str(feed.error)
-        assert len(recorder.seals) == 1
+        until(lambda: not feed.alive, "the feed is still running")
+        assert "changes faster than xl receives it" in str(feed.error)
+        assert len(receiver.seals) == 1
     finally:
         feed.close()

@@ -1,4 +1,4 @@
-"""Announcements of a guest after its activation: when they leave, and that nobody waits for them."""
+"""Gratuitous ARP after a failover: its schedule, and that the failover does not wait for it."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.net import garp as announce
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.xl import FakeDomains
-from tests.support.fakes.xl_guest import INFO, UUID, Guest, activations_in, fenced, runs
+from tests.support.fakes.xl_guest import INFO, UUID, Guest, failover_log_in, fenced, runs
 from tests.support.processes import until
 
 CARDS = {"vif3.0": "00:16:3e:00:00:01"}
 
 
 class Time:
-    """A clock that only sleeping moves."""
+    """A clock that only sleep() advances."""
 
     now = 0.0
 
@@ -32,7 +32,7 @@ class Time:
         self.now += seconds
 
 
-def test_a_guest_is_announced_at_once_and_five_times_within_the_first_second() -> None:
+def test_repeat_announces_immediately_and_five_times_in_first_second() -> None:
     time = Time()
     sent: list[float] = []
     garp.repeat(lambda: CARDS, lambda cards: sent.append(time.now), time.clock, time.sleep)
@@ -41,7 +41,7 @@ def test_a_guest_is_announced_at_once_and_five_times_within_the_first_second() -
     assert sent[-1] > 10, "a guest's driver may take long to connect"
 
 
-def test_nothing_is_announced_of_a_guest_that_has_gone_or_has_no_network() -> None:
+def test_repeat_without_interfaces_stops() -> None:
     time = Time()
     sent: list[Mapping[str, str]] = []
     answers = iter([CARDS, CARDS, {}])
@@ -49,7 +49,7 @@ def test_nothing_is_announced_of_a_guest_that_has_gone_or_has_no_network() -> No
     assert sent == [CARDS, CARDS]
 
 
-def test_a_xenstored_that_does_not_answer_is_only_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_repeat_with_xenstore_errors_only_logs(caplog: pytest.LogCaptureFixture) -> None:
     time = Time()
     garp.repeat(Mock(side_effect=HypervisorError("xenstored does not answer")), Mock(), time.clock, time.sleep)
     assert "xenstored does not answer" in caplog.text
@@ -70,8 +70,8 @@ def test_repeat_port_blocked_by_stp_continues_until_it_forwards() -> None:
 def test_repeat_port_that_never_forwards_ends_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     time = Time()
     garp.repeat(lambda: CARDS, lambda cards: dict.fromkeys(cards, "not forwarding"), time.clock, time.sleep)
-    assert 60 < time.now <= garp.PATIENCE
-    assert "could not announce vif3.0" in caplog.text
+    assert 60 < time.now <= garp.MAX_DURATION
+    assert "Could not announce vif3.0" in caplog.text
 
 
 def test_repeat_one_xenstore_error_does_not_end_the_announcements() -> None:
@@ -81,47 +81,47 @@ def test_repeat_one_xenstore_error_does_not_end_the_announcements() -> None:
 
 
 class Network:
-    """What is announced once `ready` is set. Until then an announcement hangs."""
+    """Records the announcements, each of which blocks until `ready` is set."""
 
     def __init__(self) -> None:
-        self.heard: list[Mapping[str, str]] = []
+        self.sent: list[Mapping[str, str]] = []
         self.ready = threading.Event()
 
     def announce(self, cards: Mapping[str, str]) -> None:
         self.ready.wait()
-        self.heard.append(cards)
+        self.sent.append(cards)
 
 
 @pytest.fixture
 def network(xen: FakeDomains, monkeypatch: pytest.MonkeyPatch) -> Network:
     made = Network()
     monkeypatch.setattr(announce, "announce", made.announce)
-    monkeypatch.setattr(xen, "interfaces", lambda domid: CARDS if len(made.heard) < 2 else {})
+    monkeypatch.setattr(xen, "interfaces", lambda domid: CARDS if len(made.sent) < 2 else {})
     return made
 
 
-def test_an_activated_guest_is_announced_and_does_not_wait_for_that(
+def test_start_announces_guest_without_waiting(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], network: Network
 ) -> None:
     guest.run()
     make().start(INFO, guest.replica, paused=False)
     assert runs(xen)
-    assert network.heard == []
+    assert network.sent == []
     network.ready.set()
-    until(lambda: network.heard == [CARDS, CARDS], "announcements")
+    until(lambda: network.sent == [CARDS, CARDS], "announcements")
 
 
 @pytest.mark.parametrize("pauses", [1, 0])
-def test_a_guest_that_a_later_process_lets_go_is_announced_too(
+def test_resume_announces_guest(
     xen: FakeDomains, make: Callable[..., XlRestorer], network: Network, pauses: int
 ) -> None:
-    """The process that let the guest run may have died before it announced it."""
+    """The process that unpaused the guest may have died before announcing it."""
     network.ready.set()
     xen.put(UUID, domid=3, name="guest", pauses=pauses)
-    activations = activations_in(xen.folder)
+    activations = failover_log_in(xen.folder)
     activations.begin(fenced(1))
     activations.advance(UUID, FailoverPhase.SEALED, domid=3, paused=False)
     left = activations.load(UUID)
     assert left is not None
     assert make().resume(left) == 3
-    until(lambda: network.heard == [CARDS, CARDS], "announcements")
+    until(lambda: network.sent == [CARDS, CARDS], "announcements")

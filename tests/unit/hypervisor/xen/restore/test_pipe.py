@@ -1,4 +1,4 @@
-"""The end of an epoch gets into xl's pipe wholly or not at all, whatever kills the process that writes it."""
+"""The final records of an epoch enter xl's pipe atomically, even if the writer is killed."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from contextlib import suppress
 
 import pytest
 
-from checkpointd.hypervisor.xen.restore.receiver import PIPE_SIZE, enlarge, write_whole
+from checkpointd.hypervisor.xen.restore.receiver import PIPE_SIZE, enlarge, write_atomically
 from checkpointd.util.errors import HypervisorError
 
 SIZE = PIPE_SIZE - 5  # bytes: all pages of the pipe, and the last one not full
 KILLS = 60
-AFTER = 0.005  # s; from the moment at which a write may begin to the kill, at most: a write takes less than 1 ms
+AFTER = 0.005  # s; maximum delay from the start of a write to the kill; a write takes less than 1 ms
 
 
 def in_pieces(sink: int, data: bytes) -> None:
-    """A mistake, to see that the test finds it."""
+    """A deliberately non-atomic write, which the test must detect."""
     for at in range(0, len(data), 1 << 16):
         os.write(sink, data[at : at + (1 << 16)])
         time.sleep(0)
 
 
 def left_by_a_killed_writer(write: Callable[[int, bytes], None], after: float) -> int:
-    """Read what a process writes that is killed during its second write: as soon as anything of it is there, and after
-    `after` seconds at the latest. Return how many bytes came.
+    """Kill a writer during its second write, as soon as data arrives or after `after` seconds. Return the total bytes
+    received.
     """
     source, sink = os.pipe()
     turns, turn = os.pipe()
@@ -61,33 +61,33 @@ def left_by_a_killed_writer(write: Callable[[int, bytes], None], after: float) -
     return come
 
 
-@pytest.mark.parametrize("write", [write_whole, in_pieces])
-def test_a_killed_writer_leaves_no_part_of_a_write(write: Callable[[int, bytes], None]) -> None:
+@pytest.mark.parametrize("write", [write_atomically, in_pieces])
+def test_killed_writer_leaves_no_partial_write(write: Callable[[int, bytes], None]) -> None:
     dice = random.Random(5)
     came = {left_by_a_killed_writer(write, dice.uniform(0, AFTER)) for _ in range(KILLS)}
-    assert (came <= {SIZE, 2 * SIZE}) == (write is write_whole)
+    assert (came <= {SIZE, 2 * SIZE}) == (write is write_atomically)
 
 
-def test_what_a_pipe_does_not_hold_is_not_begun() -> None:
+def test_oversized_write_writes_nothing() -> None:
     source, sink = os.pipe()
     os.set_blocking(source, False)
     with pytest.raises(HypervisorError, match=r"65537 bytes.*a pipe holds 65536"):
-        write_whole(sink, bytes(65537))
+        write_atomically(sink, bytes(65537))
     with pytest.raises(BlockingIOError):
         os.read(source, 1)
     os.close(source)
     with pytest.raises(BrokenPipeError):
-        write_whole(sink, b"nobody reads")
+        write_atomically(sink, b"no reader")
     os.close(sink)
 
 
-def test_nothing_is_begun_if_the_kernel_lacks_memory_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_without_kernel_memory_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     source, sink = os.pipe()
     os.set_blocking(source, False)
     write = os.write
     monkeypatch.setattr(os, "write", lambda to, data: write(to, data[:4096]))
     with pytest.raises(HypervisorError, match="no memory"):
-        write_whole(sink, bytes(8192))
+        write_atomically(sink, bytes(8192))
     with pytest.raises(BlockingIOError):
         os.read(source, 1)
     os.close(source)

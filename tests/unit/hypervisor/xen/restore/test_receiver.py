@@ -1,4 +1,4 @@
-"""One `xl migrate-receive -r`, held and fed."""
+"""XlReceiver against a fake `xl migrate-receive -r`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.processes import until
 
 
 def start(receive: XlReceiver) -> None:
-    """Start xl with all that it needs to make the domain."""
+    """Start xl, and send the headers from which it creates the domain."""
     parts: list[object] = []
     receive.start()
     RemusStream(parts.append).begin(CONFIG, STATIC)
@@ -41,17 +41,17 @@ def one_page(pfn: int) -> bytes:
 
 
 def apply(receive: XlReceiver, epoch: int) -> None:
-    """A whole epoch of one page."""
+    """Send and apply an epoch of one page."""
     receive.feed(one_page(epoch))
     receive.feed(tail(epoch))
     receive.seal(seal(devices(epoch)), tail(epoch))
     receive.wait_applied(PATIENCE)
 
 
-def test_what_is_left_in_the_pipe_tells_that_an_epoch_is_not_applied(xen: FakeDomains) -> None:
+def test_unread_probe_means_epoch_is_not_applied(xen: FakeDomains) -> None:
     receive = XlReceiver(xen, UUID, limits=PATIENT)
-    os.mkfifo(xen.folder / "orders" / "gate-open")
-    xen.order("gate")
+    os.mkfifo(xen.folder / "faults" / "gate-open")
+    xen.inject("gate")
     try:
         begin(receive)
         for epoch in (1, 2):
@@ -62,7 +62,7 @@ def test_what_is_left_in_the_pipe_tells_that_an_epoch_is_not_applied(xen: FakeDo
                 until(lambda: receive.unread == 8, "CHECKPOINT_END has not been read")
                 with pytest.raises(HypervisorError, match="has not applied an epoch"):
                     receive.wait_applied(0.05)
-                (xen.folder / "orders" / "gate-open").write_bytes(b"1")
+                (xen.folder / "faults" / "gate-open").write_bytes(b"1")
             receive.wait_applied(PATIENCE)
             domain = xen.the(UUID)
             assert domain["epochs"] == epoch
@@ -72,18 +72,18 @@ def test_what_is_left_in_the_pipe_tells_that_an_epoch_is_not_applied(xen: FakeDo
         receive.abort()
 
 
-def test_a_stop_of_this_process_is_not_held_against_xl(xen: FakeDomains) -> None:
+def test_wait_applied_after_sigstop_of_secondary_does_not_time_out(xen: FakeDomains) -> None:
     """The secondary is stopped for an hour as it waits, and xl applies the epoch meanwhile."""
     readings: list[Callable[[], float]] = []
 
     def after_the_stop() -> float:
-        (xen.folder / "orders" / "gate-open").write_bytes(b"1")
+        (xen.folder / "faults" / "gate-open").write_bytes(b"1")
         until(lambda: not receive.unread, "xl has not applied the epoch")
         return 3600.0
 
     receive = XlReceiver(xen, UUID, limits=PATIENT, clock=lambda: readings.pop(0)() if readings else 0.0)
-    os.mkfifo(xen.folder / "orders" / "gate-open")
-    xen.order("gate")
+    os.mkfifo(xen.folder / "faults" / "gate-open")
+    xen.inject("gate")
     try:
         begin(receive)
         apply(receive, 1)
@@ -96,22 +96,22 @@ def test_a_stop_of_this_process_is_not_held_against_xl(xen: FakeDomains) -> None
         receive.abort()
 
 
-def test_what_xl_says_of_every_epoch_hides_nothing(xen: FakeDomains) -> None:
+def test_per_epoch_messages_do_not_displace_error_output(xen: FakeDomains) -> None:
     receive = XlReceiver(xen, UUID, limits=PATIENT)
-    xen.order("die-at-epoch", str(LINES_KEPT))
+    xen.inject("die-at-epoch", str(LINES_KEPT))
     try:
         begin(receive)
         for epoch in range(1, LINES_KEPT):
             apply(receive, epoch)
-        with pytest.raises(HypervisorError, match=r"it said: .*Ready to receive domain.*something broke"):
+        with pytest.raises(HypervisorError, match=r"Last output: .*Ready to receive domain.*something broke"):
             apply(receive, LINES_KEPT)
     finally:
         receive.abort()
 
 
-@pytest.mark.parametrize("by", ["us", "somebody else"])
-def test_a_domain_that_somebody_has_let_go_is_let_go(xen: FakeDomains, by: str) -> None:
-    """Xen refuses to unpause one that runs. That is no failed activation: it would be destroyed, and built anew."""
+@pytest.mark.parametrize("by", ["secondary", "operator"])
+def test_release_of_already_unpaused_domain_succeeds(xen: FakeDomains, by: str) -> None:
+    """Xen refuses to unpause a running domain. Treating that as a failure would destroy and rebuild the guest."""
     receive = XlReceiver(xen, UUID, limits=PATIENT)
     try:
         begin(receive)
@@ -119,7 +119,7 @@ def test_a_domain_that_somebody_has_let_go_is_let_go(xen: FakeDomains, by: str) 
         receive.feed(tail(1))
         receive.seal(seal(devices(1)), tail(1))
         domid = receive.finish()
-        if by == "somebody else":
+        if by == "operator":
             xen.unpause(domid)
         receive.release()
         found = xen.find(UUID)
@@ -130,12 +130,12 @@ def test_a_domain_that_somebody_has_let_go_is_let_go(xen: FakeDomains, by: str) 
         receive.release()
         found = xen.find(UUID)
         assert found is not None
-        assert found.paused, "somebody holds it, too"
+        assert found.paused, "another pause remains"
     finally:
         receive.abort()
 
 
-def test_an_xl_that_reads_nothing_is_given_up_and_no_seal_is_torn(xen: FakeDomains) -> None:
+def test_stalled_xl_times_out_without_partial_seal(xen: FakeDomains) -> None:
     receive = XlReceiver(xen, UUID, limits=HASTY)
     try:
         begin(receive)
@@ -152,7 +152,7 @@ def test_an_xl_that_reads_nothing_is_given_up_and_no_seal_is_torn(xen: FakeDomai
     assert xen.get(UUID) is None
 
 
-def test_an_interrupted_feed_ends_at_once(xen: FakeDomains) -> None:
+def test_interrupt_ends_wait_immediately(xen: FakeDomains) -> None:
     interrupt = os.eventfd(0)
     receive = XlReceiver(xen, UUID, interrupt=interrupt, limits=PATIENT)
     try:
@@ -165,14 +165,14 @@ def test_an_interrupted_feed_ends_at_once(xen: FakeDomains) -> None:
         os.close(interrupt)
 
 
-def test_only_a_domain_that_libxl_keeps_is_held(xen: FakeDomains) -> None:
-    """libxl may give up a domain without a name for another one, which would not be held, and would run once we die."""
+def test_hold_ignores_nameless_domain(xen: FakeDomains) -> None:
+    """libxl may replace a nameless domain. The replacement would have no extra pause, and run if the secondary died."""
     receive = XlReceiver(xen, UUID, limits=HASTY)
-    xen.order("no-domain")
+    xen.inject("no-domain")
     try:
         start(receive)
         xen.put(UUID, domid=3, name="", pauses=1)
-        with pytest.raises(HypervisorError, match="made no domain"):
+        with pytest.raises(HypervisorError, match="created no domain"):
             receive.hold()
         found = xen.the(UUID)
         assert found["pauses"] == 1
@@ -181,8 +181,8 @@ def test_only_a_domain_that_libxl_keeps_is_held(xen: FakeDomains) -> None:
     assert xen.get(UUID) is None, "nor is it left behind"
 
 
-def test_a_domain_of_the_guest_that_is_not_ours_outlives_ours(xen: FakeDomains) -> None:
-    """The other domain may be on its way here by `xl migrate`, after somebody destroyed the one that was kept warm."""
+def test_abort_keeps_foreign_domain_with_same_uuid(xen: FakeDomains) -> None:
+    """The other domain may be arriving by `xl migrate`, after an operator has destroyed the warm domain."""
     receive = XlReceiver(xen, UUID, limits=PATIENT)
     begin(receive)
     xen.put(UUID, domid=77)
@@ -190,8 +190,7 @@ def test_a_domain_of_the_guest_that_is_not_ours_outlives_ours(xen: FakeDomains) 
     assert xen.get(UUID) is not None
 
 
-def test_xl_is_not_spared_when_memory_runs_out(xen: FakeDomains) -> None:
-    """We are, and it inherits that."""
+def test_xl_does_not_inherit_oom_protection(xen: FakeDomains) -> None:
     ours = Path("/proc/self/oom_score_adj")
     before = ours.read_text()
     receive = XlReceiver(xen, UUID, limits=PATIENT)
@@ -205,10 +204,10 @@ def test_xl_is_not_spared_when_memory_runs_out(xen: FakeDomains) -> None:
         receive.abort()
 
 
-def test_who_keeps_our_pipe_open_after_xl_is_not_mixed_up_with_others(
+def test_stderr_kept_open_by_helper_is_not_closed_early(
     xen: FakeDomains, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A script of a device may outlive xl with its standard error. Its number is nobody else's meanwhile."""
+    """A hotplug script may outlive xl and keep its stderr. The descriptor number must not be reused meanwhile."""
     caplog.set_level("INFO", "checkpointd")
     gate = tmp_path / "gate"
     os.mkfifo(gate)
@@ -219,11 +218,11 @@ def test_who_keeps_our_pipe_open_after_xl_is_not_mixed_up_with_others(
     opened: list[int] = []
 
     def waits() -> bool:
-        with suppress(OSError):  # nobody reads yet
+        with suppress(OSError):  # no reader yet
             opened.append(os.open(gate, os.O_WRONLY | os.O_NONBLOCK))
         return bool(opened)
 
-    until(waits, "who outlives xl")
+    until(waits, "the process that outlives xl")
     receive.abort()
     (tmp_path / "other").write_text("not for xl's reader\n" * 100)
     with os.fdopen(opened[0], "w") as go, ExitStack() as files:

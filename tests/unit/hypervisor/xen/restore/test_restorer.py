@@ -1,4 +1,4 @@
-"""The xl restorer on a fake host: the whole way, domains that are in the way, and an xl that dies, hangs or fails."""
+"""XlRestorer on a fake host: normal promotion, conflicting domains, and an xl that dies, hangs or fails."""
 
 from __future__ import annotations
 
@@ -13,21 +13,35 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
 from checkpointd.hypervisor.xen.restore.restorer import RESTART, XlRestorer
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import identify
-from tests.support.fakes.xl import FakeDomains, Found
-from tests.support.fakes.xl_guest import HASTY, INFO, PATIENCE, STATIC, UUID, Clock, Guest, runs, same, warm_up
+from tests.support.fakes.xl import FakeDomains
+from tests.support.fakes.xl_guest import (
+    HASTY,
+    INFO,
+    PATIENCE,
+    STATIC,
+    UUID,
+    Clock,
+    Guest,
+    assert_restored,
+    runs,
+    warm_up,
+)
 from tests.support.processes import until
 
 ROOMY = f'{{"c_info":{{"name":"guest","uuid":"{UUID}"}},"b_info":{{"target_memkb":8000}}}}'
 
-# ---------------------------------------------------------------- the whole way
+# ---------------------------------------------------------------- normal promotion
 
 
-def test_warm_activation_is_the_last_committed_epoch(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+def test_start_from_warm_domain_restores_last_committed_epoch(
+    xen: FakeDomains, guest: Guest, restorer: XlRestorer
+) -> None:
     for live in (0, 30, 0, 50, 0, 0, 20):
         epoch = guest.run(live=live)
         restorer.committed(guest.replica)
@@ -37,40 +51,38 @@ def test_warm_activation_is_the_last_committed_epoch(xen: FakeDomains, guest: Gu
     started = restorer.start(INFO, guest.replica, paused=False)
     domain = xen.the(UUID)
     assert (started.domid, domain["name"], domain["pauses"]) == (domain["domid"], "guest", 0)
-    same(xen, guest)
+    assert_restored(xen, guest)
     assert not list((xen.folder / "notes").iterdir())
 
 
-def test_without_a_warm_domain_one_is_built_from_the_image(
+def test_start_without_warm_domain_builds_from_image(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
 ) -> None:
     guest.run(300)
     guest.run(live=20)
     make().start(INFO, guest.replica, paused=False)
     assert runs(xen)
-    same(xen, guest)
+    assert_restored(xen, guest)
 
 
-def test_activated_paused_it_stays_paused(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
+def test_start_paused_leaves_domain_paused(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
     guest.run()
     make().start(INFO, guest.replica, paused=True)
     domain = xen.the(UUID)
     assert (domain["name"], domain["pauses"]) == ("guest", 1)
 
 
-def test_a_replica_that_is_not_whole_is_not_started(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
-) -> None:
+def test_start_with_incomplete_replica_raises(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
     with pytest.raises(StateError, match="does not hold a complete epoch"):
         make().start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is None
 
 
 @pytest.mark.parametrize("warm", [True, False])
-def test_a_guest_that_was_made_smaller_stays_as_small(
+def test_ballooned_down_guest_keeps_its_size(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], *, warm: bool
 ) -> None:
-    """xl gives it the target of when the session began, and its balloon would take all that again."""
+    """xl sets the balloon target from the start of the session, so the guest would grow back."""
     begun = replace(INFO, config={**INFO.config, "xl": ROOMY})
     restorer = make()
     restorer.set_guest(begun, STATIC)
@@ -93,7 +105,7 @@ def test_discard_leaves_no_domain(xen: FakeDomains, guest: Guest, restorer: XlRe
     assert not list((xen.folder / "notes").iterdir())
 
 
-def test_another_description_begins_anew(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+def test_new_guest_description_discards_warm_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
     warm_up(restorer, guest)
     restorer.set_guest(INFO, STATIC)
     assert xen.get(UUID) is not None, "the same description keeps it"
@@ -101,64 +113,60 @@ def test_another_description_begins_anew(xen: FakeDomains, guest: Guest, restore
     assert xen.get(UUID) is None
 
 
-# ---------------------------------------------------------------- a domain that is here already
+# ---------------------------------------------------------------- conflicting domains
 
 
 @pytest.mark.parametrize("name", ["guest", "guest--incoming"])
-def test_a_guest_whose_name_another_one_has_here_gets_one_of_its_own(
+def test_name_conflict_appends_uuid_prefix(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], name: str
 ) -> None:
-    """Two primaries may each have a guest of that name. libxl refuses two domains of one name, and the activation with
-    it.
-    """
+    """Two primaries may each have a guest with that name, and libxl refuses duplicate names."""
     other = "11111111-2222-4333-8444-555555555555"
     xen.put(other, domid=8, name=name, pauses=0)
     guest.run()
     make().start(INFO, guest.replica, paused=False)
     domain = xen.the(UUID)
     assert (domain["name"], domain["pauses"]) == ("guest-6f1c1bd4", 0)
-    same(xen, guest)
+    assert_restored(xen, guest)
 
 
-def test_a_domain_of_the_same_uuid_is_neither_doubled_nor_destroyed(
+def test_foreign_domain_with_same_uuid_blocks_start_and_is_kept(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
 ) -> None:
     xen.put(UUID, domid=3, name="guest", pauses=1)
     guest.run()
-    with pytest.raises(HypervisorError, match=r"domain 3 .* lives here.*xl destroy 3"):
+    with pytest.raises(HypervisorError, match=r"Domain 3 .* already exists.*xl destroy 3"):
         make().start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is not None
 
 
 @pytest.mark.parametrize("warm", ["kept", "destroyed"])
-def test_a_guest_that_was_started_by_hand_is_not_doubled_nor_destroyed(
+def test_manually_started_guest_blocks_start_and_is_kept(
     xen: FakeDomains, guest: Guest, restorer: XlRestorer, warm: str
 ) -> None:
-    """The warm domain has another name, so nothing keeps an operator from `xl create` beside it."""
+    """The warm domain has a different name, so nothing prevents an `xl create` of the guest."""
     warm_up(restorer, guest)
     if warm == "destroyed":
         ours = xen.find(UUID)
         assert ours is not None
         xen.destroy(ours.domid, PATIENCE)
-    xen.strangers.append(Found(99, "guest", paused=False))
-    with pytest.raises(HypervisorError, match=r"domain 99 \(guest\) with UUID .* lives here"):
+    xen.foreign.append(DomainEntry(99, "guest", paused=False))
+    with pytest.raises(HypervisorError, match=r"Domain 99 \(guest\) with UUID .* already exists"):
         restorer.start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is None, "ours is gone"
-    assert len(xen.strangers) == 1
+    assert len(xen.foreign) == 1
 
 
-def test_one_that_runs_is_not_destroyed_though_a_note_is_there(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer
-) -> None:
+def test_running_domain_with_incoming_file_is_kept(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
     guest.run()
-    restorer._notes.write(UUID)
+    restorer._incoming_files.write(UUID)
     xen.put(UUID, domid=3, name="guest", pauses=0)
-    with pytest.raises(HypervisorError, match="lives here"):
+    with pytest.raises(HypervisorError, match="already exists"):
         restorer.start(INFO, guest.replica, paused=False)
     assert runs(xen)
 
 
-def test_one_that_a_living_process_takes_in_is_not_destroyed(
+def test_domain_of_running_secondary_process_is_kept(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
 ) -> None:
     xen.put(UUID, domid=3, name="guest--incoming", pauses=2)
@@ -166,15 +174,15 @@ def test_one_that_a_living_process_takes_in_is_not_destroyed(
     (xen.folder / "notes").mkdir()
     note = xen.folder / "notes" / f"incoming-{UUID}.json"
     note.write_text(json.dumps({"uuid": UUID, "by": asdict(identify(os.getppid())), "builder": None}))
-    with pytest.raises(HypervisorError, match="lives here"):
+    with pytest.raises(HypervisorError, match="already exists"):
         make().start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is not None
 
 
-def test_an_xl_that_an_earlier_life_started_is_killed_before_another_is(
+def test_earlier_xl_is_killed_before_new_xl_starts(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], old_xl: subprocess.Popen[bytes]
 ) -> None:
-    """The old xl may be making its domain only now, which would be taken for the new xl's, and held in its place."""
+    """The old xl could still create a domain, which hold() would mistake for that of the new xl."""
     gone = replace(identify(), start_time=1)
     (xen.folder / "notes").mkdir()
     note = xen.folder / "notes" / f"incoming-{UUID}.json"
@@ -185,57 +193,55 @@ def test_an_xl_that_an_earlier_life_started_is_killed_before_another_is(
     assert runs(xen)
 
 
-def test_a_stranger_that_has_the_pid_of_a_dead_xl_is_let_be(
+def test_process_that_reuses_pid_of_dead_xl_is_not_killed(
     guest: Guest, make: Callable[..., XlRestorer], old_xl: subprocess.Popen[bytes]
 ) -> None:
     was = replace(identify(old_xl.pid), start_time=1)
     guest.run()
     restorer = make()
-    restorer._notes.write(UUID, was)
+    restorer._incoming_files.write(UUID, was)
     restorer.start(INFO, guest.replica, paused=False)
     assert old_xl.poll() is None
 
 
-def test_the_xl_that_finishes_a_guest_which_runs_is_let_be(
+def test_earlier_xl_of_running_guest_is_not_killed(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], old_xl: subprocess.Popen[bytes]
 ) -> None:
-    """Somebody has unpaused it meanwhile: it is refused, and nothing is done to it."""
+    """An operator has unpaused the domain, so the start is refused without side effects."""
     guest.run()
     restorer = make()
-    restorer._notes.write(UUID, identify(old_xl.pid))
+    restorer._incoming_files.write(UUID, identify(old_xl.pid))
     xen.put(UUID, domid=3, name="guest", pauses=0)
-    with pytest.raises(HypervisorError, match="lives here"):
+    with pytest.raises(HypervisorError, match="already exists"):
         restorer.start(INFO, guest.replica, paused=False)
     assert old_xl.poll() is None
-    assert restorer._notes.builder(UUID) == identify(old_xl.pid)
+    assert restorer._incoming_files.builder(UUID) == identify(old_xl.pid)
 
 
-def test_the_xl_of_a_feed_is_noted_before_it_can_make_a_domain(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer
-) -> None:
+def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
     warm_up(restorer, guest)
     assert restorer._feed is not None
-    assert restorer._notes.builder(UUID) == restorer._feed.receive.identity is not None
+    assert restorer._incoming_files.builder(UUID) == restorer._feed.receive.identity is not None
 
 
 # ---------------------------------------------------------------- xl dies, hangs, fails
 
 
-def test_death_of_xl_is_an_alarm_and_a_new_one_comes_later(
+def test_xl_death_raises_alarm_and_restarts_xl_after_delay(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
 ) -> None:
     clock = Clock()
     restorer = make(clock=clock)
-    xen.order("die-at-epoch", "1")
+    xen.inject("die-at-epoch", "1")
     guest.run()
     restorer.committed(guest.replica)
-    until(lambda: restorer._feed and not restorer._feed.alive, "the feed goes on without xl")
+    until(lambda: restorer._feed and not restorer._feed.alive, "the feed outlives xl")
     guest.run()
     restorer.committed(guest.replica)
     assert "killed by signal 9" in str(restorer.alarm)
-    assert "something broke" in str(restorer.alarm), "what xl said belongs to it"
+    assert "something broke" in str(restorer.alarm), "xl's output is included"
     assert xen.get(UUID) is None
-    (xen.folder / "orders" / "die-at-epoch").unlink()
+    (xen.folder / "faults" / "die-at-epoch").unlink()
     clock.now += RESTART - 1
     guest.run()
     restorer.committed(guest.replica)
@@ -244,7 +250,7 @@ def test_death_of_xl_is_an_alarm_and_a_new_one_comes_later(
     restorer.committed(guest.replica)
     until(lambda: restorer.status().applied_epoch == guest.epoch, "not warm again")
     restorer.start(INFO, guest.replica, paused=False)
-    same(xen, guest)
+    assert_restored(xen, guest)
 
 
 @pytest.mark.parametrize(
@@ -254,7 +260,7 @@ def test_death_of_xl_is_an_alarm_and_a_new_one_comes_later(
         ("threading.Thread.start", RuntimeError("can't start new thread")),
     ],
 )
-def test_what_keeps_a_feed_from_beginning_harms_no_commit(
+def test_feed_start_failure_does_not_fail_commit(
     xen: FakeDomains,
     guest: Guest,
     make: Callable[..., XlRestorer],
@@ -275,20 +281,20 @@ def test_what_keeps_a_feed_from_beginning_harms_no_commit(
     until(lambda: restorer.status().applied_epoch == 1, "not applied")
 
 
-@pytest.mark.parametrize("order", ["die-at-epoch", "stop-at-epoch"])
+@pytest.mark.parametrize("fault", ["die-at-epoch", "stop-at-epoch"])
 @pytest.mark.parametrize("epoch", [1, 2])
-def test_an_activation_that_meets_a_lost_xl_builds_anew(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], order: str, epoch: int
+def test_start_with_lost_xl_rebuilds_from_image(
+    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], fault: str, epoch: int
 ) -> None:
     restorer = make(HASTY)
-    xen.order(order, str(epoch))
+    xen.inject(fault, str(epoch))
     guest.run()
     restorer.committed(guest.replica)
     feed = restorer._feed
     assert feed is not None
 
     def met(count: int) -> bool:
-        """An xl that has died takes its domain along, so that its count may never be seen."""
+        """The domain of a dead xl disappears, so its epoch count may never be observed."""
         return (xen.get(UUID) or {}).get("epochs") == count or not feed.alive
 
     until(lambda: met(1), "not applied")
@@ -297,50 +303,48 @@ def test_an_activation_that_meets_a_lost_xl_builds_anew(
         restorer.committed(guest.replica)
         until(lambda: met(2), "not applied")
     first = (xen.get(UUID) or {}).get("xl")
-    (xen.folder / "orders" / order).unlink()
+    (xen.folder / "faults" / fault).unlink()
     restorer.start(INFO, guest.replica, paused=False)
     domain = xen.the(UUID)
     assert domain["xl"] != first
     assert runs(xen)
-    same(xen, guest)
+    assert_restored(xen, guest)
 
 
-def test_an_xl_that_does_not_finish_is_replaced(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
-) -> None:
+def test_xl_that_does_not_finish_is_replaced(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
     restorer = make(HASTY)
-    xen.order("no-finish")
+    xen.inject("no-finish")
     warm_up(restorer, guest)
     with pytest.raises(HypervisorError, match=r"did not finish the domain within 2 s"):
         restorer.start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is None
-    (xen.folder / "orders" / "no-finish").unlink()
+    (xen.folder / "faults" / "no-finish").unlink()
     restorer.start(INFO, guest.replica, paused=False)
-    same(xen, guest)
+    assert_restored(xen, guest)
 
 
 @pytest.mark.parametrize(
-    ("order", "text", "says"),
+    ("fault", "text", "message"),
     [
-        ("fail", "failed to free memory for the domain", "(ended|closed its pipe).*failed to free memory"),
-        ("mute", "", "did not say that it is ready within"),
-        ("no-domain", "", "made no domain within"),
+        ("fail", "failed to free memory for the domain", "(exited|closed its pipe).*failed to free memory"),
+        ("mute", "", "did not become ready within"),
+        ("no-domain", "", "created no domain within"),
     ],
 )
-def test_what_keeps_xl_from_beginning_is_said(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], order: str, text: str, says: str
+def test_xl_startup_failure_is_reported(
+    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], fault: str, text: str, message: str
 ) -> None:
-    xen.order(order, text)
+    xen.inject(fault, text)
     guest.run()
-    with pytest.raises(HypervisorError, match=says):
-        make(replace(HASTY, banner=0.5) if order == "mute" else HASTY).start(INFO, guest.replica, paused=False)
+    with pytest.raises(HypervisorError, match=message):
+        make(replace(HASTY, banner=0.5) if fault == "mute" else HASTY).start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is None
 
 
-def test_without_xl_it_says_what_to_install(
+def test_start_without_xl_names_package(
     guest: Guest, make: Callable[..., XlRestorer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
     guest.run()
-    with pytest.raises(HypervisorError, match="install xen-utils"):
+    with pytest.raises(HypervisorError, match="Install xen-utils"):
         make().start(INFO, guest.replica, paused=False)

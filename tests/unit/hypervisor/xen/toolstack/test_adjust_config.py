@@ -1,4 +1,4 @@
-"""The configuration that xl gets has room for the guest as it is now."""
+"""The configuration passed to xl covers the guest's current memory size."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_
 from checkpointd.native import Bitmap
 from checkpointd.stream.records import DomainType, RecordType
 from checkpointd.stream.writer import headers, record
-from tests.support.fakes.xl_guest import CLAIM
+from tests.support.fakes.xl_guest import RESERVATION
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 MIB = 256  # pages
@@ -31,13 +31,13 @@ def config(**build: object) -> str:
     ("target", "maximum", "mib", "becomes"),
     [
         (128, 256, 200, 200),  # ballooned up
-        (128, 256, 257, 256),  # with special pages: never beyond what it may have
+        (128, 256, 257, 256),  # with special pages; capped at the maximum
         (128, 256, 64, 128),  # ballooned down: it may grow again
         (128, 128, 129, 128),
         (128, 256, 128, 128),
     ],
 )
-def test_a_guest_that_was_ballooned_up_can_be_built(target: int, maximum: int, mib: int, becomes: int) -> None:
+def test_memory_target_covers_current_size_up_to_maximum(target: int, maximum: int, mib: int, becomes: int) -> None:
     before = config(max_memkb=maximum << 10, target_memkb=target << 10, type="pvh")
     after = with_memory_for(before, mib * MIB)
     assert json.loads(after)["b_info"]["target_memkb"] == becomes << 10
@@ -45,20 +45,19 @@ def test_a_guest_that_was_ballooned_up_can_be_built(target: int, maximum: int, m
     assert page_limit(after) == (becomes + 1) * MIB
 
 
-def test_a_domid_of_its_own_is_not_demanded_here() -> None:
-    """A guest that came by `xl migrate -D` has one."""
+def test_domid_is_removed() -> None:
+    """A guest that arrived by `xl migrate -D` has one."""
     before = json.loads(config(max_memkb=400, target_memkb=400))
     before["c_info"]["domid"] = 7
     assert json.loads(with_memory_for(json.dumps(before), 1))["c_info"] == {"uuid": UUID}
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"b_info":{}}', '{"b_info":7}', config(target_memkb="much")])
-def test_what_is_no_configuration_is_left_to_xl(text: str) -> None:
+def test_malformed_configuration_is_unchanged(text: str) -> None:
     assert with_memory_for(text, 1000) == text
 
 
-def test_a_feed_begins_with_it() -> None:
-    """The first one as any that builds the domain anew."""
+def test_feed_sends_adjusted_configuration() -> None:
     fed: list[bytes] = []
 
     class Receive:
@@ -78,7 +77,7 @@ def test_a_feed_begins_with_it() -> None:
     text = config(max_memkb=4000, target_memkb=400)
     info = DomainInfo(UUID, 4, "shop", 1000, 100, "xen", HostIdentity("b", 0, 0), {"xl": text})
     receive: Any = Receive()
-    feed = Feed(lambda _: receive, CLAIM, info, STATIC, replica, XlTimeouts())
+    feed = Feed(lambda _: receive, RESERVATION, info, STATIC, replica, XlTimeouts())
     feed._thread.join()
     feed.close()
     assert feed.error is None

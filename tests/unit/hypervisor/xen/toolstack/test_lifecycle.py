@@ -1,4 +1,4 @@
-"""At a guest's end we do the toolstack's part, as the guest's configuration has it, if nobody else does."""
+"""checkpointd applies a guest's configured shutdown action unless another toolstack does."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from checkpointd.util.proc import HostIdentity
 from tests.support.fakes.scripts import script
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
-ATTACHED = json.dumps({"c_info": {"name": "shop"}, "on_reboot": "restart"})  # when protection began
+ATTACHED = json.dumps({"c_info": {"name": "shop"}, "on_reboot": "restart"})  # from the start of protection
 INFO = DomainInfo(UUID, 4, "shop", 1 << 20, 40960, "xen", HostIdentity("b", 0, 0), {"xl": ATTACHED})
 
 POWEROFF, REBOOT, CRASH = (lib.XEN_SHUTDOWN_POWEROFF, lib.XEN_SHUTDOWN_REBOOT, lib.XEN_SHUTDOWN_CRASH)
 
 
 @pytest.mark.parametrize(
-    ("code", "config", "deed"),
+    ("code", "config", "action"),
     [
         (POWEROFF, {}, ShutdownAction.DESTROY),  # libxl leaves its default out
         (POWEROFF, {"on_poweroff": "preserve"}, ShutdownAction.LEAVE),
@@ -41,36 +41,36 @@ POWEROFF, REBOOT, CRASH = (lib.XEN_SHUTDOWN_POWEROFF, lib.XEN_SHUTDOWN_REBOOT, l
         (lib.XEN_SHUTDOWN_WATCHDOG, {"on_crash": "preserve", "on_watchdog": "restart"}, ShutdownAction.RESTART),
         (lib.XEN_SHUTDOWN_SOFT_RESET, {"on_soft_reset": "soft_reset"}, ShutdownAction.RESTART),
         (CRASH, {"on_crash": "of a later libxl"}, ShutdownAction.LEAVE),
-        (200, {"on_crash": "restart"}, ShutdownAction.DESTROY),  # a reason of the guest's own making
+        (200, {"on_crash": "restart"}, ShutdownAction.DESTROY),  # an unknown code, chosen by the guest
     ],
 )
-def test_the_configuration_decides(code: int, config: dict[str, str], deed: ShutdownAction) -> None:
-    assert decide(json.dumps(config), code).deed is deed
+def test_action_follows_configuration(code: int, config: dict[str, str], action: ShutdownAction) -> None:
+    assert decide(json.dumps(config), code).action is action
 
 
-# -------------------------------------------------------------------- when it is done
+# -------------------------------------------------------------------- when to act
 
 
 @dataclass
 class FakeToolstack:
-    """A domain that stays shut down for `looks` looks; None: for ever."""
+    """A domain that stays shut down for `polls` polls; None: indefinitely."""
 
     code: int
-    looks: int | None = None
+    polls: int | None = None
     config: str | None = ATTACHED  # None: xl does not answer
     paused: bool = False
     now: float = 0.0
     done: list[tuple[object, ...]] = field(default_factory=list)
 
-    def left(self, domid: int, uuid: str) -> lifecycle.StoppedDomain | None:
+    def stopped(self, domid: int, uuid: str) -> lifecycle.StoppedDomain | None:
         assert (domid, uuid) == (INFO.domid, INFO.uuid)
-        if self.looks is not None:
-            self.looks -= 1
-        return None if self.looks is not None and self.looks < 0 else lifecycle.StoppedDomain(self.code, self.paused)
+        if self.polls is not None:
+            self.polls -= 1
+        return None if self.polls is not None and self.polls < 0 else lifecycle.StoppedDomain(self.code, self.paused)
 
     def configuration(self, domid: int) -> str:
         if self.config is None:
-            raise HypervisorError("xl says nothing")
+            raise HypervisorError("xl timed out")
         return self.config
 
     def destroy(self, domid: int) -> None:
@@ -88,59 +88,59 @@ class FakeToolstack:
         self.now += seconds
 
 
-def test_a_guest_that_powered_off_is_destroyed() -> None:
+def test_poweroff_destroys_domain() -> None:
     toolstack = FakeToolstack(POWEROFF)
     assert toolstack.handle_shutdown(EndReason.POWEROFF) == [("destroy", 4)]
     assert toolstack.now >= 3, "xl had no time to do it"
 
 
-def test_a_guest_that_reboots_is_created_anew_as_it_is_configured_now() -> None:
+def test_reboot_restarts_with_current_configuration() -> None:
     changed = json.dumps({"on_reboot": "restart", "disks": [{}]})
     assert FakeToolstack(REBOOT, config=changed).handle_shutdown(EndReason.REBOOT) == [("restart", 4, UUID, changed)]
 
 
-def test_or_as_it_was_configured_when_protection_began() -> None:
+def test_reboot_without_current_configuration_uses_initial_one() -> None:
     assert FakeToolstack(REBOOT, config=None).handle_shutdown(EndReason.REBOOT) == [("restart", 4, UUID, ATTACHED)]
 
 
-def test_without_any_configuration_nothing_is_done() -> None:
+def test_reboot_without_any_configuration_raises() -> None:
     bare = DomainInfo(UUID, 4, "shop", 1, 1, "xen", INFO.host)
     toolstack = FakeToolstack(REBOOT, config=None)
-    with pytest.raises(HypervisorError, match="xl says nothing"):
+    with pytest.raises(HypervisorError, match="xl timed out"):
         toolstack.handle_shutdown(EndReason.REBOOT, bare)
     assert toolstack.done == []
 
 
-@pytest.mark.parametrize("looks", [0, 1, 29])
-def test_what_xl_does_itself_is_left_to_it(looks: int) -> None:
-    toolstack = FakeToolstack(REBOOT, looks)
+@pytest.mark.parametrize("polls", [0, 1, 29])
+def test_shutdown_handled_by_xl_is_left_alone(polls: int) -> None:
+    toolstack = FakeToolstack(REBOOT, polls)
     assert toolstack.handle_shutdown(EndReason.REBOOT) == []
-    assert toolstack.now == pytest.approx(looks * lifecycle.LOOK)
+    assert toolstack.now == pytest.approx(polls * lifecycle.POLL)
 
 
-def test_what_xl_does_while_its_configuration_is_asked_for_is_left_to_it_too() -> None:
-    """Xl answers in its time, and may create the guest anew meanwhile."""
+def test_shutdown_handled_by_xl_during_configuration_query_is_left_alone() -> None:
+    """xl may recreate the guest while the query is pending."""
     toolstack = FakeToolstack(REBOOT)
 
     def late(domid: int) -> str:
-        toolstack.looks = 0
+        toolstack.polls = 0
         return ATTACHED
 
     toolstack.configuration = late  # type: ignore[method-assign]  # the tap
     assert toolstack.handle_shutdown(EndReason.REBOOT) == []
 
 
-@pytest.mark.parametrize(("looks", "done"), [(600, []), (None, [("destroy", 4)])])
-def test_who_destroys_a_domain_gets_the_time_for_it(looks: int | None, done: list[tuple[object, ...]]) -> None:
-    """libxl pauses it first, and a large guest takes minutes. Or nobody does, and it was only paused."""
-    toolstack = FakeToolstack(POWEROFF, looks, paused=True)
+@pytest.mark.parametrize(("polls", "done"), [(600, []), (None, [("destroy", 4)])])
+def test_paused_domain_gets_toolstack_timeout(polls: int | None, done: list[tuple[object, ...]]) -> None:
+    """libxl pauses a domain before destroying it, which can take minutes. The domain may also be merely paused."""
+    toolstack = FakeToolstack(POWEROFF, polls, paused=True)
     assert toolstack.handle_shutdown(EndReason.POWEROFF) == done
     assert toolstack.now == pytest.approx(
-        lifecycle.TOOLSTACK_TIMEOUT if looks is None else looks * lifecycle.LOOK, abs=2 * lifecycle.LOOK
+        lifecycle.TOOLSTACK_TIMEOUT if polls is None else polls * lifecycle.POLL, abs=2 * lifecycle.POLL
     )
 
 
-def test_a_domain_that_is_to_be_kept_is_left_and_that_is_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_preserve_action_keeps_domain_and_logs(caplog: pytest.LogCaptureFixture) -> None:
     toolstack = FakeToolstack(CRASH, config='{"on_crash": "preserve"}')
     assert toolstack.handle_shutdown(EndReason.CRASH) == []
     assert "on_crash=preserve" in caplog.text
@@ -148,23 +148,23 @@ def test_a_domain_that_is_to_be_kept_is_left_and_that_is_said(caplog: pytest.Log
 
 
 @pytest.mark.parametrize("reason", [EndReason.DESTROYED, EndReason.MOVED, EndReason.HOST_LOST])
-def test_what_others_did_is_theirs(reason: EndReason, caplog: pytest.LogCaptureFixture) -> None:
+def test_destroyed_or_moved_domain_needs_no_action(reason: EndReason, caplog: pytest.LogCaptureFixture) -> None:
     assert FakeToolstack(REBOOT).handle_shutdown(reason) == []
     assert caplog.text == ""
 
 
-def test_of_a_guest_that_lives_on_a_person_has_to_know(caplog: pytest.LogCaptureFixture) -> None:
+def test_running_guest_without_monitor_process_logs_warning(caplog: pytest.LogCaptureFixture) -> None:
     assert FakeToolstack(REBOOT).handle_shutdown(None) == []
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
-    assert "nobody looks after its end" in record.message
+    assert "without xl's monitor process" in record.message
 
 
-# -------------------------------------------------------------------- how it is done
+# -------------------------------------------------------------------- how to act
 
 
-def test_a_restart_that_fails_keeps_the_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log names the file that has the configuration, which xl has lost with the domain."""
+def test_failed_restart_keeps_configuration_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the file, because xl has deleted the configuration with the domain."""
     toolstack = lifecycle.XlToolstack(ffi.NULL, tmp_path)
     calls = []
 
@@ -186,19 +186,21 @@ def test_a_restart_that_fails_keeps_the_configuration(tmp_path: Path, monkeypatc
     assert not kept.exists()
 
 
-def test_a_command_gets_its_input_and_says_what_is_wrong() -> None:
+def test_run_passes_input_and_reports_errors() -> None:
     assert lifecycle.run(("cat",), "text", unit=False) == "text"
-    assert lifecycle.run(("sh", "-c", "sleep 60 & echo done"), limit=30, unit=False) == "done\n", "others go on"
+    assert lifecycle.run(("sh", "-c", "sleep 60 & echo done"), limit=30, unit=False) == "done\n", (
+        "does not wait for children"
+    )
     with pytest.raises(HypervisorError, match=r"`sh -c .*` failed: no such domain"):
         lifecycle.run(("sh", "-c", "echo no such domain >&2; exit 1"), unit=False)
-    with pytest.raises(HypervisorError, match="`nowhere/xl` cannot be run"):
+    with pytest.raises(HypervisorError, match="Cannot run `nowhere/xl`"):
         lifecycle.run(("nowhere/xl",), unit=False)
-    with pytest.raises(HypervisorError, match=r"has not ended within 0\.05 s"):
+    with pytest.raises(HypervisorError, match=r"timed out after 0\.05 s"):
         lifecycle.run(("sleep", "60"), limit=0.05, unit=False)
 
 
-def test_under_systemd_it_is_a_unit_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The processes that libxl starts must not end with us, and may write where we may not."""
+def test_run_under_systemd_uses_separate_unit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The processes that libxl starts must outlive this unit, and may write to paths that are read-only for it."""
     script(tmp_path / "systemd-run", 'echo "$@"')
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     monkeypatch.setenv("INVOCATION_ID", "1")
@@ -243,7 +245,7 @@ def libraries(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def recreated(libraries: Path, config: str, *words: str) -> subprocess.CompletedProcess[str]:
-    """The program with libraries that say what they are called with."""
+    """Run the program with fake libraries that log their calls."""
     script = (
         "import sys; from checkpointd.hypervisor.xen import versions;"
         "from checkpointd.hypervisor.xen.toolstack import recreate;"
@@ -259,21 +261,21 @@ def recreated(libraries: Path, config: str, *words: str) -> subprocess.Completed
     )
 
 
-def test_a_guest_that_was_made_smaller_is_not_populated_on_demand() -> None:
-    """No engine could read the memory of a guest that is populated on demand before the guest has touched all of it."""
+def test_ballooned_down_guest_is_recreated_without_populate_on_demand() -> None:
+    """A guest with populate-on-demand memory cannot be protected."""
 
     def of(most: int, last: int) -> str:
         return json.dumps({"c_info": {"domid": 4}, "b_info": {"max_memkb": most, "target_memkb": last}})
 
-    assert recreate.given_up(of(160 << 10, 130 << 10)) == 30 << 10
+    assert recreate.lost_kib(of(160 << 10, 130 << 10)) == 30 << 10
     for last in (130 << 10, (130 << 10) + 88):
-        fields = json.loads(recreate.for_a_new_domain(of(160 << 10, last)))
+        fields = json.loads(recreate.new_domain_config(of(160 << 10, last)))
         assert fields == {"c_info": {}, "b_info": {"max_memkb": 130 << 10, "target_memkb": 130 << 10}}
-    assert json.loads(recreate.for_a_new_domain(of(160 << 10, 160 << 10)))["b_info"]["max_memkb"] == 160 << 10
-    assert recreate.given_up(ATTACHED) == 0
+    assert json.loads(recreate.new_domain_config(of(160 << 10, 160 << 10)))["b_info"]["max_memkb"] == 160 << 10
+    assert recreate.lost_kib(ATTACHED) == 0
 
 
-def test_a_domain_is_destroyed_and_created_by_libxl(libraries: Path) -> None:
+def test_recreate_destroys_and_creates_through_libxl(libraries: Path) -> None:
     config = {"c_info": {"name": "shop", "domid": 4}, "on_reboot": "restart"}
     done = recreated(libraries, json.dumps(config), "--replace", "4")
     assert (done.returncode, done.stdout) == (0, "7\n")
@@ -287,22 +289,22 @@ def test_a_domain_is_destroyed_and_created_by_libxl(libraries: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "said"), [("bad", "understand the configuration (error -6)"), ("full", "create the domain (error -3)")]
+    ("name", "step"), [("bad", "parse the configuration (error -6)"), ("full", "create the domain (error -3)")]
 )
-def test_what_libxl_refuses_is_said(libraries: Path, name: str, said: str) -> None:
+def test_recreate_reports_libxl_error(libraries: Path, name: str, step: str) -> None:
     done = recreated(libraries, json.dumps({"c_info": {"name": name}}))
     assert (done.returncode, done.stdout) == (3, "")
-    assert done.stderr.endswith(f"libxl does not {said}\n")
+    assert done.stderr.endswith(f"libxl failed to {step}.\n")
     assert "unpause" not in done.stderr
 
 
-def test_what_is_no_configuration_destroys_nothing(libraries: Path) -> None:
+def test_recreate_with_malformed_configuration_destroys_nothing(libraries: Path) -> None:
     for text in ("", "[]", "{}"):
         done = recreated(libraries, text, "--replace", "4")
         assert done.returncode == 3
         assert "destroy" not in done.stderr
 
 
-def test_a_missing_libxl_is_said() -> None:
-    with pytest.raises(HypervisorError, match=r"libxl cannot be used.*libxenlight\.so\.9\.99"):
+def test_recreate_without_libxl_names_library() -> None:
+    with pytest.raises(HypervisorError, match=r"Cannot load libxl.*libxenlight\.so\.9\.99"):
         recreate.Libxl(XenVersion(9, 99))

@@ -1,4 +1,4 @@
-"""A standby is ready only if its host has what libxl needs after the stream has ended."""
+"""A secondary is ready only if its host has what libxl needs after the stream has ended."""
 
 from __future__ import annotations
 
