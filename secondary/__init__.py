@@ -1,1 +1,1 @@
-"""Secondary: the standby that keeps the replica and runs it when the primary is gone."""
+"""The secondary: keeps a replica of each guest, and promotes it when the primary is lost."""

@@ -1,4 +1,4 @@
-"""Decides which guests this secondary takes in, and how it refuses the others."""
+"""Decides which guests this secondary accepts, and finds the guests that run on this host."""
 
 from __future__ import annotations
 
@@ -20,55 +20,51 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-# Bytes of memory that this machine must have for each pfn of a guest. Many pfns have no page (the p2m of a small PVH
-# guest covers 4 GiB), and take only a bit in each bitmap: six bitmaps then take a sixteenth of the memory at most.
+# Bytes of host memory required per pfn of a guest. Many pfns have no page (the p2m of a small PVH guest covers 4 GiB)
+# and cost only one bit per bitmap. Six bitmaps then take at most a sixteenth of the memory.
 MEMORY_PER_PFN = 12
+DOMAIN_CACHE_NS = 500_000_000  # one listing of the domains serves all guests for this long
 
 
 class Admission:
-    """Refuses guests that could not be started here, and those whose replica has no room."""
+    """Refuses guests that could not be started here, or whose replica does not fit."""
 
     def __init__(self, hypervisor: Hypervisor, *, in_memory: bool) -> None:
         """`in_memory`: replicas are kept in memory, not on disk."""
         self._hypervisor = hypervisor
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        self._most_pfns = memory // MEMORY_PER_PFN
-        self._most_pages = memory // PAGE_SIZE if in_memory else None  # of all replicas; None: any number
+        self._max_pfns = memory // MEMORY_PER_PFN
+        self._max_pages = memory // PAGE_SIZE if in_memory else None  # of all replicas; None: unlimited
 
     def require(self, info: DomainInfo, others: int) -> None:
-        """Raise CheckpointdError if the guest cannot be taken in beside replicas of `others` pages."""
+        """Raise CheckpointdError unless the guest is acceptable beside replicas of `others` pages."""
         if info.hypervisor != self._hypervisor.name:
             raise HypervisorError(
-                f"a guest of {info.hypervisor} cannot run here, where the hypervisor is {self._hypervisor.name}: "
-                "pair hosts of one kind, or say --hypervisor"
+                f"The guest needs the hypervisor {info.hypervisor}, but the secondary uses {self._hypervisor.name}. "
+                "Pair hosts with the same hypervisor, or set --hypervisor."
             )
         if info.host.is_machine and is_this_boot(info.host.boot_id):
-            raise HypervisorError(
-                f"{info.name} lives on the machine of this secondary, which cannot stand by for itself: name a "
-                "secondary on another host (--secondary)"
-            )
+            raise HypervisorError(f"{info.name} runs on the secondary's own host. Set --secondary to another host.")
         if info.p2m_problem:
-            raise CheckpointdError(f"{info.name} is refused: {info.p2m_problem} Restart the guest")
+            raise CheckpointdError(f"{info.name} is refused: {info.p2m_problem} Restart the guest.")
         self._hypervisor.require_allowed(info)
-        too_many = self._most_pages is not None and others + info.ram_pages > self._most_pages
-        if info.nr_pfns > self._most_pfns or too_many:
+        too_many = self._max_pages is not None and others + info.ram_pages > self._max_pages
+        if info.nr_pfns > self._max_pfns or too_many:
             raise CheckpointdError(
-                f"a guest of {info.ram_pages} pages among {info.nr_pfns} is too large for this machine, whose replicas "
-                f"take {others} already: give it more memory, or use --replica-storage disk"
+                f"The guest ({info.ram_pages} pages, {info.nr_pfns} pfns) is too large for the secondary's host, where "
+                f"other replicas take {others} pages. Add memory to that host, or use --replica-storage disk."
             )
 
-    def refuse_copy(self, info: DomainInfo) -> NoReturn:
-        """Raise HypervisorError, because a domain of this host has the guest's UUID, and no takeover has made it: one
-        of the two is a copy, and could not be started beside the other.
-        """
+    def refuse_clone(self, info: DomainInfo) -> NoReturn:
+        """Raise HypervisorError for a guest whose UUID is in use on this host, other than through a failover."""
         raise HypervisorError(
-            f"a guest with the UUID of {info.name} lives on the secondary's host already. If yours is a copy, give it "
-            "a UUID of its own; if that one is no longer wanted, destroy it there first"
+            f"A guest with the UUID of {info.name} already runs on the secondary's host. If {info.name} is a clone, "
+            "give it a new UUID. Otherwise destroy the other guest first."
         )
 
 
 def refusal_code(error: CheckpointdError) -> str:
-    """Return the code of the REFUSED message that tells this error to the engine (docs/reference/wire-protocol.md)."""
+    """Return the code of the REFUSED message for this error (docs/reference/wire-protocol.md)."""
     match error:
         case StateError():
             return "state"
@@ -78,74 +74,56 @@ def refusal_code(error: CheckpointdError) -> str:
             return "memory"
 
 
-# -------------------------------------------------------------------- presence
-# Finds out which guests run on this host, from the hypervisor's list of domains.
-
-
-# ns; one look at all domains serves every guest that asks within this time.
-KEPT_NS = 500_000_000
-
-
 class LocalDomains:
-    """Tells which guests run on this host. Any thread may ask."""
+    """Queries the hypervisor for the guests on this host. Thread-safe."""
 
     def __init__(self, hypervisor: Hypervisor, clock: Callable[[], int]) -> None:
         self._hypervisor = hypervisor
         self._clock = clock
         self._lock = threading.Lock()
         self._domains: list[DomainInfo] = []
-        self._seen_ns: int | None = None  # when `_domains` was read
-        self._failing = False  # the last look for activated guests has failed, and that is logged
+        self._listed_ns: int | None = None
+        self._failing = False  # the last listing has failed, and that was logged
 
-    def runs_here(self, uuid: str) -> bool | None:
-        """Return whether a guest that was activated still runs on this host; None: the hypervisor cannot tell at the
-        moment.
-
-        Many threads ask, and one look at a time is made for all of them.
-        """
+    def runs_promoted(self, uuid: str) -> bool | None:
+        """Return whether a promoted guest still runs on this host; None: unknown at the moment."""
         try:
             with self._lock:
-                if self._seen_ns is None or self._clock() - self._seen_ns > KEPT_NS:
+                if self._listed_ns is None or self._clock() - self._listed_ns > DOMAIN_CACHE_NS:
                     self._domains = self._hypervisor.domains()
-                    self._seen_ns = self._clock()
+                    self._listed_ns = self._clock()
                     self._failing = False
-            return self._has(self._domains, uuid, activated=True)
+            return self._contains(self._domains, uuid, promoted=True)
         except CheckpointdError as error:
             if not self._failing:
-                log.warning("cannot tell which guests still run here, and asks again: %s", error)
+                log.warning("Cannot list the guests on this host, retrying: %s", error)
             self._failing = True
             return None
 
-    def lives_beside(self, uuid: str, asks: str, *, activated: bool, told: bool = False) -> bool | None:
-        """Return whether the guest `uuid` runs on this host in another domain than the one whose engine asks. None: the
-        hypervisor cannot tell at the moment.
+    def runs_other_domain(self, uuid: str, requester: str, *, promoted: bool, quiet: bool = False) -> bool | None:
+        """Return whether the guest runs here in a domain other than `requester` (see identity_of()); None: unknown at
+        the moment, which is logged unless `quiet`. `promoted`: this secondary has started the guest.
 
-        `asks`: the domain of that engine, as identity_of() names it. `activated`: this secondary has started the guest.
-        `told`: the log already says that the hypervisor cannot tell.
-
-        Where a whole machine is the host, as with Xen, the domain that asks counts, too: no machine can stand by for
-        itself.
+        Where the host is an entire machine, as with Xen, the requester counts too: a host cannot be its own secondary.
         """
         try:
             domains = self._hypervisor.domains()
-            others = [info for info in domains if info.host.is_machine or identity_of(info) != asks]
-            return self._has(others, uuid, activated=activated)
+            others = [info for info in domains if info.host.is_machine or identity_of(info) != requester]
+            return self._contains(others, uuid, promoted=promoted)
         except CheckpointdError as error:
-            if not told:
-                log.warning("cannot tell whether %s runs here, and asks again: %s", uuid, error)
+            if not quiet:
+                log.warning("Cannot determine whether %s runs on this host, retrying: %s", uuid, error)
             return None
 
     def names(self) -> dict[str, str]:
-        """Return the names of the guests that run on this host, by UUID. Empty if the hypervisor cannot tell."""
+        """Return the names of the guests on this host by UUID, or nothing if they cannot be listed."""
         try:
             return {info.uuid: info.name for info in self._hypervisor.domains()}
         except CheckpointdError as error:
-            log.warning("guests that run here are shown by their UUID: %s", error)
+            log.warning("Cannot list the guests on this host, so status shows their UUIDs: %s", error)
             return {}
 
-    def _has(self, domains: Iterable[DomainInfo], uuid: str, *, activated: bool) -> bool:
-        """Return whether one of the domains is this guest. Raises HypervisorError while any domain of this guest is
-        being created or destroyed.
-        """
-        same = [self._hypervisor.is_guest(info, promoted=activated) for info in domains if info.uuid == uuid]
-        return any(same)
+    def _contains(self, domains: Iterable[DomainInfo], uuid: str, *, promoted: bool) -> bool:
+        """Raises HypervisorError while any domain of this guest is being created or destroyed."""
+        matches = [self._hypervisor.is_guest(info, promoted=promoted) for info in domains if info.uuid == uuid]
+        return any(matches)

@@ -1,4 +1,4 @@
-"""Builds the secondary from its parts, runs it, and shuts it down."""
+"""Entry point of the secondary daemon."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from checkpointd.daemon.config import SecondaryOptions
 
 
-STANDBY_ENDS = "this standby ends once no guest depends on it"
+STOP_MESSAGE = "the secondary exits once no guest depends on it"
 
 
 def run_secondary(options: SecondaryOptions) -> int:
-    """Stand by for any number of guests until SIGTERM or SIGINT. Return the exit code."""
+    """Serve any number of guests until SIGTERM or SIGINT. Return the exit code."""
     from checkpointd.daemon.metrics import SecondaryMetrics
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.secondary.machine import SecondaryState
@@ -38,7 +38,7 @@ def run_secondary(options: SecondaryOptions) -> int:
             disk=False, output=False, untested=options.unsafe_untested_xen, settings=options.allow_guest_settings or ()
         )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
-        # With an unfinished failover a guest may run nowhere until this secondary starts it.
+        # Start regardless after an interrupted failover: the guest may be down until this secondary starts it.
         if not FailoverLog(hypervisor.records(options.state_dir)).unfinished():
             hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
@@ -46,7 +46,7 @@ def run_secondary(options: SecondaryOptions) -> int:
         stack.callback(context.term)
         metrics = SecondaryMetrics(list(SecondaryState))
         metrics.follow_logs(lambda: writer.lost)
-        service = SecondaryService(options, hypervisor, keys=_acceptor_keys(options), context=context, metrics=metrics)
+        service = SecondaryService(options, hypervisor, keys=_server_keys(options), context=context, metrics=metrics)
         stack.callback(service.close)  # before context.term(), which waits for every socket
         serve(
             stack,
@@ -61,18 +61,18 @@ def run_secondary(options: SecondaryOptions) -> int:
                 "status": service.status,
                 "failover": service.failover,
                 "release": service.release,
-                **service.disk_orders(),
+                **service.disk_commands(),
             },
         )
-        stack.enter_context(stop_on_signal(STANDBY_ENDS)).serving(service.stop)
+        stack.enter_context(stop_on_signal(STOP_MESSAGE)).serving(service.stop)
         service.on_ready = lambda: systemd.notify(systemd.READY)
         history = stack.enter_context(HistoryWriter(options.state_dir))
 
-        def tell(change: StateChange) -> None:
+        def on_state(change: StateChange) -> None:
             history.add(change)
             systemd.notify(systemd.status(f"{change.uuid} {change.state}"))
 
-        service.on_state = tell
+        service.on_state = on_state
         try:
             service.run()
         finally:
@@ -80,6 +80,6 @@ def run_secondary(options: SecondaryOptions) -> int:
         return 0
 
 
-def _acceptor_keys(options: SecondaryOptions) -> KeyStore:
+def _server_keys(options: SecondaryOptions) -> KeyStore:
     directory = options.state_dir / "keys"
     return loopback_pair(directory)[1] if is_loopback(options.listen) else KeyStore(directory / "secondary")

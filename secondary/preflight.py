@@ -1,4 +1,4 @@
-"""Answers `checkpointd check` on a primary's machine, which asks what this standby could do for its guest (CHECK)."""
+"""Answers CHECK_REQUEST, with which `checkpointd check` on a primary's host tests this secondary."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from checkpointd.ha.fencing.command import FenceCheck, check_executable, fence_e
 from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
 from checkpointd.net import shared_link
+from checkpointd.secondary.guest.context import ReplicaFacts
 from checkpointd.secondary.guest.fencer import FenceMethod, fence_method
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.replica import DISK_RESERVE
@@ -24,65 +25,46 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import CheckReply, FenceStatus, hex_words
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
     from pathlib import Path
 
     from checkpointd.daemon.config import SecondaryOptions
     from checkpointd.hypervisor.base import Hypervisor
-    from checkpointd.secondary.guest.context import Link
+    from checkpointd.secondary.guest.context import ServerLink
     from checkpointd.wire.frames import Header
     from checkpointd.wire.messages import CheckRequest
     from checkpointd.wire.server import Peer
 
 log = logging.getLogger(__name__)
 
+NO_REPLICA = ReplicaFacts()
+
 
 class PreflightResponder:
-    """Answers one preflight at a time, on a thread of its own, because a file system that hangs must not hold up the
-    guests that are protected. Whoever asks meanwhile gets no answer.
+    """Answers one request at a time on a separate thread, so that a hung file system does not stall replication.
+    Concurrent requests are dropped.
     """
 
-    def __init__(self, options: SecondaryOptions, hypervisor: Hypervisor, link: Link) -> None:
+    def __init__(self, options: SecondaryOptions, hypervisor: Hypervisor, link: ServerLink) -> None:
         self._options = options
         self._hypervisor = hypervisor
         self._link = link
         self._call = BackgroundCall("preflight")
 
-    def take(
-        self,
-        peer: Peer,
-        header: Header,
-        check: CheckRequest,
-        *,
-        guest_here: bool,
-        protected_from: str,
-        replica: Lineage | None,
-        held: Collection[Path],
-        replica_problem: str,
+    def respond(
+        self, peer: Peer, header: Header, check: CheckRequest, *, guest_here: bool, facts: ReplicaFacts
     ) -> None:
-        """Begin to answer `check`, unless another one is being answered. For the other arguments see answer()."""
         if self._call.running:
             return
 
-        def make() -> None:
-            checked = answer(
-                check,
-                self._options,
-                self._hypervisor,
-                peer.address,
-                guest_here=guest_here,
-                protected_from=protected_from,
-                replica=replica,
-                held=held,
-                replica_problem=replica_problem,
-            )
-            self._link.post(lambda: send(checked))
+        def run() -> None:
+            reply = answer(check, self._options, self._hypervisor, peer.address, guest_here=guest_here, facts=facts)
+            self._link.post(lambda: send(reply))
 
-        def send(checked: CheckReply) -> None:
-            self._call.wait()  # its thread has only to end, and whoever is answered may ask again at once
-            self._link.send(peer, checked, session=header.session, term=header.term)
+        def send(reply: CheckReply) -> None:
+            self._call.wait()  # the thread is about to exit, and the next request may follow the reply immediately
+            self._link.send(peer, reply, session=header.session, term=header.term)
 
-        self._call.start(make)
+        self._call.start(run)
 
 
 def answer(
@@ -92,32 +74,20 @@ def answer(
     address: str,
     *,
     guest_here: bool,
-    protected_from: str = "",
-    replica: Lineage | None = None,
-    held: Collection[Path] = (),
-    replica_problem: str = "",
+    facts: ReplicaFacts = NO_REPLICA,
 ) -> CheckReply:
-    """Try what a failover would need, with --fence-check, and return what was found. This takes seconds, and longer if
-    something hangs.
+    """Test what a failover needs, including --fence-check. This takes seconds, and may hang.
 
-    `address`: of the primary's machine. `guest_here`: a domain of this guest runs on this host already.
-    `protected_from`: where another domain with the guest's UUID is protected from; "": nowhere. `replica`: the
-    ancestry of the replica of the guest's memory here, if any. `held`: the volumes that this process has open for it.
-    `replica_problem`: see Driver.replica_problem().
+    `address`: of the primary's host. `guest_here`: a domain of this guest already runs on this host.
     """
     try:
         capacity = measure(hypervisor.name)
     except HypervisorError as error:
-        log.warning("a preflight asks, and the hypervisor does not say what it has: %s", error)
+        log.warning("Preflight check: cannot query the hypervisor's capacity: %s", error)
         capacity = Capacity(available_memory(), 0)
-    split_brain, volume_error = _overwrite(check, options, hypervisor, replica, held)
-    fence, fence_detail = _fence(check, options, hypervisor, address)
-    cannot_start = (
-        hypervisor.check_can_restore(check.config)
-        or _without_disks(check, options, hypervisor)
-        or volume_error
-        or replica_problem
-    )
+    overwrite = _check_overwrite(check, options, hypervisor, facts)
+    split_brain = overwrite if overwrite and overwrite.code == arbiter.RefusalCode.SPLIT_BRAIN else None
+    fence, fence_detail = _check_fence(check, options, hypervisor, address)
     return CheckReply(
         release=checkpointd.__version__,
         hypervisor=hypervisor.name,
@@ -133,57 +103,58 @@ def answer(
         fence_detail=fence_detail,
         guest_here=guest_here,
         starts_at_boot=hypervisor.starts_at_boot(check.uuid, check.name),
-        start_problem=Problem("cannot-start", str(cannot_start)) if cannot_start else None,
+        start_problem=hypervisor.check_can_restore(check.config)
+        or _check_disks(check, options, hypervisor)
+        or (None if split_brain else overwrite)
+        or facts.problem,
         unverified="; ".join(hypervisor.unverified(check.config)),
         clock_ns=time.time_ns(),
         announce_problem=hypervisor.check_can_announce(check.config),
-        protected_from=protected_from,
+        protected_from=facts.protected_from,
         split_brain=split_brain,
         emulator=capacity.emulator,
         shared_link=shared_link.describe(address),
     )
 
 
-def _overwrite(
-    check: CheckRequest,
-    options: SecondaryOptions,
-    hypervisor: Hypervisor,
-    replica: Lineage | None,
-    held: Collection[Path],
-) -> tuple[Problem | None, str]:
-    """Return why a session could not overwrite this host's copy of the guest: a split brain, and any other cause."""
+def _check_overwrite(
+    check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor, facts: ReplicaFacts
+) -> Problem | None:
+    """Check that a session could overwrite this host's copy of the guest."""
     source = Lineage(check.generations, check.domain)
-    if replica and (relation := arbiter.ancestry(replica, source)) is not arbiter.Ancestry.ANCESTOR:
-        return arbiter.split_brain(check.name, relation, "its memory"), ""
+    if facts.lineage and (relation := arbiter.ancestry(facts.lineage, source)) is not arbiter.Ancestry.ANCESTOR:
+        return arbiter.split_brain(check.name, relation, "its memory")
     host = HostIdentity(check.boot_id, 0, 0)
     info = DomainInfo(check.uuid, 0, check.name, 0, 0, hypervisor.name, host, {"xl": check.config or "{}"}, check.disks)
+    records = hypervisor.records(options.state_dir)
     try:
-        OverwriteCheck(hypervisor.records(options.state_dir), hypervisor, check.uuid).check(info, source, held)
+        OverwriteCheck(records, hypervisor, check.uuid).check(info, source, facts.open_volumes)
     except SplitBrainError as error:
-        return Problem(arbiter.RefusalCode.SPLIT_BRAIN, str(error)), ""
+        return Problem(arbiter.RefusalCode.SPLIT_BRAIN, str(error))
     except CheckpointdError as error:
-        return None, str(error)
-    return None, ""
+        return Problem("disks-unusable", str(error))
+    return None
 
 
-def _without_disks(check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor) -> str:
-    """Say why this host cannot keep the guest's disks; "": it can, or they are not part of its epochs."""
+def _check_disks(check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor) -> Problem | None:
+    """Check that this host has volumes and journal space for the guest's replicated disks."""
     if not check.volumes:
-        return ""
+        return None
     config = {"xl": check.config, "volumes": check.volumes}
     host = HostIdentity(check.boot_id, 0, 0)
     try:
         hypervisor.volumes(DomainInfo(check.uuid, 0, check.name, 0, 0, hypervisor.name, host, config))
     except HypervisorError as error:
-        return str(error)
+        return Problem("disks-unusable", str(error))
     journal = journal_of(hypervisor.records(options.state_dir).host_dir, check.uuid)
     needed, free = 2 * options.disk_journal, _free(options.state_dir)
     if not journal.exists() and free < needed:
-        return (
-            f"the journal of the guest's disks takes {needed >> 20} MiB in {journal.parent}, where {free >> 20} MiB "
-            "are free: make room there, or set a smaller disk-journal"
+        return Problem(
+            "no-journal-space",
+            f"The guest's disk journal needs {needed >> 20} MiB in {journal.parent}, but has {free >> 20} MiB.",
+            "Free some space there, or reduce --disk-journal.",
         )
-    return ""
+    return None
 
 
 def _free(directory: Path) -> int:
@@ -193,25 +164,25 @@ def _free(directory: Path) -> int:
         return 0
 
 
-def _fence(
+def _check_fence(
     check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor, address: str
 ) -> tuple[FenceStatus, str]:
-    """Say what would stop the old guest, and whether that works; "": nothing would."""
+    """Test the fence that a failover would use. Return its status and a description."""
     match fence_method(options, hypervisor, check.boot_id):
-        case FenceMethod.NONE_WANTED:
-            return FenceStatus.DISABLED, "nothing stops the old guest (--unsafe-no-fencing): both may run"
+        case FenceMethod.DISABLED:
+            return FenceStatus.DISABLED, "the old guest is not fenced (--unsafe-no-fencing), so both may run"
         case FenceMethod.PROCESS:
-            return FenceStatus.READY, "the guest's process is stopped, on this machine"
+            return FenceStatus.READY, "the guest's process on this machine is killed"
         case FenceMethod.COMMAND:
-            assert options.fence_command is not None, "it is the way"
+            assert options.fence_command is not None
             name = options.fence_command[0]
-            if trouble := check_executable("--fence-command", options.fence_command):
-                return FenceStatus.FAILING, str(trouble)
+            if problem := check_executable("--fence-command", options.fence_command):
+                return FenceStatus.FAILING, str(problem)
             if options.fence_check is None:
-                return FenceStatus.UNTESTED, f"the command {name}, not tried: there is no --fence-check"
+                return FenceStatus.UNTESTED, f"the command {name}, untested without --fence-check"
             environment = fence_environment(check.uuid, check.name, None, address, check.boot_id)
-            if trouble := FenceCheck(options.fence_check, environment).run():
-                return FenceStatus.FAILING, str(trouble)
-            return FenceStatus.READY, f"the command {name}; {options.fence_check[0]} says that it would work"
-        case FenceMethod.NO_WAY:
+            if problem := FenceCheck(options.fence_check, environment).run():
+                return FenceStatus.FAILING, str(problem)
+            return FenceStatus.READY, f"the command {name}; {options.fence_check[0]} passed"
+        case FenceMethod.UNAVAILABLE:
             return FenceStatus.UNAVAILABLE, ""

@@ -1,11 +1,7 @@
-"""The standby of all guests of one daemon: its ports, and a driver for each guest.
+"""The secondary daemon: the server, and one driver per guest.
 
-SecondaryService owns the acceptor, the drivers by UUID, and what the drivers share. It finds out which guest a message
-is about, and the driver answers. Four questions belong to others: Admission says which guests are taken in, Presence
-which run here, Preflights what a `check` is told, and Parting when the process may end.
-
-Memory that primaries can claim is bounded: epochs by --receive-buffer, guests by their number, images by the machine's
-memory.
+SecondaryService routes each message to the driver of its guest. The memory that primaries can claim is bounded: epochs
+by --receive-buffer, guests by MAX_DOMAINS, and images by the host's memory.
 """
 
 from __future__ import annotations
@@ -26,11 +22,12 @@ from checkpointd.ha.fencing.windows import uptime_ns
 from checkpointd.ha.ownership import Lineage
 from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.guest.context import DriverConfig, DriverContext
+from checkpointd.secondary.guest.context import DriverContext, ReplicaFacts
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.fencer import create_fence, fence_scope
+from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-from checkpointd.secondary.machine import PROMOTED, SecondaryState
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.preflight import PreflightResponder
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica.export import ImageExporter
@@ -45,14 +42,12 @@ from checkpointd.wire.server import ReplicationServer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from fractions import Fraction
 
     from checkpointd.daemon.config import SecondaryOptions
     from checkpointd.daemon.crash_report import EventTrace
     from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import SecondaryMetrics
     from checkpointd.ha.fencing.base import Fence
-    from checkpointd.ha.fencing.windows import FenceWindows, LastContact
     from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
     from checkpointd.secondary.disk.freeze import VolumeFreezer
@@ -65,23 +60,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Guests that one daemon stands by for. No real machine has memory for so many replicas: the limit is for a trusted peer
-# that makes up UUIDs.
-MAX_DOMAINS = 1024
-# ns; between two looks for silent engines. A short --peer-timeout gets at least ten looks.
+MAX_DOMAINS = 1024  # no real host has memory for so many replicas; this bounds a trusted peer that invents UUIDs
 TICK_NS = 50_000_000
-TICKS_IN_SILENCE = 10
-# ns; an engine that is heard and makes no progress for so long is an alarm. The primary gives protection up after 60 s
-# (--stall-timeout), so an operator hears of it well before.
+MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
+# ns; a reachable primary without progress raises an alarm after this time, well before its --stall-timeout of 60 s.
 STUCK_NS = 20_000_000_000
-RELEASE_TIMEOUT = 4.0  # s; volumes are synced and closed in a moment, and the operator's command waits for 5 s
-CLOSERS = 8  # drivers that are closed at the same time when the daemon ends
-NS = 1_000_000_000
+RELEASE_TIMEOUT = 4.0  # s; closing volumes is quick, and the operator's command times out after 5 s
+CLOSE_THREADS = 8  # drivers that are closed concurrently at exit
 
 
 class SecondaryService:
-    """The secondary's daemon. It serves in the thread that calls run(), until stop(). The constructor binds both ports,
-    takes up what an earlier process left, and raises WireError or StateError.
+    """Serves on the thread that calls run(), the server thread, until stop(). The constructor binds both ports and
+    loads the state of an earlier process. It raises WireError or StateError.
     """
 
     def __init__(
@@ -95,115 +85,107 @@ class SecondaryService:
         make_fence: Callable[[DomainInfo, str], Fence] | None = None,
         clock: Callable[[], int] = uptime_ns,
     ) -> None:
+        self.on_ready: Callable[[], object] | None = None  # called once run() serves
+        self.on_state: Callable[[StateChange], None] | None = None  # called when a guest's state changes
         self._options = options
         self._hypervisor = hypervisor
         self._records = records = hypervisor.records(options.state_dir)
         self._metrics = metrics
         self._clock = clock
         self._budget = Budget(options.receive_buffer)
-        self._activations = FailoverLog(records)
-        self._presence = LocalDomains(hypervisor, clock)
+        self._failover_log = FailoverLog(records)
+        self._domains = LocalDomains(hypervisor, clock)
         self._admission = Admission(hypervisor, in_memory=options.replica_storage == "memory")
-        self._keeper = ImageExporter(options.keep_images) if options.keep_images else None
+        self._exporter = ImageExporter(options.keep_images) if options.keep_images else None
         self._drivers: dict[str, GuestDriver] = {}  # by UUID
-        self._dropped: Counter[str] = Counter()  # messages of sessions that are not here, counted by kind
-        self._stopping = False  # set by stop()
-        self._releasing = False  # release() waits for the acceptor's thread, which must not end meanwhile
-        self._told_ns = 0  # when stop() was called
-        # By UUID: HELLOs that wait until the hypervisor can tell whether the guest runs here. Each tick tries again.
+        self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
+        self._stopping = False
+        self._stop_requested_ns = 0
+        self._releasing = False  # release() waits for the server thread, which must not exit meanwhile
+        # By UUID: HELLOs that are retried at each tick, until the hypervisor reports whether the guest runs here.
         self._unanswered: dict[str, tuple[Peer, messages.Hello]] = {}
-        tick_ns = min(TICK_NS, options.peer_timeout // TICKS_IN_SILENCE)
-        self._around = DriverContext(
-            limits=DriverConfig(
-                silence_ns=options.peer_timeout,
-                engine_restart_ns=options.engine_restart_timeout,
-                stuck_ns=STUCK_NS,
-                tick_ns=tick_ns,
-                fence_timeout_ns=options.fence_timeout,
-                promote_paused=options.promote_paused,
-            ),
+        tick_ns = min(TICK_NS, options.peer_timeout // MIN_TICKS_PER_TIMEOUT)
+        self._context = DriverContext(
+            timeouts=PeerTimeouts(options.peer_timeout, STUCK_NS, tick_ns, options.fence_timeout),
+            engine_restart_ns=options.engine_restart_timeout,
+            promote_paused=options.promote_paused,
             budget=self._budget,
-            records=records,
-            activations=self._activations,
-            make_fence=make_fence or (lambda info, address: create_fence(options, hypervisor, info, address)),
+            failover_log=self._failover_log,
+            make_fence=make_fence or partial(create_fence, options, hypervisor),
             identity=identify(),
             clock=clock,
             image_exists=self._image_exists,
-            runs_here=self._presence.runs_here,
-            on_state=self._state_changed,
-            others_spoke=self._others_spoke,
-            others_turns=self._others_turns,
+            is_running=self._domains.runs_promoted,
+            on_state=self._on_state_change,
+            neighbours=self._neighbours,
         )
-        self.on_ready: Callable[[], object] | None = None  # called once run() serves
-        self.on_state: Callable[[StateChange], None] | None = None  # called when a guest's state changes
         for directory in filter(None, (options.replica_dir, options.keep_images)):
             make_private_directory(directory)
-        left = self._activations.unfinished()
-        if options.replica_dir and not left:  # else the only copy of a guest may be there
+        interrupted = self._failover_log.unfinished()
+        if options.replica_dir and not interrupted:  # otherwise it may hold the only copy of a guest
             refuse_copy_on_write(options.replica_dir)
-        self._acceptor = ReplicationServer(
+        self._server = ReplicationServer(
             context,
             options.listen,
             options.control_port,
             options.bulk_port,
             keys,
-            on_control=self._control,
-            on_bulk=self._bulk,
-            on_error=self._bad_frame,
+            on_control=self._on_control,
+            on_bulk=self._on_bulk,
+            on_error=self._on_bad_frame,
             on_tick=self._tick,
-            tick_s=tick_ns / NS,
+            tick_s=tick_ns / 1e9,
         )
-        self._preflights = PreflightResponder(options, hypervisor, self._acceptor)
+        self._preflight = PreflightResponder(options, hypervisor, self._server)
         with ExitStack() as undo:
             undo.callback(self.close)
-            self._take_up(records.records())
+            self._load(records.records())
             undo.pop_all()
 
-    def _take_up(self, records: list[Ownership]) -> None:
-        """Continue with the guests that an earlier process took over, and with the failovers that it did not finish.
-        Also show those with a split brain, or with a replica of their disks: that may be all that is left of a guest.
+    def _load(self, records: list[Ownership]) -> None:
+        """Create drivers for the guests with a completed or interrupted failover, a split brain, or a disk replica,
+        which may be the only copy of the guest.
         """
         shown = [each for each in records if each.promoted or each.failover or each.replicas or each.conflict]
-        names = self._presence.names() if any(record.promoted for record in shown) else {}
+        names = self._domains.names() if any(record.promoted for record in shown) else {}
         last = history.last_of("secondary", self._options.state_dir) if shown else {}
         for record in records:
-            OverwriteCheck(
-                self._records, self._hypervisor, record.uuid
-            ).end()  # no replica of memory outlives its process
+            OverwriteCheck(self._records, self._hypervisor, record.uuid).end()  # memory replicas die with the process
         for record in shown:
             name = names.get(record.uuid) or record.name or (record.failover.name if record.failover else "")
-            self._add(record, name, record.failover, last.get(record.uuid)).recall_disks(record)
+            self._add_driver(record, name, record.failover, last.get(record.uuid)).scan_disks(record)
 
     @property
     def ports(self) -> tuple[int, int]:
-        """The numbers of the control port and the bulk port, as bound."""
-        return self._acceptor.control_port, self._acceptor.bulk_port
+        """The bound control port and bulk port."""
+        return self._server.control_port, self._server.bulk_port
 
     def run(self) -> None:
-        """Serve until stop(). Raises what went wrong in any of the threads."""
+        """Serve until stop(). Re-raises an exception from any of the threads."""
         if self.on_ready:
-            self._acceptor.post(self.on_ready)
-        path = self._options.state_dir / "failure-secondary.txt"
+            self._server.post(self.on_ready)
         try:
-            with CrashReport(path, self.status, self._trails):
-                self._acceptor.run()
+            with CrashReport(self._options.state_dir / "failure-secondary.txt", self.status, self._traces):
+                self._server.run()
         finally:
             self.close()
 
     def stop(self) -> None:
-        """Have run() end once no guest depends on this process alone. From any thread or signal handler."""
-        self._told_ns = self._clock()
+        """Make run() return once no guest depends on this process. Safe in any thread or signal handler."""
+        self._stop_requested_ns = self._clock()
         self._stopping = True
 
     def close(self) -> None:
-        """Close every driver and both ports, even if one of them raises. Idempotent."""
-        with ExitStack() as everything:  # from the last to the first
-            everything.callback(_close_all, [*self._drivers.values()])
-            everything.callback(self._acceptor.close)
+        """Close the server and then all drivers, even if one of them raises. Idempotent."""
+        with ExitStack() as stack:
+            stack.callback(_close_all, [*self._drivers.values()])
+            stack.callback(self._server.close)
             self._drivers = {}
 
+    # ------------------------------------------------------------ commands, from other threads
+
     def status(self) -> dict[str, Any]:
-        """Return a snapshot of the daemon and all its guests, for people and programs. From any thread."""
+        """Return a snapshot of the daemon and all its guests."""
         armed = (f"faults armed: {rule.point}" for rule in failpoints.armed())
         return {
             "role": "secondary",
@@ -215,19 +197,22 @@ class SecondaryService:
             "unsafe": [*self._options.unsafe, *armed],
         }
 
+    def not_ready(self) -> list[str]:
+        """List the guests that should be protected but could not fail over now, with the reasons."""
+        return [f"{each.label}: {why}" for each in list(self._drivers.values()) if (why := each.not_ready_text())]
+
     def failover(self, guest: str) -> None:
-        """Start `guest`, a UUID, from its replica without a fence, because an operator confirms that its old host is
-        off. From any thread. Raises FenceError if the standby is not waiting for that, and VolumeError.
+        """Promote `guest`, a UUID, without a fence, because an operator confirms that the primary is down. Raises
+        FenceError or VolumeError.
         """
         now_ns = self._clock()  # first: a later heartbeat must void this confirmation
-        driver = self._drivers.get(guest)
-        if driver is None or not driver.machine.confirmable:
-            raise FenceError(f"{guest} does not wait for its old host to be stopped: see `checkpointd status`")
-        driver.force(now_ns)
+        if (driver := self._drivers.get(guest)) is None:
+            raise FenceError(f"This secondary has no replica of {guest}. Run `checkpointd status`.")
+        driver.force_failover(now_ns)
 
     def release(self, guest: str, reason: str, replica: bool) -> None:
-        """Close the volumes of `guest`, a UUID, and drop what is here of its memory, for `failover --force` and
-        `discard`. `replica`: even a complete replica. From any thread but the acceptor's. Raises OwnershipError.
+        """Close the volumes of `guest`, a UUID, and drop its memory, for `failover --force` and `discard`. A complete
+        replica is dropped only with `replica`. Raises OwnershipError.
         """
         driver = self._drivers.get(guest)
         if driver is None:
@@ -235,23 +220,23 @@ class SecondaryService:
         released: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._releasing = True
         try:
-            self._acceptor.post(lambda: driver.release(reason, replica=replica, then=released.put))
+            self._server.post(lambda: driver.release(reason, replica=replica, then=released.put))
             with suppress(queue.Empty):
                 if released.get(timeout=RELEASE_TIMEOUT):
                     return
         finally:
             self._releasing = False
         raise OwnershipError(
-            f"The secondary still uses its copy of {driver.story.called} (state {driver.machine.state}), so ownership "
-            "is unchanged. Stop the guest's primary, check `checkpointd status`, and retry"
+            f"The secondary still uses its copy of {driver.label} (state {driver.state}). Ownership is unchanged. Stop "
+            "the guest's primary, check `checkpointd status`, and retry."
         )
 
-    def disk_orders(self) -> dict[str, Callable[..., Any]]:
-        """Return the handlers behind `checkpointd disk freeze`. Each takes the guest's UUID, then see Freezer."""
+    def disk_commands(self) -> dict[str, Callable[..., Any]]:
+        """Return the handlers behind `checkpointd disk freeze`. Each takes a UUID and VolumeFreezer's arguments."""
 
         def freezer(guest: str) -> VolumeFreezer:
             if (driver := self._drivers.get(guest)) is None:
-                raise StateError(f"this secondary has no replica of {guest}. See `checkpointd status`")
+                raise StateError(f"This secondary has no replica of {guest}. Run `checkpointd status`.")
             return driver.freezer
 
         return {
@@ -260,52 +245,52 @@ class SecondaryService:
             "thaw": lambda guest, token: freezer(guest).thaw(token),
         }
 
-    def _trails(self) -> dict[str, EventTrace]:
-        return {driver.story.called: driver.story.trail for driver in self._drivers.values()}
+    def _traces(self) -> dict[str, EventTrace]:
+        return {driver.label: driver.trace for driver in self._drivers.values()}
 
-    def not_ready(self) -> list[str]:
-        """List the guests that could not be activated at this moment though they ought to be protected, and why."""
-        return [
-            f"{driver.story.called}: {why}" for driver in list(self._drivers.values()) if (why := driver.not_ready())
-        ]
+    # ------------------------------------------------------------ messages, on the server thread
 
-    # ------------------------------------------------------------ on the acceptor's thread
-
-    def _control(self, peer: Peer, header: Header, message: Message) -> None:
+    def _on_control(self, peer: Peer, header: Header, message: Message) -> None:
         if isinstance(message, messages.Hello):
-            self._hello(peer, message)
-            return
-        if isinstance(message, messages.CheckRequest):
-            self._check(peer, header, message)
-            return
-        if isinstance(message, messages.StartRequest):
-            self._start_request(peer, header, message)
-            return
-        driver = self._of(peer, header)
-        if driver is not None:
-            driver.control(peer, message)
-        elif isinstance(message, messages.EngineLost):
-            self._refuse_watcher(peer, header, message)
+            self._on_hello(peer, message)
+        elif isinstance(message, messages.CheckRequest):
+            self._on_check_request(peer, header, message)
+        elif isinstance(message, messages.StartRequest):
+            self._on_start_request(peer, header, message)
+        elif driver := self._driver_of(peer, header):
+            driver.on_control(peer, message)
+        elif isinstance(message, messages.EngineLost) and (refused := self._supervisor_refusal(message.uuid, header)):
+            self._server.send(peer, refused, session=header.session, term=refused.term)
         else:
             self._dropped[header.kind.name] += 1
 
-    def _check(self, peer: Peer, header: Header, check: messages.CheckRequest) -> None:
-        driver = self._drivers.get(check.uuid)
-        self._preflights.take(
-            peer,
-            header,
-            check,
-            guest_here=self._lives_beside(check.uuid, check.domain) is not False,
-            protected_from=driver.callers.protected_from(check.domain) if driver else "",
-            replica=driver.callers.session_copy if driver else None,
-            held=driver.volumes if driver else (),
-            replica_problem=driver.replica_problem() if driver else "",
-        )
+    def _on_bulk(self, peer: Peer, header: Header, payload: memoryview) -> None:
+        if driver := self._driver_of(peer, header):
+            driver.on_bulk(peer, header, payload)
+        else:
+            self._dropped[header.kind.name] += 1
 
-    def _start_request(self, peer: Peer, header: Header, request: messages.StartRequest) -> None:
-        """Answer the start gate of the guest's other host. Without a reply that gate stays closed."""
+    def _on_bad_frame(self, peer: Peer, error: FrameError) -> None:
+        self._metrics.bad_frame()
+        for driver in self._drivers.values():
+            driver.on_bad_frame(peer, str(error))
+
+    def _driver_of(self, peer: Peer, header: Header) -> GuestDriver | None:
+        for driver in self._drivers.values():
+            if driver.owns(peer, header):
+                return driver
+        return None
+
+    def _on_check_request(self, peer: Peer, header: Header, check: messages.CheckRequest) -> None:
+        driver = self._drivers.get(check.uuid)
+        guest_here = self._runs_other_domain(check.uuid, check.domain) is not False
+        facts = driver.replica_facts(check.domain) if driver else ReplicaFacts()
+        self._preflight.respond(peer, header, check, guest_here=guest_here, facts=facts)
+
+    def _on_start_request(self, peer: Peer, header: Header, request: messages.StartRequest) -> None:
+        """Answer the start gate of the guest's other host. Without a reply, that gate stays closed."""
         driver = self._drivers.get(request.uuid)
-        running = self._lives_beside(request.uuid, request.domain)
+        running = self._runs_other_domain(request.uuid, request.domain)
         try:
             record = self._records.load(request.uuid)
         except StateError as error:
@@ -315,125 +300,80 @@ class SecondaryService:
             record,
             Lineage(request.generations, request.domain),
             running=running is not False,
-            replica=driver is not None
-            and (driver.machine.has_replica or driver.machine.state is SecondaryState.PROMOTING),
+            replica=driver is not None and driver.may_promote,
         )
         reply = messages.StartReply(refusal)
-        send = partial(self._acceptor.send, peer, reply, session=header.session, term=header.term)
+        send = partial(self._server.send, peer, reply, session=header.session, term=header.term)
         if request.discarded and driver is not None and record.conflict:
-            driver.store_conflict("", send)
+            driver.store_conflict(None, send)
         else:
             send()
 
-    def _refuse_watcher(self, peer: Peer, header: Header, message: messages.EngineLost) -> None:
-        """Tell a watcher whose session is over that this side runs its guest, if it does."""
-        driver = self._drivers.get(message.uuid)
-        if driver is None or not driver.machine.taken_over or self._came_back(driver, header):
-            self._dropped[header.kind.name] += 1
-            return
-        term = driver.machine.term
-        refused = messages.Refused(header.session, term, "active", driver.machine.reason)
-        self._acceptor.send(peer, refused, session=header.session, term=term)
+    def _supervisor_refusal(self, uuid: str, header: Header) -> messages.Refused | None:
+        if (driver := self._drivers.get(uuid)) is None:
+            return None
+        return driver.supervisor_refusal(header.session, lambda: bool(self._runs_other_domain(uuid, quiet=True)))
 
-    def _came_back(self, driver: GuestDriver, header: Header) -> bool:
-        """Return whether the guest no longer runs on this host, and the message is of a later engine than the one from
-        which the guest was taken over.
-        """
-        machine = driver.machine
-        left = machine.state in PROMOTED and machine.session.number != header.session
-        return left and not self._lives_beside(driver.uuid, told=True)
-
-    def _bulk(self, peer: Peer, header: Header, payload: memoryview) -> None:
-        driver = self._of(peer, header)
-        if driver is None:
-            self._dropped[header.kind.name] += 1
-            return
-        driver.bulk(peer, header, payload)
-
-    def _of(self, peer: Peer, header: Header) -> GuestDriver | None:
-        """Return the driver whose session this message belongs to, if this peer has opened that session."""
-        for driver in self._drivers.values():
-            if driver.callers.owns(peer.key, header.session, header.term):
-                return driver
-        return None
-
-    def _hello(self, peer: Peer, hello: messages.Hello) -> None:
-        uuid = hello.info.uuid
-        again = self._unanswered.pop(uuid, None) is not None
+    def _on_hello(self, peer: Peer, hello: messages.Hello) -> None:
+        info, uuid = hello.info, hello.info.uuid
+        retry = self._unanswered.pop(uuid, None) is not None
         driver = self._drivers.get(uuid)
-        if self._stopping and (
-            driver is None or driver.machine.state in (SecondaryState.WAITING, SecondaryState.INVALIDATED)
-        ):
+        idle = driver is None or driver.is_idle
+        failed_over = driver is not None and driver.failed_over
+        if self._stopping and idle:
             if driver is not None:
-                driver.parting.followed = True
-            return  # the next secondary will answer
+                driver.on_hello_during_exit()
+            return  # the next process answers
         try:
-            self._admission.require(hello.info, self._pages_of_others(driver, hello.info))
-            here = self._is_elsewhere_on_this_host(driver, hello.info, told=again)
-            if here is None:  # a wrong answer would pause the guest there, or let it run twice
+            self._admission.require(info, self._other_replica_pages(driver, info))
+            # The hypervisor is not queried for a guest that has a session or a replica here.
+            here = self._runs_other_domain(uuid, identity_of(info), quiet=retry) if idle or failed_over else False
+            if here is None:  # a wrong reply would pause the guest on the primary, or let it run twice
                 self._unanswered[uuid] = (peer, hello)
                 return
             record = self._records.load(uuid)
-            if here and not (record.generations or (driver and driver.machine.taken_over)):
-                self._admission.refuse_copy(hello.info)  # otherwise the two copies' ancestry gives the reason
-            driver = driver or self._take_in(record)
+            if here and not (record.generations or failed_over):
+                self._admission.refuse_clone(info)  # otherwise the lineage of the two copies decides
+            driver = driver or self._admit(record)
         except CheckpointdError as error:
-            log.error("%s: refused: %s", uuid, error)
+            log.error("%s: Refused the primary: %s", uuid, error)
             refused = messages.Refused(hello.session, hello.term, refusal_code(error), str(error))
-            self._acceptor.send(peer, refused, session=hello.session, term=hello.term)
+            self._server.send(peer, refused, session=hello.session, term=hello.term)
             return
-        self._metrics.name(uuid, hello.info.name)
-        driver.hello(peer, hello, record, guest_here=here)
+        self._metrics.name(uuid, info.name)
+        driver.on_hello(peer, hello, record, guest_here=here)
 
-    def _is_elsewhere_on_this_host(self, driver: GuestDriver | None, info: DomainInfo, *, told: bool) -> bool | None:
-        """Return whether a guest that asks for protection runs on this host in another domain; None: the hypervisor
-        cannot tell yet. Nobody looks for a guest that has a session or a replica here.
+    # ------------------------------------------------------------ drivers
+
+    def _other_replica_pages(self, driver: GuestDriver | None, info: DomainInfo) -> int:
+        """Count the pages of the other replicas. Return 0 if this guest's replica already has its memory, or if the
+        guest has failed over: its primary must be refused for that reason, however little memory there is.
         """
-        if (
-            driver
-            and not driver.machine.taken_over
-            and driver.machine.state not in (SecondaryState.WAITING, SecondaryState.INVALIDATED)
-        ):
-            return False
-        return self._lives_beside(info.uuid, identity_of(info), told=told)
-
-    def _others_spoke(self, host: HostIdentity, but: str, within: Fraction) -> int | None:
-        """Return when an engine of another guest spoke last that a fence of the guest `but`, on `host`, would end, too.
-        None: none has spoken within this share of the silence by which an engine counts as lost.
-        """
-        ends = fence_scope(self._options, self._hypervisor, host)
-        spoke = [driver.signs.spoke_from(ends, within) for uuid, driver in self._drivers.items() if uuid != but]
-        return max((ns for ns in spoke if ns is not None), default=None)
-
-    def _others_turns(self, host: HostIdentity, but: str) -> tuple[LastContact, FenceWindows] | None:
-        """Return the last contact and the turns with an engine that may have this host switched off, and that a fence
-        of the guest `but`, on `host`, would end, too. None: there is no such engine. From any thread.
-        """
-        ends = fence_scope(self._options, self._hypervisor, host)
-        found = [driver.signs.turns_with(ends) for uuid, driver in list(self._drivers.items()) if uuid != but]
-        return max((known for known in found if known), key=lambda known: known[0].latest_ns, default=None)
-
-    def _pages_of_others(self, driver: GuestDriver | None, info: DomainInfo) -> int:
-        """Count the pages of the replicas beside which this guest's must fit.
-
-        0 for a guest whose replica has its place already, and for one that this side has taken over: its driver must be
-        able to say so, however little memory there is.
-        """
-        if driver is not None and (driver.ram_pages >= info.ram_pages or driver.machine.taken_over):
+        if driver is not None and (driver.ram_pages >= info.ram_pages or driver.failed_over):
             return 0
         return sum(other.ram_pages for other in self._drivers.values() if other is not driver)
 
-    def _add(
-        self, record: Ownership, name: str = "", left: FailoverRecord | None = None, last: StateChange | None = None
+    def _admit(self, record: Ownership) -> GuestDriver:
+        """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""
+        if len(self._drivers) >= MAX_DOMAINS:
+            for driver in [driver for driver in self._drivers.values() if driver.is_obsolete]:
+                del self._drivers[driver.uuid]
+                driver.close()
+        if len(self._drivers) >= MAX_DOMAINS:
+            raise CheckpointdError(f"The secondary has reached its limit of {MAX_DOMAINS} guests.")
+        return self._add_driver(record)
+
+    def _add_driver(
+        self,
+        record: Ownership,
+        name: str = "",
+        unfinished: FailoverRecord | None = None,
+        last: StateChange | None = None,
     ) -> GuestDriver:
-        """Make the driver of a guest. `name`: the guest's, if it is known before its primary says it. `left`: the
-        guest's activation that an earlier process did not finish. `last`: the guest's last change of state in that
-        process.
-        """
         worker = ReplicaWorker(
             self._budget,
-            self._hypervisor.restorer(self._activations),
-            self._activations,
+            self._hypervisor.restorer(self._failover_log),
+            self._failover_log,
             record.uuid,
             GuestDisks(
                 record.uuid,
@@ -445,84 +385,64 @@ class SecondaryService:
             ),
             OverwriteCheck(self._records, self._hypervisor, record.uuid),
             replica_dir=self._options.replica_dir,
-            keeper=self._keeper,
+            exporter=self._exporter,
             clock=self._clock,
         )
         if name:
             self._metrics.name(record.uuid, name)
         metrics = self._metrics.domain(record.uuid)
-        driver = GuestDriver(record, self._around, self._acceptor, worker, metrics, left, last, name)
+        driver = GuestDriver(record, self._context, self._server, worker, metrics, unfinished, last, name)
         self._drivers[record.uuid] = driver
         return driver
 
-    def _take_in(self, record: Ownership) -> GuestDriver:
-        """Make the driver of one more guest. If there are too many, first close those whose protection is over and
-        whose engine is silent. Raises CheckpointdError if there is no room.
-        """
-        if len(self._drivers) >= MAX_DOMAINS:
-            for driver in [driver for driver in self._drivers.values() if driver.is_over]:
-                del self._drivers[driver.uuid]
-                driver.close()
-        if len(self._drivers) >= MAX_DOMAINS:
-            raise CheckpointdError(f"this secondary has {MAX_DOMAINS} guests already")
-        return self._add(record)
+    def _neighbours(self, uuid: str, host: HostIdentity) -> list[PeerLiveness]:
+        scope = fence_scope(self._options, self._hypervisor, host)
+        others = [driver.liveness_in(scope) for driver in list(self._drivers.values()) if driver.uuid != uuid]
+        return [each for each in others if each]
 
-    def _state_changed(self, change: StateChange) -> None:
+    def _on_state_change(self, change: StateChange) -> None:
         if self.on_state:
             self.on_state(change)
 
-    def _lives_beside(self, uuid: str, asks: str = "", *, told: bool = False) -> bool | None:
-        """Return whether the guest runs on this host in another domain than `asks`; None: the hypervisor cannot tell.
-        See Presence.lives_beside().
-        """
+    def _runs_other_domain(self, uuid: str, requester: str = "", *, quiet: bool = False) -> bool | None:
         driver = self._drivers.get(uuid)
-        activated = driver is not None and driver.machine.state is SecondaryState.ACTIVE
-        return self._presence.lives_beside(uuid, asks, activated=activated, told=told)
+        promoted = driver is not None and driver.state is SecondaryState.ACTIVE
+        return self._domains.runs_other_domain(uuid, requester, promoted=promoted, quiet=quiet)
 
     def _image_exists(self, uuid: str) -> bool:
         directory = self._options.replica_dir
         return directory is not None and (directory / f"{uuid}.image").exists()
 
-    def _bad_frame(self, peer: Peer, error: FrameError) -> None:
-        """Count a malformed frame, and tell the driver whose session it came by."""
-        self._metrics.bad_frame()
-        for driver in self._drivers.values():
-            if driver.callers.hears(peer):
-                driver.fault(str(error))
+    def _may_exit(self) -> bool:
+        """Ask the primaries to invalidate their replicas, and return whether no guest depends on this process.
 
-    def _all_may_end(self) -> bool:
-        """Return whether no guest depends on this process any more. Ask the primaries of those that do to let their
-        replicas go.
-
-        A primary is not asked as long as its machine may have to be switched off for another guest: its own guest would
-        be lost with the machine.
+        A primary is not asked while its host may be fenced for another guest, because its guest would be lost too.
         """
         drivers = list(self._drivers.values())
-        doubtful = [driver for driver in drivers if driver.may_need_fence(self._told_ns)]
-        waits = False
+        at_risk = [driver for driver in drivers if driver.may_need_fence(self._stop_requested_ns)]
+        may_exit = True
         for driver in drivers:  # all of them, because each logs what it waits for
-            ask = not any(other is not driver and other.lives_on == driver.lives_on for other in doubtful)
-            waits |= not driver.may_end(ask=ask)
-        return not waits
+            exposed = any(each is not driver and each.primary_machine == driver.primary_machine for each in at_risk)
+            may_exit &= driver.may_exit(may_request=not exposed)
+        return may_exit
 
     def _tick(self) -> None:
-        # Look at the end first, so that no driver begins a fence any more.
-        if self._stopping and not self._releasing and self._all_may_end():
-            self._acceptor.stop()
+        if self._stopping and not self._releasing and self._may_exit():  # first, so that no driver starts a fence
+            self._server.stop()
             return
         for peer, hello in list(self._unanswered.values()):
-            self._hello(peer, hello)
-        now = self._clock()
+            self._on_hello(peer, hello)
+        now_ns = self._clock()
         for driver in self._drivers.values():
-            driver.tick(now)
+            driver.tick(now_ns)
         self._metrics.receive_buffer(self._budget.used)
-        self._metrics.auth_failures(self._acceptor.denied)
+        self._metrics.auth_failures(self._server.denied)
 
 
 def _close_all(drivers: list[GuestDriver]) -> None:
-    """Close several drivers at a time, because each may wait for an xl to die."""
+    """Close drivers concurrently, because each may wait for an xl process to exit."""
     if not drivers:
         return
-    with ThreadPoolExecutor(CLOSERS, "closer") as pool, ExitStack() as everything:
+    with ThreadPoolExecutor(CLOSE_THREADS, "closer") as pool, ExitStack() as stack:
         for closing in [pool.submit(driver.close) for driver in drivers]:
-            everything.callback(closing.result)
+            stack.callback(closing.result)

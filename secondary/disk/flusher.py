@@ -38,10 +38,10 @@ class DiskFlusher:
     def tick(self, now_ns: int) -> None:
         if self._disks.are_open and not self._running and now_ns >= self._not_before_ns:
             self._running = True
-            self._jobs.do(self._disks.sync, lambda ok: self._done(now_ns, ok=ok))
+            self._jobs.submit(self._disks.sync, lambda ok: self._done(now_ns, ok=ok))
         elif self._disks.resync_interrupted and not self._running and now_ns >= self._poll_ns:
             self._running, self._poll_ns = True, now_ns + POLL_NS
-            self._jobs.do(self._disks.poll_superblock, lambda _: self._done(now_ns, ok=True))
+            self._jobs.submit(self._disks.poll_superblock, lambda _: self._done(now_ns, ok=True))
 
     def compare(self, request: RegionsRequest, key: Digester, then: Callable[[RegionsReply], None]) -> None:
         """Read the requested regions between two syncs, and call `then` with the reply."""
@@ -49,7 +49,7 @@ class DiskFlusher:
         def read() -> RegionsReply:
             return RegionsReply(request.number, *self._disks.digests(key, request.disk, request.first, request.count))
 
-        self._jobs.do(read, then)
+        self._jobs.submit(read, then)
 
     def _done(self, started_ns: int, *, ok: bool) -> None:
         self._running = False

@@ -76,7 +76,7 @@ class VolumeFreezer:
         freeze = self._freeze = _Freeze(secrets.token_hex(8), now + timeout_ns, now + LEASE_NS)
         results: queue.SimpleQueue[dict[str, Any] | Problem] = queue.SimpleQueue()
         # Through the server thread, which may be about to queue one more sync.
-        self._post(lambda: self._jobs.do(lambda: self._start(freeze), results.put))
+        self._post(lambda: self._jobs.submit(lambda: self._start(freeze), results.put))
         try:
             result = results.get(timeout=START_TIMEOUT)
         except queue.Empty:

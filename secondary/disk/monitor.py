@@ -45,7 +45,7 @@ class VolumeMonitor:
             if problem:
                 self._changed(problem)
 
-        self._jobs.do(self._disks.verify, done)
+        self._jobs.submit(self._disks.verify, done)
 
     def before_fence(self) -> Problem | None:
         """Return why the guest could not be started from the volumes now. Blocks for at most FENCE_TIMEOUT. Call on the
@@ -57,7 +57,7 @@ class VolumeMonitor:
             return Problem("storage-stalled", str(stall))
         if self._fence_check.is_set():
             self._fence_check.clear()
-            self._jobs.do(self._verify_for_fence, ignore_result)
+            self._jobs.submit(self._verify_for_fence, ignore_result)
         if not self._fence_check.wait(FENCE_TIMEOUT):
             return Problem(
                 "volume-check-timeout", f"The check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s."

@@ -1,4 +1,4 @@
-"""Who speaks for one guest: the engine of the session, and those whose HELLO waits for its answer."""
+"""The connections of one guest's engines: that of the session, and those whose HELLO awaits a reply."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from checkpointd.ha import arbiter
 from checkpointd.ha.arbiter import Ancestry
 from checkpointd.ha.ownership import Lineage
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.handshake import is_listening
+from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.util.domain import identity_of, same_host
 from checkpointd.wire import messages
 
@@ -16,27 +16,25 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.ha.ownership import Ownership
-    from checkpointd.secondary.guest.context import Link
+    from checkpointd.secondary.guest.context import ServerLink
     from checkpointd.secondary.machine import SecondaryMachine
     from checkpointd.wire.server import Peer
 
-# At most so many HELLOs wait for their answer. The state machine keeps only the last one, and more are a peer's fault.
-OFFERS = 8
+# The state machine defers only the last HELLO, so only a faulty peer reaches this limit.
+MAX_PENDING_HELLOS = 8
 
 
 class Connections:
-    """Knows the connections of one guest's engines, and sends them the answers of its standby. On the acceptor's
-    thread, except what watch() returns.
-    """
+    """Routes replies to a guest's engines. Runs on the server thread."""
 
-    def __init__(self, machine: SecondaryMachine, link: Link) -> None:
-        self.peer: Peer | None = None  # the control connection of the session
-        self.hello: messages.Hello | None = None  # of the session; None: none has begun
+    def __init__(self, machine: SecondaryMachine, link: ServerLink) -> None:
+        self.peer: Peer | None = None  # the session's control connection
+        self.hello: messages.Hello | None = None  # of the session
+        self.bulk_peer: Peer | None = None  # the connection of the session's last frame
         self._machine = machine
         self._link = link
         self._stored_term = 0  # in the ownership record, at the last HELLO
-        self._bulk_peer: Peer | None = None  # the connection by which the session's last frame came
-        self._offered: dict[int, tuple[Peer, messages.Hello]] = {}  # by session: HELLOs that are not answered
+        self._pending: dict[int, tuple[Peer, messages.Hello]] = {}  # unanswered HELLOs by session
 
     def owns(self, key: bytes, session: int, term: int) -> bool:
         """Return whether this is the current session, and the peer with this key opened it."""
@@ -44,101 +42,86 @@ class Connections:
             return False
         return (self.peer.key, self.hello.session, self.hello.term) == (key, session, term)
 
-    def hears(self, peer: Peer) -> bool:
-        """Return whether this connection, control or bulk, is the session's."""
-        return peer in (self.peer, self._bulk_peer)
-
-    def bulk(self, peer: Peer) -> None:
-        """Note that a frame of the session has come by this connection."""
-        self._bulk_peer = peer
-
-    def ask(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> ev.HelloReceived:
-        """Keep a HELLO until it is answered. Return the event that tells the state machine of it."""
-        again = hello.session in self._offered
-        self._offered[hello.session] = (peer, hello)
-        if len(self._offered) > OFFERS:
-            del self._offered[next(iter(self._offered))]
-        old, domain = self.hello, identity_of(hello.info)
+    def on_hello(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> ev.HelloReceived:
+        """Keep a HELLO until it is answered, and return its event."""
+        repeated = hello.session in self._pending
+        self._pending[hello.session] = (peer, hello)
+        if len(self._pending) > MAX_PENDING_HELLOS:
+            del self._pending[next(iter(self._pending))]
+        old, info, domain = self.hello, hello.info, identity_of(hello.info)
         self._stored_term = record.term
-        relation = arbiter.ancestry(
-            self.session_copy or Lineage(record.generations, record.domain), Lineage(hello.generations, domain)
-        )
+        local = self.replica_lineage or Lineage(record.generations, record.domain)
+        relation = arbiter.ancestry(local, Lineage(hello.generations, domain))
         superseded = relation is Ancestry.DESCENDANT and hello.term < max(record.term, self._machine.term)
-        conflict = relation is not Ancestry.ANCESTOR and not superseded
+        split_brain = None
+        if relation is not Ancestry.ANCESTOR and not superseded:
+            split_brain = arbiter.split_brain(info.name, relation, "its memory")
         return ev.HelloReceived(
             hello.session,
             hello.term,
             hello.resume,
             guest_here,
-            # A host that was started anew gives its domains the numbers that they had.
+            # Not by domid alone: a rebooted host assigns the same domids again.
             same_guest=old is None
-            or (old.info.nr_pfns, old.info.disks, identity_of(old.info))
-            == (hello.info.nr_pfns, hello.info.disks, domain),
-            came_since=not superseded,
-            split_brain=str(arbiter.split_brain(hello.info.name, relation, "its memory")) if conflict else "",
-            stored_term=record.term,
+            or (old.info.nr_pfns, old.info.disks, identity_of(old.info)) == (info.nr_pfns, info.disks, domain),
+            has_newer_data=not superseded,
             first_epoch=hello.first_epoch,
-            again=again,
-            protected_from="" if old is None or same_host(old.info.host, hello.info.host) else self._where(),
+            repeated=repeated,
+            protected_from="" if old is None or same_host(old.info.host, info.host) else self._location(),
             other_machine=self.peer is not None and self.peer.key != peer.key,
+            split_brain=split_brain,
+            stored_term=record.term,
+            has_disks=bool(info.disks),
         )
 
     @property
-    def session_copy(self) -> Lineage | None:
-        """The ancestry of the replica of the guest's memory; None: there is none. It does not depend on the ownership
-        record, which may have been lost since the session began.
-        """
-        if self.hello is None or not self._machine.has_replica or self._machine.taken_over:
+    def replica_lineage(self) -> Lineage | None:
+        """The lineage of the memory replica, if any. Independent of the ownership record, which may have been lost."""
+        if self.hello is None or not self._machine.has_replica or self._machine.failed_over:
             return None
         return Lineage(self.hello.generations, identity_of(self.hello.info))
 
-    def begin(self, session: int) -> tuple[Peer, messages.Hello]:
-        """Make this session the current one, as the state machine has decided. Return its connection and its HELLO."""
-        self.peer, self.hello = self._offered[session]
+    def start_session(self, session: int) -> tuple[Peer, messages.Hello]:
+        """Make this session the current one. Return its connection and its HELLO."""
+        self.peer, self.hello = self._pending[session]
         return self.peer, self.hello
 
-    def welcome(self, session: int) -> messages.Hello:
-        """Return the HELLO that is being answered with HELLO_ACK, and talk by its connection from now on: a resumed
-        session comes by a new one.
+    def accept(self, session: int) -> messages.Hello:
+        """Return the HELLO that is being acknowledged, and switch to its connection: a resumed session has a new
+        one.
         """
-        self.peer, hello = self._offered.pop(session)
+        self.peer, hello = self._pending.pop(session)
         return hello
 
     def refuse(self, session: int, code: str, text: str) -> None:
-        """Answer the HELLO of this session with REFUSED. If none waits, tell the current engine."""
-        offered = self._offered.pop(session, None)
-        peer = offered[0] if offered else self.peer
+        """Send REFUSED in reply to this session's HELLO, or to the current engine if no HELLO is pending."""
+        pending = self._pending.pop(session, None)
+        peer = pending[0] if pending else self.peer
         if peer is not None:
             term = max(self._machine.term, self._stored_term)
             self._link.send(peer, messages.Refused(session, term, code, text), session=session, term=term)
 
     def send(self, message: messages.FromSecondary) -> None:
-        """Send a message to the session's primary. A message may be lost, and then the primary asks again."""
+        """Send a message to the session's primary. If it is lost, the primary repeats its request."""
         if self.peer and self.hello:
             self._link.send(self.peer, message, session=self.hello.session, term=self.hello.term)
 
-    def watch(self) -> Callable[[], bool]:
-        """Return a function for any thread, which tells whether a new engine on the session's machine has said HELLO
-        since watch() was called.
-        """
-        peer, known = self.peer, set(self._offered)
+    def watch_for_hello(self) -> Callable[[], bool]:
+        """Return a thread-safe test of whether a new engine on the primary's host has sent HELLO since this call."""
+        peer, known = self.peer, set(self._pending)
 
-        def has_asked() -> bool:
-            new = [by for session, (by, _) in list(self._offered.items()) if session not in known]
-            return any(peer and by.key == peer.key for by in new)
+        def received() -> bool:
+            senders = [sender for session, (sender, _) in list(self._pending.items()) if session not in known]
+            return any(peer and sender.key == peer.key for sender in senders)
 
-        return has_asked
+        return received
 
     def protected_from(self, domain: str) -> str:
-        """Return from where the guest is protected as another domain than `domain`, which identity_of() has named; "":
-        no such engine is heard.
-        """
+        """Return the location of the guest that has a live session, if that is not `domain` (see identity_of())."""
         other = self.hello is not None and identity_of(self.hello.info) != domain
-        return self._where() if other and is_listening(self._machine) else ""
+        return self._location() if other and has_live_session(self._machine) else ""
 
-    def _where(self) -> str:
-        """Return the text that tells people where the session's guest lives."""
+    def _location(self) -> str:
         if self.hello is None or self.peer is None:
             return ""
-        info = self.hello.info
-        return f"{self.peer.address} (domain {info.domid}, {info.name})"
+        return f"{self.peer.address} (domain {self.hello.info.domid}, {self.hello.info.name})"

@@ -1,4 +1,4 @@
-"""One guest's fence and terms: looks at the old host, stops the old guest, and stores who may run it."""
+"""Selects and runs the fence that stops an old guest, and stores terms in the ownership record."""
 
 from __future__ import annotations
 
@@ -29,83 +29,111 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+PROBE_TIMEOUT = 1.0  # s; probing a process on this machine takes a millisecond, unless it hangs
 
-# s; a look at a host on this machine takes a millisecond; this bounds one that hangs.
-PROBE_TIMEOUT = 1.0
+
+class FenceMethod(Enum):
+    DISABLED = auto()  # --unsafe-no-fencing
+    PROCESS = auto()  # kill the guest's process on this machine
+    COMMAND = auto()  # --fence-command powers off the guest's machine
+    UNAVAILABLE = auto()  # there is no automatic failover
+
+
+def fence_method(options: SecondaryOptions, hypervisor: Hypervisor, host_boot: str) -> FenceMethod:
+    """Select how to stop a guest on the machine with the boot ID `host_boot`."""
+    if options.unsafe_no_fencing:
+        return FenceMethod.DISABLED
+    if hypervisor.process_fence is not None and host_boot == boot_id():
+        return FenceMethod.PROCESS
+    return FenceMethod.COMMAND if options.fence_command else FenceMethod.UNAVAILABLE
+
+
+def fence_scope(options: SecondaryOptions, hypervisor: Hypervisor, host: HostIdentity) -> HostIdentity:
+    """Return what a fence of a guest on `host` stops: the entire machine for a fence command, otherwise `host`."""
+    if fence_method(options, hypervisor, host.boot_id) is FenceMethod.COMMAND:
+        return HostIdentity(host.boot_id, 0, 0)
+    return host
+
+
+def create_fence(options: SecondaryOptions, hypervisor: Hypervisor, info: DomainInfo, address: str) -> Fence:
+    """Create the fence for a guest whose primary is at `address`. Raises FenceError."""
+    match fence_method(options, hypervisor, info.host.boot_id):
+        case FenceMethod.DISABLED:
+            return NoFence()
+        case FenceMethod.PROCESS:
+            assert hypervisor.process_fence is not None
+            return hypervisor.process_fence(info.host)
+        case FenceMethod.COMMAND:
+            assert options.fence_command is not None
+            environment = fence_environment(info.uuid, info.name, info.domid, address, info.host.boot_id)
+            return CommandFence(options.fence_command, environment, options.fence_check)
+        case FenceMethod.UNAVAILABLE if hypervisor.process_fence is not None and is_this_boot(info.host.boot_id):
+            raise FenceError(
+                f"{info.name} is a process in another container of this machine. Run the secondary in that container."
+            )
+        case FenceMethod.UNAVAILABLE:
+            raise FenceError(
+                f"No fence is configured for {info.name} on {address}. Set --fence-command to a command that powers "
+                "off that host, or use --unsafe-no-fencing."
+            )
 
 
 class Fencer:
-    """Does for one guest's driver what may take long: looks at the old host, fences it, and stores terms. All of it
-    runs on the authority thread, except check_fence().
-    """
+    """Probes and fences one guest's primary, and stores terms. The methods block, and run on the fencer thread."""
 
     def __init__(
         self,
         uuid: str,
-        activations: FailoverLog,
+        failover_log: FailoverLog,
         make_fence: Callable[[DomainInfo, str], Fence],
         fence_timeout: float,
         clock: Callable[[], int],
     ) -> None:
-        """`fence_timeout`: in seconds. `clock` gives monotonic ns."""
+        """`fence_timeout` is in seconds. `clock` returns monotonic ns."""
+        self.forced_ns: int | None = None  # when an operator last ran `failover --force`; set by any thread
         self._uuid = uuid
-        self._records = activations.records
-        self._activations = activations
+        self._records = failover_log.records
+        self._failover_log = failover_log
         self._make_fence = make_fence
         self._fence_timeout = fence_timeout
         self._clock = clock
         self._fence: Fence | None = None
-        self._why_none = "no session has begun"  # why there is no fence. begin() sets it when one cannot be made
-        self._name = self._address = ""  # name of the session's guest, and where its primary is
-        # When an operator last ran `failover --force`, by `clock`; None: never. Any thread may set it. It counts only
-        # if the primary has sent nothing since.
-        self.forced_ns: int | None = None
+        self._no_fence = Problem("no-fence", "No session has started.")  # applies while `_fence` is None
+        self._name = self._address = ""  # of the session's guest and its primary
 
-    def begin(self, info: DomainInfo, address: str) -> str:
-        """Make the fence for a new session, while the primary is heard. Return why it could not be made, or ""."""
+    def start_session(self, info: DomainInfo, address: str) -> Problem | None:
+        """Create the fence for a new session, while the primary is reachable."""
         self.close()
-        self.forget()  # the guest lives on its old host, so an activation that an earlier process began is void
+        self.clear_record()  # the guest runs on the primary, so an interrupted failover is obsolete
         self._name, self._address = info.name, address
         try:
             self._fence = self._make_fence(info, address)
         except (CheckpointdError, OSError) as error:
-            self._why_none = f"the guest's host cannot be fenced: {error}"
-            return self._why_none
-        return ""
+            self._no_fence = Problem("no-fence", f"The primary's host cannot be fenced: {error}")
+            return self._no_fence
+        return None
 
-    def check_fence(self) -> str:
-        """Try whether the fence would work, without touching the old guest. Return why it would fail; "": nothing is
-        known.
-
-        This runs on another thread than the other methods, so that a fence that is needed meanwhile does not wait.
-        """
+    def test_fence(self) -> Problem | None:
+        """Test the fence without affecting the old guest. Call this on another thread, so that it delays no fence."""
         fence = self._fence
-        return str(fence.check() or "") if fence is not None else ""
+        return fence.check() if fence is not None else None
 
-    def trouble(self) -> str:
-        """Return why a failover could not begin: there is no fence, or the disk has no space for the ownership
-        record. "": nothing is known.
-
-        Called while the primary is reachable. To test the disk, the record is written again, unchanged.
-        """
+    def check_ready(self) -> Problem | None:
+        """Check that there is a fence, and that the ownership record is writable, by rewriting it unchanged."""
         if self._fence is None:
-            return self._why_none
+            return self._no_fence
         try:
             self._records.update(self._uuid, lambda record: record, always=True)
         except CheckpointdError as error:
-            return str(error)
-        return str(self._fence.precheck() or "")
+            return Problem("record-unwritable", str(error))
+        return self._fence.precheck()
 
-    def probe(self, attempt: int, heard_ns: int) -> ev.ProbeDone:
-        """Find out whether the old host lives. If it cannot be seen, an operator's word that it is off counts, if given
-        after `heard_ns`, when the primary was heard last.
-        """
+    def probe(self, attempt: int, since_ns: int) -> ev.ProbeDone:
+        """Check whether the primary's host is up. If that is unknown, an override after `since_ns` counts as "down"."""
         failpoints.point("secondary.before-probe")
-        view = HostStatus(None, None, self._why_none)
-        if self._fence is not None:
-            view = self._fence.probe(PROBE_TIMEOUT)
-        if view.alive is None and self._is_forced(heard_ns):
-            view = HostStatus(False, None, f"the guest runs no more on {self._address}, as an operator has confirmed")
+        view = self._fence.probe(PROBE_TIMEOUT) if self._fence else HostStatus(None, None, str(self._no_fence))
+        if view.alive is None and self._is_forced(since_ns):
+            view = HostStatus(False, None, self._override_proof)
         return ev.ProbeDone(attempt, view, self._clock())
 
     def fence(
@@ -113,153 +141,85 @@ class Fencer:
         attempt: int,
         term: int,
         epoch: int,
-        heard_ns: int,
-        outrun_ns: int = 0,
-        doubt: str = "",
-        back: Callable[[], bool] = lambda: False,
-        may: Callable[[], bool] = lambda: True,
+        since_ns: int,
+        *,
+        override_only: bool = False,
+        returned: Callable[[], bool] = lambda: False,
+        in_window: Callable[[], bool] = lambda: True,
     ) -> ev.FenceDone:
-        """Stop the old guest, so that `epoch` can be activated in `term`. A note of this is written first. The note
-        stays if the fence fails, because the guest may be stopped although nothing proves it.
+        """Stop the old guest, so that `epoch` can be promoted in `term`. The failover record is written first. It
+        remains after a failure, because the fence may still have stopped the guest.
 
-        An operator's word that the old host is off replaces the fence, if given after `heard_ns`: the primary was heard
-        last then, or the doubt came up. If the guest may have gone on for `outrun_ns` after that epoch, or the replica
-        may be wrong (`doubt`), nothing is done without that word. Once the note is written, `back` tells whether the
-        primary is heard again. If it is, the old guest is left alone. `may` tells whether it is this side's turn
-        (checkpointd/ha/fencing/windows.py). If it is not, the fence waits.
+        An operator's override after `since_ns` replaces the fence. With `override_only`, the fence itself is never run.
+        Once the record is written, nothing is done if the primary has `returned()`, or unless this host is
+        `in_window()` (ha/fencing/windows.py).
         """
         failpoints.point("secondary.before-fence")
-        result = FenceResult(False, self._why_none)
-        confirmed = self._is_forced(heard_ns)
-        if (outrun_ns or doubt) and not confirmed:
-            why = f"{doubt}. So epoch {epoch}, which is what is here, may be wrong"
-            if not doubt:
-                why = (
-                    f"{self._address} is silent, and the guest may have run on there for {outrun_ns // 1_000_000_000} "
-                    f"s or more after epoch {epoch}, which is what is here"
-                )
-            why += ". If that host is lost, make sure that it is off, and run `checkpointd failover GUEST --force`"
-            return ev.FenceDone(attempt, FenceResult(False, why), self._clock())
-        if self._fence is not None or confirmed:
-            activation = FailoverRecord(
+        result = FenceResult(False, str(self._no_fence))
+        forced = self._is_forced(since_ns)
+        if override_only and not forced:
+            return ev.FenceDone(attempt, FenceResult(False, "no override"), self._clock(), no_override=True)
+        if self._fence is not None or forced:
+            record = FailoverRecord(
                 self._uuid, self._name, self._address, term, epoch, FailoverPhase.FENCING, boot_id()
             )
             try:
-                self._activations.begin(activation)
+                self._failover_log.begin(record)
             except StateError as error:
-                # The term could not be stored either: the old guest would be stopped for nothing.
+                # The term could not be stored either, so the old guest would be stopped in vain.
                 return ev.FenceDone(attempt, FenceResult(False, str(error)), self._clock())
             failpoints.point("secondary.fencing")
-            if back():
-                result = FenceResult(False, f"{self._address} is heard again: left alone")
-                return ev.FenceDone(attempt, result, self._clock(), called_off=True)
-            if confirmed:
-                result = FenceResult(True, f"the guest runs no more on {self._address}, as an operator has confirmed")
-            elif self._fence is not None and not may():
-                why = f"it is the turn of {self._address} to have this host switched off, and this host's comes next"
-                return ev.FenceDone(attempt, FenceResult(False, why), self._clock(), waits=True)
+            if returned():
+                result = FenceResult(False, f"{self._address} is reachable again")
+                return ev.FenceDone(attempt, result, self._clock(), cancelled=True)
+            if forced:
+                result = FenceResult(True, self._override_proof)
+            elif self._fence is not None and not in_window():
+                text = f"fencing of {self._address} is deferred to this host's next fencing window"
+                return ev.FenceDone(attempt, FenceResult(False, text), self._clock(), deferred=True)
             elif self._fence is not None:
                 result = self._fence.fence(self._fence_timeout)
         failpoints.point("secondary.after-fence")
         if result.fenced:
-            proof = result.detail[:PROOF_KEPT]
-            self._activations.advance(self._uuid, FailoverPhase.FEEDING, proof=proof)
-            failpoints.point("secondary.fence-noted")
+            self._failover_log.advance(self._uuid, FailoverPhase.FEEDING, proof=result.detail[:PROOF_KEPT])
+            failpoints.point("secondary.fence-recorded")
         return ev.FenceDone(attempt, result, self._clock())
 
     def store_term(self, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
-        def changed(record: Ownership) -> Ownership:
+        def updated(record: Ownership) -> Ownership:
             record = replace(record, next_epoch=max(record.next_epoch, step.next_epoch))
-            # A primary's term changes no ownership: that waits until its session may overwrite the volumes.
+            # A primary's term does not change ownership. That waits until its session may overwrite the volumes.
             return record.failed_over(step.term) if step.owner is Side.LOCAL else record.in_term(step.term)
 
         try:
-            self._records.update(self._uuid, changed)
+            self._records.update(self._uuid, updated)
             if step.owner is Side.LOCAL:
                 failpoints.point("secondary.after-term")
         except CheckpointdError as error:
             return ev.TermFailed(str(error), self._clock())
         return ev.TermStored(step.term, step.owner)
 
-    def store_conflict(self, name: str, text: str) -> None:
-        """Store that a primary of the guest `name` was refused for the split brain `text`; "": that is resolved. A
-        failure is logged.
-        """
+    def store_conflict(self, name: str, conflict: Problem | None) -> None:
+        """Store or clear the split brain of the guest `name`. Errors are logged."""
         try:
             self._records.update(
-                self._uuid,
-                lambda record: replace(
-                    record, conflict=Problem("split-brain", text) if text else None, name=record.name or name
-                ),
+                self._uuid, lambda record: replace(record, conflict=conflict, name=record.name or name)
             )
         except StateError as error:
             log.error("%s: %s", self._uuid, error)
 
-    def _is_forced(self, since_ns: int) -> bool:
-        return self.forced_ns is not None and self.forced_ns > since_ns
-
-    def forget(self) -> None:
-        """Remove the note of this guest's activation, because none is unfinished any more."""
-        self._activations.clear(self._uuid)
+    def clear_record(self) -> None:
+        """Remove the guest's failover record."""
+        self._failover_log.clear(self._uuid)
 
     def close(self) -> None:
         if self._fence is not None:
             self._fence.close()
             self._fence = None
 
+    def _is_forced(self, since_ns: int) -> bool:
+        return self.forced_ns is not None and self.forced_ns > since_ns
 
-# -------------------------------------------------------------------- fences
-# Chooses the fence that stops an old guest, and tells a preflight (`checkpointd check`) which one it would be.
-
-
-class FenceMethod(Enum):
-    """The ways to make sure that the old guest has stopped."""
-
-    NONE_WANTED = auto()  # --unsafe-no-fencing
-    PROCESS = auto()  # the guest's host is a process of this machine
-    COMMAND = auto()  # --fence-command switches the guest's machine off
-    NO_WAY = auto()  # nothing stops the old guest, so nothing is activated
-
-
-def fence_method(options: SecondaryOptions, hypervisor: Hypervisor, host_boot: str) -> FenceMethod:
-    """Choose how to stop a guest on the machine whose boot ID is `host_boot`. A process can be stopped only if it is on
-    this machine.
-    """
-    if options.unsafe_no_fencing:
-        return FenceMethod.NONE_WANTED
-    if hypervisor.process_fence is not None and host_boot == boot_id():
-        return FenceMethod.PROCESS
-    return FenceMethod.COMMAND if options.fence_command else FenceMethod.NO_WAY
-
-
-def fence_scope(options: SecondaryOptions, hypervisor: Hypervisor, host: HostIdentity) -> HostIdentity:
-    """Return what a fence of a guest on `host` ends: the whole machine if a command switches it off, otherwise only
-    `host`.
-    """
-    if fence_method(options, hypervisor, host.boot_id) is FenceMethod.COMMAND:
-        return HostIdentity(host.boot_id, 0, 0)
-    return host
-
-
-def create_fence(options: SecondaryOptions, hypervisor: Hypervisor, info: DomainInfo, address: str) -> Fence:
-    """Make the fence of a guest whose primary is at `address`. Raises FenceError, which says what is missing."""
-    match fence_method(options, hypervisor, info.host.boot_id):
-        case FenceMethod.NONE_WANTED:
-            return NoFence()
-        case FenceMethod.PROCESS:
-            assert hypervisor.process_fence is not None, "it is the way"
-            return hypervisor.process_fence(info.host)
-        case FenceMethod.COMMAND:
-            assert options.fence_command is not None, "it is the way"
-            whose = fence_environment(info.uuid, info.name, info.domid, address, info.host.boot_id)
-            return CommandFence(options.fence_command, whose, options.fence_check)
-        case FenceMethod.NO_WAY if hypervisor.process_fence is not None and is_this_boot(info.host.boot_id):
-            raise FenceError(
-                f"nothing here can stop {info.name}, which is a process in another container of this machine: run this "
-                "secondary where that guest runs"
-            )
-        case FenceMethod.NO_WAY:
-            raise FenceError(
-                f"nothing here can stop {info.name} on {address}: give --fence-command, a command that "
-                "switches that machine off, or --unsafe-no-fencing, which activates without"
-            )
+    @property
+    def _override_proof(self) -> str:
+        return f"an operator confirmed that the guest no longer runs on {self._address}"

@@ -1,4 +1,4 @@
-"""A thread that does one job after another and hands each result to the acceptor's thread."""
+"""A worker thread that runs jobs in order and passes each result to the server thread."""
 
 from __future__ import annotations
 
@@ -12,25 +12,23 @@ Result = TypeVar("Result")
 
 
 class JobThread:
-    """Does slow work on a thread of its own, because the acceptor's thread serves all primaries and must not wait.
+    """Runs blocking work, because the server thread serves all primaries and must not wait.
 
-    An exception of a job ends the daemon: it is raised again on the acceptor's thread.
+    An exception in a job is re-raised on the server thread, and ends the daemon.
     """
 
     def __init__(self, name: str, post: Callable[[Callable[[], None]], None]) -> None:
-        """`name`: the thread's. `post` takes a function, which the acceptor's thread then calls."""
+        """`post` schedules a call on the server thread."""
         self._post = post
         self._thread = ThreadPoolExecutor(1, name)
 
-    def do(self, work: Callable[[], Result], then: Callable[[Result], None]) -> None:
-        """Call `work` on the thread of these jobs, after all earlier ones. Then have the acceptor's thread call `then`
-        with its result.
-        """
+    def submit(self, work: Callable[[], Result], then: Callable[[Result], None]) -> None:
+        """Run `work` after all earlier jobs, then call `then` with its result on the server thread."""
 
         def run() -> None:
             try:
                 result = work()
-            except Exception as error:  # noqa: BLE001 - the thread's boundary: handed on, never lost
+            except Exception as error:  # noqa: BLE001 - re-raised on the server thread
                 self._fail(error)
             else:
                 self._post(lambda: then(result))
@@ -38,7 +36,7 @@ class JobThread:
         self._thread.submit(run)
 
     def close(self, last: Callable[[], None] | None = None) -> None:
-        """Wait for all jobs, do `last` as the final one, and end the thread. Raises what `last` raises."""
+        """Wait for all jobs, run `last`, and end the thread. Raises what `last` raises."""
         try:
             if last is not None:
                 self._thread.submit(last).result()
@@ -53,4 +51,4 @@ class JobThread:
 
 
 def ignore_result(_: object) -> None:
-    """Do nothing: the `then` of a job whose result nobody needs."""
+    """The `then` of a job without a result."""

@@ -1,4 +1,4 @@
-"""Tries, while the primary is heard, whether a failover would succeed."""
+"""Checks periodically, while the primary is reachable, that a failover would succeed."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.background import BackgroundCall
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -17,131 +18,126 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# ns; so often a standby tries what a failover needs. Otherwise a fence command that was removed, or a full disk, would
-# be noticed only in the failover.
 CHECK_INTERVAL_NS: Final = 60_000_000_000
-# ns; a look that takes longer is reported. This is more than all its limits together (30 s for a fence check, as much
-# until its turn comes, 20 s for xl), so a file system does not answer, or many slow checks come first.
+# ns; a check that takes longer is reported as hung. This exceeds the sum of its timeouts: 30 s for the fence check,
+# 30 s in the queue for it, and 20 s for xl.
 CHECK_HUNG_NS: Final = 90_000_000_000
-LAST: Final = 2.0  # s; close() waits for a look no longer than this. One that hangs is left alone
-NOT_YET: Final = "what a failover needs here is still being looked at"
+CLOSE_TIMEOUT: Final = 2.0  # s; a hung check is abandoned after this time
+CHECK_PENDING: Final = Problem("readiness-check-pending", "The first failover readiness check is still running.")
 
 
 class BackgroundCheck:
-    """Calls `look` for one guest, and keeps what it found. Each call has a new thread, because it may hang. There are
-    never two at a time.
-    """
+    """Runs a check that may hang on a new thread each time, never twice concurrently, and keeps the last result."""
 
-    def __init__(self, name: str, look: Callable[[], str], seen: Callable[[], None]) -> None:
-        """`look` returns why a failover would fail, or "". `seen` is called on the same thread each time that the
-        answer is a new one.
-        """
+    def __init__(self, name: str, check: Callable[[], Problem | None], on_change: Callable[[], None]) -> None:
+        """`on_change` is called on the check's thread when the result changes."""
         self._call = BackgroundCall(name)
-        self._look = look
-        self._seen = seen
-        self._began_ns = 0
-        self._found = NOT_YET
+        self._check = check
+        self._on_change = on_change
+        self._started_ns = 0
+        self._result: Problem | None = CHECK_PENDING
 
-    def begin(self, now_ns: int) -> None:
-        """Call `look` in the background, unless a call is under way. Does not wait."""
+    def start(self, now_ns: int) -> None:
+        """Start the check, unless it is running."""
         if not self._call.running:
-            self._began_ns = now_ns
+            self._started_ns = now_ns
             self._call.start(self._run)
 
-    def trouble(self, now_ns: int) -> str:
-        """Return why a failover would fail, as the last look found; "": nothing is missing. A look that hangs is a
-        reason, too.
-        """
-        took_ns = now_ns - self._began_ns
-        if self._call.running and took_ns > CHECK_HUNG_NS:
-            return (
-                f"a look at what a failover needs has not ended for {took_ns // 1_000_000_000} s: a file system here "
-                "or --fence-check does not answer, and a failover would hang as well"
+    def problem(self, now_ns: int) -> Problem | None:
+        """Return the last result, or that the current check hangs."""
+        elapsed_ns = now_ns - self._started_ns
+        if self._call.running and elapsed_ns > CHECK_HUNG_NS:
+            return Problem(
+                "readiness-check-hung",
+                f"The failover readiness check has hung for {elapsed_ns // 1_000_000_000} s. A failover would "
+                "hang too.",
+                "Check this host's file systems and the --fence-check command.",
             )
-        return self._found
+        return self._result
 
     def close(self) -> None:
-        self._call.wait(LAST)
+        self._call.wait(CLOSE_TIMEOUT)
 
     def _run(self) -> None:
         try:
-            found = self._look()
-        except Exception as error:  # a mistake of ours; guests are protected here, and nothing else is wrong with them
-            log.exception("a look at what a failover needs")
-            found = f"whether a failover would succeed could not be looked at: {error!r}"
-        if found != self._found:
-            self._found = found
-            self._seen()
+            result = self._check()
+        except Exception as error:  # a bug in the check must not end the protection of any guest
+            log.exception("The failover readiness check failed unexpectedly.")
+            text = f"The failover readiness check failed unexpectedly: {error!r}."
+            result = Problem("readiness-check-failed", text, "Report this as a bug.")
+        if result != self._result:
+            self._result = result
+            self._on_change()
 
 
 class FailoverMonitor:
-    """Tries each minute, while the primary is heard, whether one guest's host has all that its failover needs."""
+    """Checks every minute that this host could fail over one guest. A missing fence command or a full disk would
+    otherwise be noticed only during the failover. Runs on the server thread, except _check().
+    """
 
     def __init__(
         self,
         name: str,
-        authority: Fencer,
+        fencer: Fencer,
         worker: ReplicaWorker,
         *,
-        authority_jobs: JobThread,
+        fencer_jobs: JobThread,
         post: Callable[[Callable[[], None]], None],
         clock: Callable[[], int],
-        tell: Callable[[str], None],
+        report: Callable[[Problem | None], None],
     ) -> None:
-        """`post` makes a call on the acceptor's thread, where all of this class runs except _look(). `tell` is called
-        with what is missing, and with "" once nothing is.
-        """
-        self.no_fence = ""  # why a failover could not begin, as Authority says; "": nothing is known
-        self.due_ns: int | None = None  # when the next look is due; None: one is under way, or no session has begun
-        self._authority = authority
+        """`post` schedules a call on the server thread. `report` receives each new result."""
+        self.fence_problem: Problem | None = None  # see Fencer.check_ready()
+        self.due_ns: int | None = None  # of the next check; None: one is running, or no session has started
+        self._fencer = fencer
         self._worker = worker
-        self._authority_jobs = authority_jobs
+        self._fencer_jobs = fencer_jobs
         self._clock = clock
-        self._tell = tell
-        self._lookout = BackgroundCheck(name, self._look, lambda: post(lambda: tell(self._lookout.trouble(clock()))))
+        self._report = report
+        self._background: BackgroundCheck = BackgroundCheck(
+            name, self._check, lambda: post(lambda: report(self._background.problem(clock())))
+        )
         self._info: DomainInfo | None = None
 
-    def begin(self, info: DomainInfo, address: str) -> None:
-        """Make the fence for a session that begins. `address`: where its primary is."""
+    def start_session(self, info: DomainInfo, address: str) -> None:
+        """Create the fence for a new session whose primary is at `address`."""
         self._info = info
-        self._authority_jobs.do(lambda: self._authority.begin(info, address), self._made)
+        self._fencer_jobs.submit(lambda: self._fencer.start_session(info, address), self._on_fence_created)
 
-    def look(self, now_ns: int) -> bool:
-        """Begin a look if one is due. Return whether one was."""
+    def check_if_due(self, now_ns: int) -> bool:
+        """Start a check if one is due. Return whether it was."""
         if self.due_ns is None or now_ns < self.due_ns:
             return False
         self.due_ns = None
-        self._authority_jobs.do(self._authority.trouble, self._seen)
-        self._lookout.begin(now_ns)
+        self._fencer_jobs.submit(self._fencer.check_ready, self._on_fence_checked)
+        self._background.start(now_ns)
         return True
 
-    def hurry(self) -> None:
-        """Make the next look due at once, unless one is under way. A fence may have cut the last look short."""
+    def check_soon(self) -> None:
+        """Make the next check due now, unless one is running. A fence may have aborted the last one."""
         if self.due_ns is not None:
             self.due_ns = self._clock()
 
-    def trouble(self) -> str:
-        """Return why a failover would fail now; "": nothing is known."""
-        return self.no_fence or self._lookout.trouble(self._clock()) or self._worker.trouble()
+    def problem(self) -> Problem | None:
+        """Return why a failover would fail now."""
+        return self.fence_problem or self._background.problem(self._clock()) or self._worker.problem()
 
     def close(self) -> None:
-        self._lookout.close()
+        self._background.close()
 
-    def _made(self, why: str) -> None:
-        self.no_fence = ""  # it was about the session before
-        self._seen(why)
-        self.hurry()  # a new session does not wait a minute for its first look
+    def _on_fence_created(self, problem: Problem | None) -> None:
+        self.fence_problem = None  # that of the previous session
+        self._on_fence_checked(problem)
+        self.check_soon()
 
-    def _seen(self, why: str) -> None:
+    def _on_fence_checked(self, problem: Problem | None) -> None:
         self.due_ns = self._clock() + CHECK_INTERVAL_NS
-        if why and why != self.no_fence:
-            self._tell(why)
-        self.no_fence = why
+        if problem and problem != self.fence_problem:
+            self._report(problem)
+        self.fence_problem = problem
 
-    def _look(self) -> str:
-        """Try the fence, and what else a failover needs on this host. Returns what would fail, or "". Lookout calls
-        this on a thread of its own, because it may hang.
-        """
-        assert self._info is not None, "a session has begun"
-        found = (self._authority.check_fence(), self._worker.look(self._info))
-        return "; ".join(text for text in found if text)
+    def _check(self) -> Problem | None:
+        """Test the fence and this host's resources. May hang."""
+        assert self._info is not None, "a session has started"
+        fence, host = self._fencer.test_fence(), self._worker.check_can_restore(self._info)
+        return Problem(fence.code, f"{fence} {host}") if fence and host else fence or host

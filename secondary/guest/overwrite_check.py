@@ -1,6 +1,6 @@
-"""Checks that a session may overwrite this host's copy of a guest, and keeps the ownership record true meanwhile.
+"""Checks that a session may overwrite this host's copy of a guest, and keeps the ownership record up to date.
 
-authority.arbiter.may_overwrite() decides. This module inspects the volumes for it, and stores the result.
+ha.arbiter.may_overwrite() decides. This module probes the volumes for it, and stores the result.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 
 class OverwriteCheck:
-    """The secondary's permission to keep a replica of one guest. The methods may block on the guest's volumes."""
+    """The overwrite check for one guest. The methods may block on the guest's volumes."""
 
     def __init__(self, records: OwnershipStore, hypervisor: Hypervisor, uuid: str) -> None:
         self._records = records
@@ -38,8 +38,8 @@ class OverwriteCheck:
         self._uuid = uuid
 
     def check(self, info: DomainInfo, source: Lineage, held: Collection[Path]) -> list[VolumeProbe]:
-        """Raise SplitBrainError or VolumeError unless the guest's volumes here may be overwritten with the data of
-        `source`. Returns the volumes as they are now, and changes nothing. `held`: those that this process has open.
+        """Raise SplitBrainError or VolumeError unless `source` may overwrite the guest's volumes. Return their current
+        state, and change nothing. `held`: the volumes that this process has open.
         """
         volumes = self._probe(info, held)
         self._require(self._records.load(self._uuid), source, volumes)
@@ -49,16 +49,16 @@ class OverwriteCheck:
         return volumes
 
     def begin(self, hello: Hello, address: str, disks: GuestDisks) -> None:
-        """Open `disks` for a session whose primary is at `address`, and store that this host is its standby. Until this
-        returns, no data of the session is written. Raises what check() and GuestDisks.begin() raise.
+        """Open `disks` for a session whose primary is at `address`, and record this host as the secondary. No data is
+        written before this returns. Raises what check() and GuestDisks.begin() raise.
         """
         info, source = hello.info, Lineage(hello.generations, identity_of(hello.info))
 
         def approve(exchanged: bool) -> None:
-            # A volume may have been created just now, and only the journal shows that one was overwritten in place.
+            # A volume may just have been created, and only the journal shows that one was overwritten in place.
             now = {each.path: each.identity for each in start_gate.probe_running(disks.paths)}
             opened = [replace(each, identity=each.identity or now[each.path], modified=exchanged) for each in volumes]
-            self._records.update(self._uuid, lambda record: self._standing_by(record, info, address, source, opened))
+            self._records.update(self._uuid, lambda record: self._as_secondary(record, info, address, source, opened))
 
         try:
             with disks.calls.timing("the guest's volumes"):
@@ -69,12 +69,12 @@ class OverwriteCheck:
             booted = contents == {VolumeContent.GUEST}
             disks.begin(info, hello.term, hello.first_epoch, untouched=untouched, booted=booted, approve=approve)
         except SplitBrainError:
-            self._remember(info)
+            self._record_volumes(info)
             raise
 
     def end(self, *, final: bool = False) -> None:
-        """Store that there is no replica of the guest's memory any more. `final`: see Ownership.without_replica(). A
-        failure is logged: the start gate is then stricter than it needs to be.
+        """Record that the memory replica is gone. `final`: see Ownership.without_replica(). An error is only logged,
+        because it merely makes the start gate stricter than necessary.
         """
         try:
             if final or self._records.load(self._uuid).secondary is Side.LOCAL:
@@ -100,16 +100,18 @@ class OverwriteCheck:
         if refusal is not None:
             raise (SplitBrainError if refusal.code == RefusalCode.SPLIT_BRAIN else VolumeError)(str(refusal))
 
-    def _standing_by(
+    def _as_secondary(
         self, record: Ownership, info: DomainInfo, address: str, source: Lineage, volumes: Sequence[VolumeProbe]
     ) -> Ownership:
         if record.owner is Side.LOCAL and record.domain == source.domain:
             return record  # an embedded guest in this secondary's own namespace: its primary keeps the record
-        self._require(record, source, volumes)  # again under the record's lock: the guest may have booted here since
+        self._require(
+            record, source, volumes
+        )  # again under the record's lock: the guest may have booted here meanwhile
         replicas = (VolumeRecord(each.path, each.identity, VolumeContent.REPLICA, each.disk) for each in volumes)
         return replace(record.standing_by(address, source, replicas), name=info.name)
 
-    def _remember(self, info: DomainInfo) -> None:
+    def _record_volumes(self, info: DomainInfo) -> None:
         """List the volumes of a split brain in the record, so that `checkpointd discard` can name them."""
         volumes = start_gate.probe_running(self._hypervisor.volume_paths(info))
 
@@ -129,7 +131,7 @@ class OverwriteCheck:
 
 
 def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:
-    """Return what the record has as the content of a volume, if that is still the same one and the same disk."""
+    """Return the recorded content of a volume, provided that its identity and its disk are unchanged."""
     known = record.volume(volume.path)
     same = known is not None and (known.identity, known.disk) == (volume.identity, volume.disk)
     return known.content if known and same else VolumeContent.UNKNOWN

@@ -1,4 +1,4 @@
-"""What people are told of one guest on its standby: its name, its state, since when and why, and where it came from."""
+"""Reports one guest's state on the secondary: to the log, the history and `checkpointd status`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import runbook
-from checkpointd.daemon.crash_report import EventTrace
 from checkpointd.daemon.history import StateChange, utc
 from checkpointd.secondary.machine import PROMOTED, SecondaryState
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from checkpointd.ha.ownership import FailoverRecord
@@ -19,74 +19,75 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# s; the log has the failures of a takeover no more often than this. A fence that fails is tried again each second, for
-# days if nobody comes, and its message may differ each time, such as by the time of day.
-FAILED_EVERY = 60.0
-# States through which a failover goes again and again while it fails.
-_TRYING = (SecondaryState.FENCING, SecondaryState.PROMOTING, SecondaryState.FAILED)
+# s; the minimum interval between logged failures of one failover. A failed fence is retried every second, possibly for
+# days, and its message may differ each time.
+FAILURE_LOG_INTERVAL = 60.0
+# A failing failover cycles through these states.
+_RETRY_STATES = (SecondaryState.FENCING, SecondaryState.PROMOTING, SecondaryState.FAILED)
+
+
+def primary_stuck(idle_ns: int) -> Problem:
+    text = f"The primary is reachable, but has made no progress for {idle_ns // 1_000_000_000} s."
+    return Problem("primary-stuck", text, "Run `checkpointd status` on the primary.")
 
 
 class GuestReporter:
-    """Keeps what the log and status say of one guest. Its driver writes this, and any thread may read it."""
+    """Written by the guest's driver, and readable from any thread."""
 
     def __init__(
         self,
         uuid: str,
         machine: SecondaryMachine,
         name: str = "",
-        left: FailoverRecord | None = None,
+        unfinished: FailoverRecord | None = None,
         last: StateChange | None = None,
     ) -> None:
-        """`left`: an activation that an earlier process did not finish. `last`: the guest's last change of state in
-        that process.
-        """
+        """`unfinished` and `last`: the interrupted failover and the last state change of an earlier process."""
         self.uuid = uuid
         self.name = name or (last.guest if last else "")
-        self.address = left.address if left else ""  # of the last primary
-        self.since = time.time()  # s; when the guest came to its state
-        self._announced = machine.state  # the state that `since` is about; set by changed()
-        self.acked_ns: int | None = None  # when the last epoch was acked, by the driver's clock
-        self.trail = EventTrace()
+        self.address = unfinished.address if unfinished else ""  # of the last primary
+        self.since = time.time()  # s; of the current state
+        self.acked_ns: int | None = None  # of the last epoch, by the driver's clock
         self._machine = machine
-        self._epoch = left.epoch if left else None
-        self._activation = ""  # a sentence on how the guest was taken over, as long as it runs here
-        self._failed_by = ""  # why the last fence or activation failed, while they are tried again
-        self._failed_at: float | None = None  # s, monotonic; when the log got that. None: nothing has failed
-        self._last = last  # changed() clears it
+        self._reported = machine.state  # the state that `since` refers to
+        self._epoch = unfinished.epoch if unfinished else None
+        self._promotion: Problem | None = None  # describes the failover while the guest runs here
+        self._failure: Problem | None = None  # of the failover step that is being retried
+        self._failure_logged_at: float | None = None  # s, monotonic
+        self._last = last  # until the first state change
         if last is not None and last.state == machine.state is SecondaryState.ACTIVE:
-            self._activation, self.since = last.reason, last.time
+            self._promotion, self.since = Problem("promoted", last.reason), last.time
 
     @property
-    def called(self) -> str:
+    def label(self) -> str:
         """The guest's name and UUID, for the log."""
         return f"{self.name} ({self.uuid})" if self.name else self.uuid
 
     @property
-    def fails(self) -> bool:
-        """Whether a failover has failed, and is being tried again."""
-        return self._failed_at is not None
+    def retrying(self) -> bool:
+        """Whether a failed failover is being retried."""
+        return self._failure_logged_at is not None
 
     @property
-    def reason(self) -> str:
-        """Why the guest is in its state, or how it was taken over."""
-        return self._activation or self._machine.reason
+    def reason(self) -> Problem | None:
+        """Why the guest is in its state."""
+        return self._promotion or self._machine.reason
 
     def status(self, hello: Hello | None, detector: FailureDetector | None, now: int) -> dict[str, Any]:
-        """Return what `checkpointd status` shows of this guest. `hello` and `detector` are the session's, `now` the
-        driver's time.
-        """
+        """Return the guest's fields for `checkpointd status`. `now` is by the driver's clock."""
         machine, info = self._machine, hello.info if hello else None
         state = machine.state  # read once: another thread changes it
         over = state in (*PROMOTED, SecondaryState.INVALIDATED)
         idle_ns = detector.idle_for(now) if detector else 0
-        idle = f"its primary is heard, and has done nothing for {idle_ns // 1_000_000_000} s" if idle_ns else ""
+        reason = self.reason or (primary_stuck(idle_ns) if idle_ns else None)
         return {
             "uuid": self.uuid,
             "domain": self.name or None,
             "domid": info.domid if info else None,
             "state": str(state),
-            "since": self.since if self._announced is state else time.time(),
-            "reason": self.reason or idle,
+            "since": self.since if self._reported is state else time.time(),
+            "reason": str(reason or ""),
+            "reason_code": reason.code if reason else None,
             "peer": self.address or None,
             "epoch_age_ns": now - self.acked_ns if self.acked_ns and machine.committed and not over else None,
             "interval_ns": hello.interval_ns if hello and not over else None,
@@ -96,52 +97,47 @@ class GuestReporter:
             "committed_epoch": machine.committed,
             "uncommitted": len(machine.pending),
             "ram_pages": info.ram_pages if info else None,
-            "silent_ns": detector.silent_for(now) if detector else None,
+            "silent_ns": detector.message_age(now) if detector else None,
             "stalls": detector.stalls if detector else 0,
         }
 
-    def begin(self, name: str, address: str) -> None:
-        """Note the guest's name and the address of its primary, which begins a session."""
-        self.name, self.address = name, address
-
-    def changed(self, before: SecondaryState, heard: float | None) -> StateChange:
-        """Log that the state has changed from `before`, and return the change. If a takeover fails again and again,
-        only the first time is news. `heard`: when the primary was heard last, in s since 1970; None: no session has
-        begun.
+    def report_change(self, before: SecondaryState, last_contact: float | None) -> StateChange:
+        """Log and return the change from `before` to the current state. Retries of a failover are logged at DEBUG.
+        `last_contact`: the Unix time of the primary's last message, if any.
         """
         state, reason = self._machine.state, self._machine.reason
-        again = self._fails_again(state, reason)
+        repeated = self._is_retry(state, reason)
         last, self._last = self._last, None
-        if last is not None and last.state == state:  # an earlier process has told it
-            self.since, again = last.time, True
-        elif not again:
+        if last is not None and last.state == state:  # an earlier process has reported it
+            self.since, repeated = last.time, True
+        elif not repeated:
             self.since = time.time()
-        self._announced = state
-        self._activation = ""
+        self._reported = state
+        self._promotion = None
         if before is SecondaryState.PROMOTING and state is SecondaryState.ACTIVE:
-            self._activation = reason = self._activated(heard)
-            log.warning("%s: %s. It is not protected now%s", self.called, reason, runbook.advice(state))
+            self._promotion = reason = self._describe_promotion(last_contact)
+            log.warning("%s: %s The guest is not protected now%s", self.label, reason, runbook.advice(state))
         else:
-            level = logging.DEBUG if again else logging.INFO
-            why = reason and f": {reason}"
-            log.log(level, "%s: %s -> %s%s%s", self.called, before, state, why, runbook.advice(state))
-        return StateChange("secondary", self.name, self.uuid, before, state, reason, self.since, news=not again)
+            level = logging.DEBUG if repeated else logging.INFO
+            why = f": {reason}" if reason else ""
+            log.log(level, "%s: %s -> %s%s%s", self.label, before, state, why, runbook.advice(state))
+        text = str(reason or "")
+        return StateChange("secondary", self.name, self.uuid, before, state, text, self.since, news=not repeated)
 
-    def _fails_again(self, state: SecondaryState, reason: str) -> bool:
-        again = state in _TRYING and self._failed_at is not None and reason == self._failed_by
+    def _is_retry(self, state: SecondaryState, reason: Problem | None) -> bool:
+        logged_at = self._failure_logged_at
+        repeated = state in _RETRY_STATES and logged_at is not None and reason == self._failure
         if state is SecondaryState.FAILED:
             now = time.monotonic()
-            again = again or (self._failed_at is not None and now - self._failed_at < FAILED_EVERY)
-            self._failed_by = reason
-            self._failed_at = self._failed_at if again else now
-        elif state not in _TRYING:
-            self._failed_by, self._failed_at = "", None
-        return again
+            repeated = repeated or (logged_at is not None and now - logged_at < FAILURE_LOG_INTERVAL)
+            self._failure = reason
+            self._failure_logged_at = logged_at if repeated else now
+        elif state not in _RETRY_STATES:
+            self._failure = self._failure_logged_at = None
+        return repeated
 
-    def _activated(self, heard: float | None) -> str:
+    def _describe_promotion(self, last_contact: float | None) -> Problem:
         epoch = self._machine.committed or self._epoch
-        last_heard = "" if heard is None else f", which was last heard at {utc(heard)}"
-        return (
-            f"{self._machine.reason} at {utc(self.since)}, from epoch {epoch} of {self.address or 'its old host'}"
-            f"{last_heard}"
-        )
+        text = f"Failed over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
+        contact = "" if last_contact is None else f" The primary's last message arrived at {utc(last_contact)}."
+        return Problem("promoted", f"{text} {self._machine.reason}{contact}")

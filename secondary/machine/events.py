@@ -1,4 +1,4 @@
-"""The events that the standby's state machine takes, and the instructions that it returns. See machine.py."""
+"""The events that the secondary's state machine handles, and the instructions that it returns."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from fractions import Fraction
+
     from checkpointd.ha.fencing.base import FenceResult, HostStatus
     from checkpointd.ha.ownership import Side
     from checkpointd.hypervisor.base import EndReason
+    from checkpointd.util.problem import Problem
 
 # ---------------------------------------------------------------- events
 
@@ -18,34 +21,61 @@ class SecondaryEvent:
 
 
 @dataclass(frozen=True, slots=True)
+class SessionEvent(SecondaryEvent):
+    """An event that is ignored unless `session` is the current session."""
+
+    session: int
+
+
+@dataclass(frozen=True, slots=True)
 class HelloReceived(SecondaryEvent):
-    """An engine wants to begin a session, or to go on with one."""
+    """An engine requests a new session, or resumes one."""
 
     session: int
     term: int
     resume: bool
-    guest_here: bool  # this host has a domain with the guest's UUID, and it is not the engine's own
-    same_guest: bool = True  # the engine's domain is that of the replica, and as large; else the guest has rebooted
-    came_since: bool = False  # the engine's data is not an ancestor of this host's, as that of a superseded guest is
-    first_epoch: int = 1  # of this session: an engine's epochs have higher numbers than those of all engines before it
-    again: bool = False  # the engine has asked before, and was not answered
-    # Where the guest of the last session lives, for people, if that is another host than this one's; else "". A guest
-    # that reboots keeps its host: an embedded one its process, one of Xen its machine.
+    guest_here: bool  # this host has a domain with the guest's UUID, other than the engine's
+    same_guest: bool = True  # same domain and size as the replica; otherwise the guest has rebooted
+    has_newer_data: bool = False  # the engine's data was not superseded by this host's
+    first_epoch: int = 1  # higher than the epochs of all earlier engines
+    repeated: bool = False  # an earlier HELLO of this session is still unanswered
+    # The location of the last session's guest, if that is another host than the sender's; otherwise empty. A guest that
+    # reboots keeps its host: an embedded guest its process, a Xen guest its machine.
     protected_from: str = ""
-    other_machine: bool = False  # the engine's key is not that of the last session's primary
-    # Describes the split brain if the engine's data neither descends from this host's nor was superseded by it.
-    split_brain: str = ""
-    stored_term: int = 0  # in the ownership record, where this host's primary or an operator may have raised it
+    other_machine: bool = False  # the engine's key differs from that of the last session's primary
+    split_brain: Problem | None = None  # the engine's data neither descends from this host's nor was superseded by it
+    stored_term: int = 0  # in the ownership record, where a local primary or an operator may have raised it
+    has_disks: bool = False  # the reply has to wait for SessionOpened
+    storage_stall: str | None = None  # describes hung I/O to the guest's volumes
 
 
 @dataclass(frozen=True, slots=True)
-class PartComplete(SecondaryEvent):
-    """All of a part is here and verified, and the memory for its commit is reserved."""
+class SessionOpened(SessionEvent):
+    """BeginSession has succeeded: the guest's disks are open."""
 
-    session: int
+
+@dataclass(frozen=True, slots=True)
+class MessageReceived(SessionEvent):
+    """The primary has sent a message on the control connection."""
+
+
+@dataclass(frozen=True, slots=True)
+class QueryReceived(SessionEvent):
+    """The primary asks which frames of a part are missing."""
+
+
+@dataclass(frozen=True, slots=True)
+class PartComplete(SessionEvent):
+    """A part is complete and verified, and the memory for its commit is reserved."""
+
     epoch: int
     part: int
     final: bool
+
+
+@dataclass(frozen=True, slots=True)
+class EpochAborted(SecondaryEvent):
+    """The primary has abandoned an epoch for a higher one. No more parts of it may be acked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,38 +88,90 @@ class CommitDone(SecondaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class CommitFailed(SecondaryEvent):
-    """An epoch could not be committed, so the replica may be half old, half new. No known failure leads here."""
+    """A commit has failed, so the replica may be inconsistent. No known failure causes this."""
 
     epoch: int
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class MessageReceived(SecondaryEvent):
-    """The primary has said something on the control connection of this session."""
+class ProtocolFault(SessionEvent):
+    """A frame was malformed."""
 
-    session: int
-
-
-@dataclass(frozen=True, slots=True)
-class QueryReceived(SecondaryEvent):
-    """The primary asks which frames of a part have not arrived."""
-
-    session: int
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
-class EpochAborted(SecondaryEvent):
-    """The primary has given an epoch up and gone on to a higher one: no part of the old one is acked any more."""
+class ReplicaDamaged(SecondaryEvent):
+    """The replica's image or volumes are damaged, or its initial sync was abandoned."""
+
+    problem: Problem
+
+
+@dataclass(frozen=True, slots=True)
+class DisksUnusable(SessionEvent):
+    """A volume of the guest is missing, in use or faulty, or must not be overwritten."""
+
+    text: str
+    temporary: bool = False  # a volume hangs or is too small, so the primary retries instead of exiting
+    code: str = "disks"  # of the REFUSED message
+
+
+@dataclass(frozen=True, slots=True)
+class StorageStalled(SessionEvent):
+    """I/O to a volume hangs. Reported only after a message from the primary, because it may invalidate the replica."""
+
+    text: str
+    journal_full: bool  # a part is waiting for space in the disk journal
+
+
+@dataclass(frozen=True, slots=True)
+class OutOfSpace(SessionEvent):
+    """A part does not fit beside the committed replica, in memory or in the disk journal."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class InvalidateReceived(SessionEvent):
+    """The primary ends protection, and its guest keeps running."""
+
+    reason: str
+    keep_pages: bool = False  # a resync follows immediately and may reuse the replica's pages
+
+
+@dataclass(frozen=True, slots=True)
+class EndReceived(SessionEvent):
+    """The primary or its supervisor reports that the guest has ended."""
+
+    reason: EndReason
+    disks: bool = False  # all disk writes after the last epoch have arrived
+
+
+@dataclass(frozen=True, slots=True)
+class DisksFlushed(SecondaryEvent):
+    """The result of FlushDisks."""
+
+    session: int
+    problem: Problem | None
+
+
+@dataclass(frozen=True, slots=True)
+class EngineLostReceived(SessionEvent):
+    """The supervisor on the primary's host reports that the session's engine is lost."""
+
+    released: bool  # the guest runs with unbuffered output, or was stopped externally; otherwise it is stalled
+    detail: str
+    now_ns: int
 
 
 @dataclass(frozen=True, slots=True)
 class Tick(SecondaryEvent):
-    """The driver says, several times a second, what time it is and how long the primary has been silent."""
+    """Sent several times a second."""
 
     now_ns: int
-    silent_ns: int  # for how long the primary has been silent; 0: for no longer than it may
-    others_ns: int | None = None  # when engines of other guests on its host spoke last; None: none is heard
+    unreachable_ns: int  # time since the primary's last message; 0 within the peer timeout
+    neighbours_ns: int | None = None  # the last message of another guest's engine on that host; None: all timed out
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,15 +179,20 @@ class ProbeDone(SecondaryEvent):
     attempt: int
     view: HostStatus
     now_ns: int
+    # The age of the latest message of another guest's engine on that host, as a share of that engine's peer timeout.
+    neighbour_age: Fraction | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class FenceDone(SecondaryEvent):
+    """The result of FencePeer or RequireOverride."""
+
     attempt: int
     result: FenceResult
     now_ns: int
-    called_off: bool = False  # the primary was heard again before anything was done to its guest
-    waits: bool = False  # nothing was done, because it is the primary's turn to fence
+    cancelled: bool = False  # nothing was done, because the primary became reachable again
+    deferred: bool = False  # nothing was done, because this is the primary's fencing window
+    no_override: bool = False  # nothing was done, because no operator has run `failover --force`
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,74 +215,17 @@ class GuestStarted(SecondaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class GuestPolled(SecondaryEvent):
-    """The driver has looked whether the activated guest still runs on this host."""
-
-    here: bool
-    now_ns: int
-
-
-@dataclass(frozen=True, slots=True)
 class StartFailed(SecondaryEvent):
     text: str
     now_ns: int
 
 
 @dataclass(frozen=True, slots=True)
-class InvalidateReceived(SecondaryEvent):
-    """The primary ends protection, and its guest goes on."""
+class GuestPolled(SecondaryEvent):
+    """Whether the promoted guest still runs on this host."""
 
-    session: int
-    reason: str
-    keep_pages: bool = False  # the primary begins anew at once, with a copy that need not have the pages that are here
-
-
-@dataclass(frozen=True, slots=True)
-class EndReceived(SecondaryEvent):
-    """The primary or its watcher says that the guest has ended."""
-
-    session: int
-    reason: EndReason
-    disks: bool = False  # all that the guest wrote to its disks after the last epoch is here
-
-
-@dataclass(frozen=True, slots=True)
-class EngineLostReceived(SecondaryEvent):
-    """The watcher on the primary's host says that the session's engine is gone. Its word is a sign of life, too."""
-
-    session: int
-    released: bool  # the guest runs there and is served, or others have stopped it; else it stands still
-    detail: str
+    running: bool
     now_ns: int
-
-
-@dataclass(frozen=True, slots=True)
-class ProtocolFault(SecondaryEvent):
-    """A frame of this session was malformed."""
-
-    session: int
-    text: str
-
-
-@dataclass(frozen=True, slots=True)
-class ImageLost(SecondaryEvent):
-    """The replica is damaged, because its pages could not be written to disk. Or it is only the beginning of a first
-    copy, and its primary has been silent for too long.
-    """
-
-    text: str
-
-
-@dataclass(frozen=True, slots=True)
-class DisksUnusable(SecondaryEvent):
-    """The disks of a guest whose session has begun cannot be kept here: a volume is missing, in use or broken, or
-    must not be overwritten.
-    """
-
-    session: int
-    text: str
-    temporary: bool = False  # a volume hangs or is too small, so the primary retries instead of exiting
-    code: str = "disks"  # of the REFUSED message
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,11 +236,16 @@ class ReleaseRequested(SecondaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class OutOfSpace(SecondaryEvent):
-    """A part does not fit beside the committed replica: into memory, or into the journal of the guest's disks."""
+class ExitRequested(SecondaryEvent):
+    """The process is waiting to exit. Sent at every tick from then on."""
 
-    session: int
-    text: str
+    now_ns: int
+    may_request: bool  # False while the primary's host may still be fenced for another guest
+
+
+@dataclass(frozen=True, slots=True)
+class HelloDuringExit(SecondaryEvent):
+    """A HELLO has arrived, and is left for the next process to answer."""
 
 
 # ---------------------------------------------------------------- instructions
@@ -218,7 +253,7 @@ class OutOfSpace(SecondaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class BeginSession:
-    """Begin this session. Forget the one before and its partial epoch, but still commit its acked epochs."""
+    """Start this session. Discard the previous one's partial epoch, but still commit its acked epochs."""
 
     session: int
 
@@ -227,7 +262,7 @@ class BeginSession:
 class SendHelloAck:
     session: int
     last_epoch: int
-    replica_epoch: int | None  # see messages.Welcome
+    replica_epoch: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,43 +302,60 @@ class SendEngineLostAck:
 
 
 @dataclass(frozen=True, slots=True)
+class SendShutdownRequest:
+    session: int
+
+
+@dataclass(frozen=True, slots=True)
 class Commit:
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class DropReplica:
-    keep_pages: bool = False  # the pages stay, as the beginning of the next copy
-    # How the guest has ended, if that was in order and all that it wrote to its disks is here. The volumes get that.
+    keep_pages: bool = False  # as the base of the next full sync
+    # How the guest has ended, if it shut down cleanly and all its disk writes have arrived. They go to the volumes.
     ended: EndReason | None = None
 
 
 @dataclass(frozen=True, slots=True)
+class FlushDisks:
+    """Write the last writes of a guest that has ended to its volumes."""
+
+    session: int
+
+
+@dataclass(frozen=True, slots=True)
 class SuspendSession:
-    """Take no more frames of this session until its next HELLO, because one was malformed. Drop the part that was
-    arriving.
-    """
+    """Discard the partial part after a malformed frame. No frames are accepted until the next HELLO."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbePeer:
-    """Find out whether the old guest's host and engine live, without changing anything there."""
+    """Check whether the primary's host and engine are alive, without changing anything there."""
 
     attempt: int
 
 
 @dataclass(frozen=True, slots=True)
 class FencePeer:
-    """Stop the old guest. If `outrun_ns` or `doubt` is set, this succeeds only with an operator's word."""
+    """Stop the old guest, unless an operator's override confirms that it is stopped."""
 
     attempt: int
-    outrun_ns: int = 0  # for so long the guest went on after the replica's epoch; 0: not for too long
-    doubt: str = ""  # why the replica may be wrong
+
+
+@dataclass(frozen=True, slots=True)
+class RequireOverride:
+    """Like FencePeer, but stop nothing: succeed only if an operator has run `failover --force`."""
+
+    attempt: int
+    ahead_ns: int = 0  # how long the guest has run after the replica's epoch, if that makes the replica stale
+    suspect: Problem | None = None  # why the replica may be corrupt; an earlier override does not cover this
 
 
 @dataclass(frozen=True, slots=True)
 class StoreTerm:
-    """Store a term: the later one of a primary (PEER), or that of a failover (LOCAL), once the disks are synced."""
+    """Store a primary's later term (PEER), or the term of a failover (LOCAL) once the disks are synced."""
 
     term: int
     owner: Side
@@ -312,23 +364,29 @@ class StoreTerm:
 
 @dataclass(frozen=True, slots=True)
 class StartGuest:
-    epoch: int  # the committed one, for the log
+    epoch: int  # for the log
 
 
 @dataclass(frozen=True, slots=True)
 class ResumeFailover:
-    """Finish the activation that an earlier process began, if its domain certainly has the whole last acked epoch."""
+    """Complete an interrupted failover, if the complete last acked epoch is certain to be available."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClearFailoverRecord:
-    """Remove the note that says that an activation is unfinished: it is finished, or will not be."""
+    """Remove the failover record, because the failover is complete or abandoned."""
 
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    text: str
-    with_trail: bool = False  # the log gets the last events, too
+    problem: Problem
+    with_trace: bool = False  # also log the last events
+
+
+@dataclass(frozen=True, slots=True)
+class LogExitDelay:
+    problem: Problem
+    urgent: bool  # the replica may be the only copy of the guest
 
 
 Instruction = (
@@ -340,14 +398,18 @@ Instruction = (
     | SendResyncRequest
     | SendInvalidated
     | SendEngineLostAck
+    | SendShutdownRequest
     | Commit
     | DropReplica
+    | FlushDisks
     | SuspendSession
     | ProbePeer
     | FencePeer
+    | RequireOverride
     | StoreTerm
     | StartGuest
     | ResumeFailover
     | ClearFailoverRecord
     | Alarm
+    | LogExitDelay
 )

@@ -1,108 +1,103 @@
-"""Rules for a HELLO: the standby lets an engine in, or says why not. Pure."""
+"""The rules for accepting or refusing a HELLO. Pure."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from checkpointd.secondary.machine.peer import EngineStatus
-from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, SecondaryState
+from checkpointd.secondary.machine.states import PROMOTED, REPLICATING, FailoverStep, MachineState, SecondaryState
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.machine import events as ev
-    from checkpointd.secondary.machine.machine import SecondaryMachine
+    from checkpointd.secondary.machine.events import HelloReceived
 
 
-def is_split_brain(standby: SecondaryMachine, hello: ev.HelloReceived) -> bool:
+def is_split_brain(machine: MachineState, hello: HelloReceived) -> bool:
     """Return whether this engine would displace a replica, a session or a running guest that is not its ancestor. The
-    volumes are checked later, because that needs I/O (secondary/guest/overwrite_check.py).
+    volumes are checked later, because that needs I/O (guest/overwrite_check.py).
     """
-    return hello.split_brain != "" and (standby.has_replica or hello.guest_here)
+    return hello.split_brain is not None and (machine.has_replica or hello.guest_here)
 
 
-def has_been_followed(standby: SecondaryMachine, hello: ev.HelloReceived) -> bool:
-    """Return whether a later engine has the session, and lives. This HELLO was then still on its way when its engine
-    died.
-    """
-    old = standby.old
+def is_obsolete(machine: MachineState, hello: HelloReceived) -> bool:
+    """Return whether a later, live engine has the session. The HELLO was then in flight when its sender died."""
     return (
-        hello.session != standby.session.number
+        hello.session != machine.session.number
         and not hello.resume
-        and hello.term == standby.term
-        and hello.first_epoch < standby.session.first_epoch
-        and not (old.silent_ns or old.engine is EngineStatus.TOLD_LOST)
+        and hello.term == machine.term
+        and hello.first_epoch < machine.session.first_epoch
+        and not (machine.peer.unreachable_ns or machine.peer.engine is EngineStatus.REPORTED_LOST)
     )
 
 
-def is_rival(standby: SecondaryMachine, hello: ev.HelloReceived) -> bool:
-    """Return whether this engine protects another copy of the guest than the one that has the session and is heard. The
-    old guest that was taken over is no copy: it has an earlier term, and is refused for that.
+def is_competitor(machine: MachineState, hello: HelloReceived) -> bool:
+    """Return whether this engine protects a copy of the guest while the session's engine is reachable. An old guest
+    from before a failover does not count: it is refused for its earlier term.
     """
-    taken_over = hello.term < standby.term and (hello.first_epoch > 1 or hello.resume)
-    return hello.protected_from != "" and is_listening(standby) and not taken_over
+    old_guest = hello.term < machine.term and (hello.first_epoch > 1 or hello.resume)
+    return hello.protected_from != "" and has_live_session(machine) and not old_guest
 
 
-def protected_already(hello: ev.HelloReceived) -> str:
-    """Return the text that tells people why a rival is refused."""
-    return (
-        f"this guest is protected already, from {hello.protected_from}, whose engine is heard. If yours is a copy, "
-        "give it a UUID of its own; else end the one there first"
-    )
+def has_live_session(machine: MachineState) -> bool:
+    started = machine.state in REPLICATING or machine.session.resync_reason is not None
+    return started and machine.peer.reachable
 
 
-def is_listening(standby: SecondaryMachine) -> bool:
-    """Return whether an engine has the session and is heard."""
-    begun = standby.state in (SecondaryState.SYNCING, SecondaryState.STANDBY) or standby.session.why_anew != ""
-    return begun and standby.old.speaks
-
-
-def refusal(standby: SecondaryMachine, hello: ev.HelloReceived) -> tuple[str, str] | None:
-    """Return why the engine is not let in, as code and text of REFUSED. None: it is let in."""
-    term = max(standby.term, hello.stored_term)
-    used = hello.term < term or (hello.term == standby.term and standby.state in PROMOTED)
-    if used and hello.came_since and not (hello.guest_here or hello.resume or standby.takeover.is_fenced):
-        return "returned", f"this host knows term {term} of the guest, and has no newer copy: continue in a later term"
-    if hello.term < standby.term:
-        return _of_an_earlier_term(standby, hello)
-    replica = standby.session.replica_epoch
-    if hello.other_machine and hello.term == standby.term and not standby.taken_over and replica is not None:
-        return "busy", (
-            f"the engine that protects this guest from {hello.protected_from} is silent, and epoch {replica} on this "
-            "side may be all there is of the guest. If yours is to take its place, run `checkpointd discard` here"
+def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
+    """Return why the engine is refused. The code is that of the REFUSED message."""
+    failover, state, replica = machine.failover, machine.state, machine.session.replica_epoch
+    term = max(machine.term, hello.stored_term)
+    failed_over_in_term = hello.term == machine.term and state in PROMOTED
+    term_used = hello.term < term or failed_over_in_term
+    if term_used and hello.has_newer_data and not (hello.guest_here or hello.resume or failover.is_fenced):
+        text = f"The secondary has seen term {term} of the guest and has no newer copy. A later term is required."
+        return Problem("returned", text)
+    if hello.term < machine.term:
+        return _stale_term(machine, hello.term)
+    if hello.other_machine and hello.term == machine.term and not machine.failed_over and replica is not None:
+        return Problem(
+            "busy",
+            f"The guest's primary at {hello.protected_from} is unreachable. Epoch {replica} on the secondary may be "
+            "the only copy of that guest.",
+            "To replace it with this guest, run `checkpointd discard GUEST` on the secondary.",
         )
-    # A primary of a later term is proof that the guest lives elsewhere, and what was left here is history.
-    takeover = standby.takeover
-    history = (
-        takeover.step is FailoverStep.RESUMED and standby.state is SecondaryState.FAILED and hello.term > standby.term
-    )
-    if (takeover.is_fenced and not history) or (standby.state in PROMOTED and hello.term == standby.term):
-        return "active", taken_over(standby)
+    # A later term proves that the guest runs elsewhere, which makes an interrupted failover obsolete.
+    obsolete = failover.step is FailoverStep.RESUMED and state is SecondaryState.FAILED and hello.term > machine.term
+    if (failover.is_fenced and not obsolete) or failed_over_in_term:
+        return failed_over(machine)
     if hello.guest_here:
-        return "active", (
-            f"an older copy of the guest, of term {standby.term}, still lives on this side: destroy it here first"
-        )
-    if hello.resume and standby.session.number not in (None, hello.session):
-        return "busy", "another engine has begun to protect this guest since: stop one of them"
+        text = f"An older copy of the guest (term {machine.term}) still runs on the secondary's host."
+        return Problem("active", text, "Destroy that copy first.")
+    if hello.resume and machine.session.number not in (None, hello.session):
+        return Problem("busy", "Another engine has started to protect this guest.", "Stop one of the two engines.")
     return None
 
 
-def _of_an_earlier_term(standby: SecondaryMachine, hello: ev.HelloReceived) -> tuple[str, str]:
-    """Return why an engine of an earlier term is refused, as code and text."""
-    if standby.taken_over and standby.state not in PROMOTED:
-        return "term", f"your term {hello.term} is over: {taken_over(standby)}"
-    return "term", (
-        f"your term {hello.term} is over: this guest is in term {standby.term}; stop the old "
-        "guest, and protect the one that runs now from where it runs"
+def already_protected(hello: HelloReceived) -> Problem:
+    return Problem(
+        "busy",
+        f"A guest with this UUID is already protected from {hello.protected_from}.",
+        "If this guest is a clone, give it a new UUID. Otherwise stop the other guest first.",
     )
 
 
-def taken_over(standby: SecondaryMachine) -> str:
-    """Return the text that tells people why the old primary is refused once its guest is stopped."""
-    if standby.state not in PROMOTED:
-        return (
-            "this side has stopped the old guest and not got it to run here yet; before you stop or start any, see "
-            "`checkpointd status` there"
-        )
-    taken = f"the secondary's machine took this guest over in term {standby.term}"
-    if standby.state is SecondaryState.ENDED:
-        return f"{taken}, and does not run it any more: see `checkpointd status` there"
-    return f"{taken}: protect it from there"
+def failed_over(machine: MachineState) -> Problem:
+    """Return the refusal for the old primary once its guest has been fenced."""
+    check = "Run `checkpointd status` on the secondary before you start or stop the guest."
+    if machine.state not in PROMOTED:
+        return Problem("active", "The secondary has fenced the old guest and has not started the new one yet.", check)
+    text = f"The guest failed over to the secondary's host in term {machine.term}"
+    if machine.state is SecondaryState.ENDED:
+        return Problem("active", f"{text} and no longer runs there.", check)
+    return Problem("active", f"{text}.", "Protect it from that host.")
+
+
+def _stale_term(machine: MachineState, term: int) -> Problem:
+    if machine.failed_over and machine.state not in PROMOTED:
+        cause = failed_over(machine)
+        return Problem("term", f"Term {term} is obsolete. {cause.message}", cause.hint)
+    return Problem(
+        "term",
+        f"Term {term} is obsolete: the guest is in term {machine.term}.",
+        "Stop the old guest, and protect the current one from the host where it runs.",
+    )

@@ -1,69 +1,68 @@
-"""A table of what a standby may have in each state, at each step of its takeover. Checked after every event."""
+"""What the secondary may hold in each state and failover step. Checked after every event."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.secondary.machine.states import FailoverStep, SecondaryState
+from checkpointd.secondary.machine.problems import invariant_violated
+from checkpointd.secondary.machine.states import FailoverStep, MachineState, SecondaryState
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.machine.machine import SecondaryMachine
+    from checkpointd.util.problem import Problem
 
 
 @dataclass(frozen=True, slots=True)
-class Holds:
-    """What a standby may have in one state, at one step."""
-
-    committed: bool | None = False  # an epoch is committed; None: or it was in an earlier process
-    pending: bool = False  # acked epochs may wait for their commit
-    taking: bool = False  # epochs of the session may be accepted
+class StateConstraints:
+    committed: bool | None = False  # whether an epoch must be committed; None: either
+    pending: bool = False  # acked epochs may await their commit
+    accepting: bool = False  # the session's epochs may be accepted
 
 
-NOTHING = Holds()
-FIRST_COPY = Holds(pending=True, taking=True)
-REPLICA = Holds(committed=True, pending=True, taking=True)
-AUDITED = Holds(committed=True, taking=True)  # every acked epoch is committed; later ones wait for the fence
-ALONE = Holds(committed=True)  # the old guest is stopped
-GUEST = Holds(committed=None)  # the replica became the guest
+EMPTY = StateConstraints()
+FULL_SYNC = StateConstraints(pending=True, accepting=True)
+REPLICA = StateConstraints(committed=True, pending=True, accepting=True)
+AUDITED = StateConstraints(committed=True, accepting=True)  # all acked epochs are committed; later ones are deferred
+ONLY_COPY = StateConstraints(committed=True)  # the old guest is stopped
+GUEST = StateConstraints(committed=None)  # the replica became the guest, possibly in an earlier process
 
-HOLDS = {
-    (SecondaryState.WAITING, FailoverStep.NONE): NOTHING,
-    (SecondaryState.SYNCING, FailoverStep.NONE): FIRST_COPY,
+CONSTRAINTS = {
+    (SecondaryState.WAITING, FailoverStep.NONE): EMPTY,
+    (SecondaryState.SYNCING, FailoverStep.NONE): FULL_SYNC,
     (SecondaryState.STANDBY, FailoverStep.NONE): REPLICA,
     (SecondaryState.PROBING, FailoverStep.PROBING): REPLICA,
-    (SecondaryState.PROBING, FailoverStep.FENCE_WANTED): REPLICA,
+    (SecondaryState.PROBING, FailoverStep.FENCE_PENDING): REPLICA,
     (SecondaryState.ENGINE_LOST, FailoverStep.NONE): REPLICA,
-    (SecondaryState.ENGINE_LOST, FailoverStep.PROBING): REPLICA,  # nobody on its host is heard any more
+    (SecondaryState.ENGINE_LOST, FailoverStep.PROBING): REPLICA,  # the supervisor is unreachable too
     (SecondaryState.FENCING, FailoverStep.FENCING): AUDITED,
-    (SecondaryState.PROMOTING, FailoverStep.FENCED): ALONE,
-    (SecondaryState.PROMOTING, FailoverStep.TERM_TAKEN): ALONE,
-    (SecondaryState.PROMOTING, FailoverStep.RESUMED): NOTHING,  # what there is of the guest is not in this process
+    (SecondaryState.PROMOTING, FailoverStep.FENCED): ONLY_COPY,
+    (SecondaryState.PROMOTING, FailoverStep.TERM_STORED): ONLY_COPY,
+    (SecondaryState.PROMOTING, FailoverStep.RESUMED): EMPTY,  # the guest's data is outside this process
     (SecondaryState.ACTIVE, FailoverStep.NONE): GUEST,
     (SecondaryState.ENDED, FailoverStep.NONE): GUEST,
-    (SecondaryState.INVALIDATED, FailoverStep.NONE): NOTHING,
-    (SecondaryState.INVALIDATED, FailoverStep.FENCING): NOTHING,  # the guest has ended under a fence that is under way
+    (SecondaryState.INVALIDATED, FailoverStep.NONE): EMPTY,
+    (SecondaryState.INVALIDATED, FailoverStep.FENCING): EMPTY,  # the guest has ended during the fence
     (SecondaryState.FAILED, FailoverStep.NONE): AUDITED,  # the fence has failed
-    (SecondaryState.FAILED, FailoverStep.FENCE_WANTED): AUDITED,  # and the next one waits for a later term to be stored
-    (SecondaryState.FAILED, FailoverStep.FENCED): ALONE,  # the term could not be stored
-    (SecondaryState.FAILED, FailoverStep.TERM_TAKEN): ALONE,  # the guest could not be started
-    (SecondaryState.FAILED, FailoverStep.RESUMED): NOTHING,
-    (SecondaryState.FAILOVER_INTERRUPTED, FailoverStep.NONE): NOTHING,
+    (SecondaryState.FAILED, FailoverStep.FENCE_PENDING): AUDITED,  # the retry waits for a later term to be stored
+    (SecondaryState.FAILED, FailoverStep.FENCED): ONLY_COPY,  # the term could not be stored
+    (SecondaryState.FAILED, FailoverStep.TERM_STORED): ONLY_COPY,  # the guest could not be started
+    (SecondaryState.FAILED, FailoverStep.RESUMED): EMPTY,
+    (SecondaryState.FAILOVER_INTERRUPTED, FailoverStep.NONE): EMPTY,
 }
 
 
-def broken(standby: SecondaryMachine) -> str:
-    """Say which invariant does not hold; "": all do."""
-    step, committed, pending = standby.takeover.step, standby.committed, standby.pending
-    holds = HOLDS.get((standby.state, step))
-    if holds is None:
-        return f"a takeover is at {step.name} while the state is {standby.state}"
-    if holds.committed is not None and holds.committed != (committed is not None):
-        return f"the committed epoch is {committed} in {standby.state} ({step.name})"
-    if pending and not holds.pending:
-        return f"epochs {pending} wait for their commit in {standby.state} ({step.name})"
-    if standby.taking and not holds.taking:
-        return f"epochs of the session are taken in {standby.state} ({step.name})"
-    if standby.state is SecondaryState.ENGINE_LOST and not standby.old.engine_gone:
-        return "nobody said that the engine is lost"
-    return ""
+def violation(machine: MachineState) -> Problem | None:
+    """Return the first invariant that does not hold."""
+    state, step, committed = machine.state, machine.failover.step, machine.committed
+    allowed = CONSTRAINTS.get((state, step))
+    if allowed is None:
+        return invariant_violated(f"the failover is at {step.name} while the state is {state}")
+    if allowed.committed is not None and allowed.committed != (committed is not None):
+        return invariant_violated(f"the committed epoch is {committed} in {state} ({step.name})")
+    if machine.pending and not allowed.pending:
+        return invariant_violated(f"epochs {machine.pending} wait for their commit in {state} ({step.name})")
+    if machine.accepts_epochs and not allowed.accepting:
+        return invariant_violated(f"epochs are accepted in {state} ({step.name})")
+    if state is SecondaryState.ENGINE_LOST and not machine.peer.engine_lost:
+        return invariant_violated(f"the engine is present in {state}")
+    return None

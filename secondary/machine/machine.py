@@ -1,412 +1,764 @@
-"""The state machine of one guest's standby: when to ack, commit and activate. Pure: no I/O, no clock.
+"""The secondary's state machine for one guest: when to ack, commit and fail over. Pure: no I/O and no clock.
 
-    waiting ─► syncing ─► standby ─► probing ─► fencing ─► activating ─► active ◄─► ended
+    waiting ─► syncing ─► standby ─► probing ─► fencing ─► promoting ─► active ◄─► ended
                   ▲          ▲ ▲        │ ▲        │            │
                   │          │ └────────┤ │        ▼            ▼
-               retired ◄─────┘    engine-lost   failed ◄────────┘
+           invalidated ◄─────┘    engine-lost   failed ◄────────┘
 
-| from | to | when | by |
+| from | to | when | in |
 |---|---|---|---|
-| waiting, retired, unfinished | syncing | a session begins, and there is no replica | Session._begin |
-| syncing | standby | its first epoch is committed | Session.commit_done |
-| standby | syncing | two copies do not fit into memory | Session.memory_short |
-| standby | probing | the primary is silent | Takeover.tick |
-| standby, probing, failed | engine-lost | the watcher says that the engine is gone | Takeover.engine_lost |
-| probing | engine-lost | a look at the host finds no engine | Takeover.probe_done |
-| failed | engine-lost | engines of other guests on the host are heard | Takeover._others_heard |
-| engine-lost | probing | no new engine came in time, or its host is lost, too | Takeover.tick, probe_done |
-| probing, engine-lost, failed | standby | the primary speaks | Standby.is_back |
-| probing, failed | fencing | every acked epoch is committed | Takeover.fence |
-| fencing | activating | the old guest is proved to be stopped | Takeover.fence_done |
-| fencing, activating | failed | fence, term or start has failed | Takeover._fail |
-| failed | activating | what failed after the fence is tried again | Takeover.go_on |
-| activating | active | the guest was started | Takeover.started |
-| active | ended, and back | a look at this host's guests says so | Takeover.seen |
-| any before activating | retired | the replica is wrong, or its guest has ended | Standby.drop_replica |
-| any but activating, active | retired | an operator discards the copy, or boots its disks | Standby._release |
-| active, ended, failed | waiting | the guest lives elsewhere, in a later term | Standby._adopt |
+| waiting, invalidated, failover-interrupted | syncing | a session starts without a replica | _start_session |
+| syncing | standby | the first epoch is committed | _on_commit_done |
+| standby | syncing | a new copy does not fit beside the replica | _on_out_of_space |
+| standby | probing | the peer timeout expires | _advance_failover |
+| standby, probing, failed | engine-lost | the supervisor reports the engine lost | _on_engine_lost |
+| probing | engine-lost | the probe finds the host up without the engine | _on_probe_done |
+| failed | engine-lost | other guests' engines on the host are reachable | _spare_host |
+| engine-lost | probing | no new engine starts in time, or the host is lost too | _advance_failover, _on_probe_done |
+| probing, engine-lost, failed | standby | the primary is reachable again | _on_primary_returned |
+| probing, failed | fencing | every acked epoch is committed | _fence |
+| fencing | promoting | the old guest is proven to be stopped | _on_fence_done |
+| fencing, promoting | failed | fencing, storing the term or starting the guest fails | _fail |
+| failed | promoting | a step after the fence is retried | _promote |
+| promoting | active | the guest has started | _on_guest_started |
+| active | ended, and back | the guest disappears from this host, or reappears | _on_guest_polled |
+| any before promoting | invalidated | the replica is corrupt, or protection or the guest has ended | _invalidate |
+| any but promoting, active | invalidated | an operator discards the copy, or boots its disks | _on_release |
+| active, ended, failed | waiting | the guest runs elsewhere in a later term | _adopt_term |
 
-A process that finds an activation which an earlier process did not finish begins in `activating`, or, if the term of
-that activation was not stored, in `unfinished`. invariants.py says what a standby may have in each state.
+After an interrupted failover, the next process starts in `promoting` if the term was stored, and otherwise in
+`failover-interrupted`. invariants.py lists what each state may hold.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
+from fractions import Fraction
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import interrupted
 from checkpointd.ha.ownership import Side
+from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine import handshake
-from checkpointd.secondary.machine.failover import Takeover
-from checkpointd.secondary.machine.invariants import broken
-from checkpointd.secondary.machine.peer import OldGuestStatus, PeerState
-from checkpointd.secondary.machine.session import EpochAcceptance, Session
-from checkpointd.secondary.machine.states import BROKEN_OFF, FIRST_COPY, PROMOTED, FailoverStep, SecondaryState
+from checkpointd.secondary.machine import handshake, invariants, problems
+from checkpointd.secondary.machine.peer import CompetingEngine, EngineStatus, OldGuestStatus
+from checkpointd.secondary.machine.states import (
+    PROMOTED,
+    REPLICATING,
+    RESUME_RETRY_NS,
+    RETRY_NS,
+    EpochAcceptance,
+    FailoverPolicy,
+    FailoverStep,
+    MachineState,
+    SecondaryState,
+)
 from checkpointd.util import failpoints
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from checkpointd.ha.ownership import FailoverRecord, Ownership
-    from checkpointd.hypervisor.base import EndReason
-    from checkpointd.secondary.machine.states import FailoverPolicy
+
+# ns; a promoted guest counts as ended after it has been missing for this long. During a reboot, xl destroys the domain
+# and waits for 2 s before it creates the new one.
+GONE_NS = 5_000_000_000
+# At most this many epochs can be staged before a fence and arrive after it (--checkpoint-buffers). One more proves that
+# the guest has survived.
+MAX_STAGED_EPOCHS = 16
+# ns; the shutdown request is repeated at this interval, because it may be lost with its connection.
+SHUTDOWN_REQUEST_NS = 500_000_000
+# When a host is lost, its engines' last heartbeats are at most a third of the peer timeout apart. So when one engine
+# times out, only a neighbour's heartbeat within this share of the timeout proves that the host is up.
+NEIGHBOUR_PROOF_AGE = Fraction(2, 3)
 
 
-class SecondaryMachine:
-    """The state machine: handle() takes an event and returns instructions. The driver carries these out in order, and
-    reports their results as events. An event of a session, an attempt or an epoch that is over changes nothing.
+class SecondaryMachine(MachineState):
+    """handle() takes an event and returns instructions. The driver executes them in order and reports their results as
+    events. An event of an obsolete session, attempt or epoch changes nothing.
 
-    Invariants kept here and in the parts (docs/design/overview.md has all ten):
+    Invariants enforced here (docs/design/overview.md lists all ten):
 
-    1. *An ack is a promise.* SendAck is given only for a part that is whole and verified, with memory reserved for its
-       commit. No guest is started before each acked epoch is committed.
-    2. *Whole epochs.* Only a committed epoch is activated, and none of an earlier process, whose epochs died with its
-       memory. (An activation that an earlier process had begun is finished if its domain, which outlives that process
-       on Xen, certainly has that epoch. The restorer knows this by the activation's note.)
-    4. *One runner.* Each step from silence to a guest that runs here is an instruction, and the next is given only by
-       the event of its success. Once Fence is given, a primary that returns gets no answer until the result is known.
-       If the old guest is proved to be stopped, its primary is refused with "active" for ever. If the fence failed, the
-       primary goes on as if nothing had happened.
-    9. *Silence alone* leads to a look at the host. A lost engine is waited for while its watcher is heard, without
-       limit if the guest goes on there. A guest that went on for longer than the limit has outrun the replica: only an
-       operator may want that, until the first epoch of its next engine is committed.
+    1. *An ack is a promise.* SendAck is issued only for a complete, verified part with memory reserved for its commit.
+       No guest is started before every acked epoch is committed.
+    2. *Complete epochs.* Only an epoch that this process has committed is promoted. (The restorer completes an
+       interrupted failover only if the failover record proves that the Xen domain has the last acked epoch.)
+    4. *One running guest.* Each failover step is issued only after the previous one has succeeded. During a fence, a
+       returning primary gets no reply. If the fence succeeds, that primary is permanently refused with "active". If it
+       fails, the session continues.
+    9. *Only a timeout* starts a failover. While the supervisor is reachable, a lost engine is awaited: indefinitely if
+       the guest keeps running. Once the guest has run beyond --engine-restart-timeout, the replica is stale and needs
+       an operator's override, until the next engine's first epoch is committed.
 
-    Never activated: after Retired was sent (or the guest's End taken), after a failed audit, after a higher term than
-    the replica's was taken on.
+    A replica is never promoted after INVALIDATE or END was accepted, an audit failed, or a later term was adopted.
     """
 
-    def __init__(self, policy: FailoverPolicy, record: Ownership, left: FailoverRecord | None = None) -> None:
-        """Begin with what stable storage says of this guest: `record`, and `left`, an activation that an earlier
-        process began and did not finish.
-        """
-        self.state = SecondaryState.WAITING
-        self.reason = "no primary has been here yet"  # for people: why it is in this state
-        self.term = record.term
-        self.next_epoch = record.next_epoch  # the first number that no epoch has had
-        self.session = Session(self)
-        self.old = PeerState(policy.engine_restart_ns)
-        self.takeover = Takeover(self, policy)
-        # The term of a HELLO is being stored. Session.hello() sets it; the event that says how that ended clears it.
-        self.adopting = False
-        self.held: list[ev.SecondaryEvent] = []  # events that wait until a fence has ended, or a term is stored
-        # Which invariant is broken, so that the replica may be wrong. _distrust() sets it; enter() clears it with the
-        # states in which that replica is gone, or runs.
-        self.doubt = ""
-        self._out: list[ev.Instruction] = []  # what the event that is being handled leads to
-        # An earlier process has left an activation, and no alarm has said so. The first tick raises it and clears this.
-        self._untold = False
-        if left is not None and left.is_of(record):
-            self._untold = True
-            self.takeover.enter(FailoverStep.RESUMED)
-            text = f"an earlier process died while it activated epoch {left.epoch} in term {left.term} ({left.phase})"
-            self.enter(SecondaryState.PROMOTING, text)
-        elif left is not None and left.is_ahead_of(record):
-            self._untold = True
-            self.enter(SecondaryState.FAILOVER_INTERRUPTED, str(interrupted(left)))
+    def __init__(self, policy: FailoverPolicy, record: Ownership, unfinished: FailoverRecord | None = None) -> None:
+        """Start from the stored `record`. `unfinished`: a failover that an earlier process did not complete."""
+        super().__init__(policy, record)
+        self._fence_timeout_ns = policy.fence_timeout_ns
+        self._out: list[ev.Instruction] = []  # of the current event
+        self._recovering = False  # the first tick has to report an interrupted failover
+        if unfinished is not None and unfinished.is_of(record):
+            self._recovering = True
+            self.failover.enter(FailoverStep.RESUMED)
+            reason = problems.resuming_failover(unfinished.epoch, unfinished.term, unfinished.phase)
+            self._enter(SecondaryState.PROMOTING, reason)
+        elif unfinished is not None and unfinished.is_ahead_of(record):
+            self._recovering = True
+            self._enter(SecondaryState.FAILOVER_INTERRUPTED, interrupted(unfinished))
         elif record.promoted:
-            self.enter(SecondaryState.ACTIVE, f"taken over in term {record.term}, by an earlier process")
-
-    # ------------------------------------------------------------ what others ask
-
-    @property
-    def committed(self) -> int | None:
-        """The epoch that the replica is; None: there is no replica."""
-        return self.session.committed
-
-    @property
-    def pending(self) -> list[int]:
-        """Epochs that are acked, and not committed."""
-        return self.session.pending
-
-    @property
-    def taking(self) -> bool:
-        """Whether frames of the session's epochs are accepted."""
-        return self.session.epochs is EpochAcceptance.TAKEN
-
-    @property
-    def deaf(self) -> bool:
-        """Whether the engine has said that its guest's host is lost. Its words are no sign of life then."""
-        return self.old.deaf
-
-    @property
-    def taken_over(self) -> bool:
-        """Whether this side has the guest's term: the guest runs here, did, or will."""
-        return self.state in PROMOTED or self.takeover.has_term
-
-    @property
-    def has_replica(self) -> bool:
-        """Whether this side may still start the guest from a replica of its memory, or is receiving one."""
-        receiving = self.state is SecondaryState.SYNCING and self.old.speaks
-        return receiving or (self.session.replica_epoch is not None and self.state not in PROMOTED)
-
-    @property
-    def releasable(self) -> bool:
-        """Whether an operator may take the guest from this standby: no primary uses it, and nothing is started."""
-        served = self.state in (SecondaryState.SYNCING, SecondaryState.STANDBY) and self.old.speaks
-        return not (served or self.adopting or self.state is SecondaryState.PROMOTING)
-
-    @property
-    def unproved(self) -> bool:
-        """Whether the primary is silent and must be fenced, and no fence has proved that the old guest is stopped."""
-        unproved = not self.takeover.is_fenced or self.takeover.step is FailoverStep.ASKING
-        tried = self.state in (SecondaryState.FENCING, SecondaryState.FAILED) and unproved
-        return tried and self.old.silent_ns > 0 and self.committed is not None
-
-    @property
-    def confirmable(self) -> bool:
-        """Whether the guest would be started here if an operator confirmed that the old guest does not run."""
-        spared = self.old.guest is OldGuestStatus.GOES_ON or self.takeover.fence_withheld
-        unheard = self.state is SecondaryState.ENGINE_LOST and self.old.silent_ns > 0 and spared
-        return self.unproved or unheard
-
-    @property
-    def owes_guest(self) -> bool:
-        """Whether the replica may be all that is left of the guest: the old guest is silent or stopped, and none runs
-        here. An activation that an earlier process left does not count, because the next process finds it, too.
-        """
-        owed = self.state is SecondaryState.FENCING or self.takeover.is_fenced or self.unproved
-        return owed and self.takeover.step is not FailoverStep.RESUMED
-
-    @property
-    def owes_answer(self) -> bool:
-        """Whether the primary counts on this standby, so that only its INVALIDATE lets the replica go. A replica that
-        is too far behind its guest does not count: it would not be started without an operator's word, so this process
-        may end without asking.
-        """
-        match self.state:
-            case SecondaryState.SYNCING:
-                return self.old.silent_ns == 0 or self.session.replica_epoch is not None
-            case SecondaryState.STANDBY | SecondaryState.PROBING:
-                return True
-            case SecondaryState.ENGINE_LOST:
-                return not self.old.ahead_ns
-        return False
-
-    # ------------------------------------------------------------ events
+            self._enter(SecondaryState.ACTIVE, problems.promoted_earlier(record.term))
 
     def handle(self, event: ev.SecondaryEvent) -> list[ev.Instruction]:
         self._out = []
-        self._handle(event)
-        if not self.doubt and (wrong := broken(self)):
-            assert not failpoints.strict(), wrong  # in production _distrust() deals with it
-            self._distrust(f"a mistake of checkpointd's own: {wrong}")
+        self._dispatch(event)
+        if not self.suspect and (violation := invariants.violation(self)):
+            assert not failpoints.strict(), violation
+            self._on_violation(violation)
         return self._out
 
-    def _distrust(self, wrong: str) -> None:
-        """Deal with a broken invariant, after which the replica may be wrong. If the primary is heard, drop the replica
-        and ask for a new full copy. If the primary is silent, keep the replica, but start nothing without an operator's
-        word (Takeover.go_on).
-        """
-        self.doubt = wrong
-        self.order(ev.Alarm(wrong, with_trail=True))
-        takeover = self.takeover
-        if self.state in PROMOTED or (
-            takeover.is_fenced and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILED)
-        ):
+    def _dispatch(self, event: ev.SecondaryEvent) -> None:
+        """Handle a new or deferred event."""
+        if isinstance(event, ev.SessionEvent) and event.session != self.session.number:
             return
-        under_fence = takeover.step is FailoverStep.FENCING
-        if self.session.replica_epoch is None or (self.old.speaks and not under_fence):
-            if not under_fence:
-                takeover.enter(FailoverStep.NONE)
-            self.session.reject(wrong)
-        else:
-            takeover.begin_anew(wrong)
-
-    def _handle(self, event: ev.SecondaryEvent) -> None:
-        """Handle an event that has just come, or was held."""
         match event:
             case ev.HelloReceived():
-                self.session.hello(event)
-            case ev.PartComplete():
-                self.session.part_whole(event)
-            case ev.CommitDone():
-                self.session.commit_done(event)
-            case ev.CommitFailed():
-                self.session.commit_failed(event)
-            case ev.ImageLost():
-                self.session.image_lost(event)
-            case ev.DisksUnusable():
-                self.session.disks_unfit(event)
-            case ev.OutOfSpace():
-                self.session.memory_short(event)
-            case ev.ProtocolFault():
-                self.session.protocol_fault(event)
-            case ev.InvalidateReceived() | ev.EndReceived():
-                self.session.last_word(event)
-            case ev.QueryReceived(session) if session == self.session.number:
-                self.session.ask_anew()
+                self._on_hello(event)
+            case ev.SessionOpened():
+                replies, self.session.delayed_replies = self.session.delayed_replies or {}, None
+                self._emit(*replies.values())
             case ev.MessageReceived(session):
-                self.heard(session)
+                self._on_message(session)
+            case ev.QueryReceived():
+                self._request_resync()
+            case ev.PartComplete():
+                self._on_part_complete(event)
             case ev.EpochAborted():
-                self.held = [word for word in self.held if not isinstance(word, ev.PartComplete)]
+                self.deferred = [each for each in self.deferred if not isinstance(each, ev.PartComplete)]
+            case ev.CommitDone():
+                self._on_commit_done(event)
+            case ev.CommitFailed(epoch, error) if self._awaits_commit(epoch, failed=True):
+                self._reject_replica(problems.commit_failed(epoch, error))
+            case ev.ReplicaDamaged(problem) if self.state in REPLICATING:
+                self._reject_replica(problem)
+            case ev.ReplicaDamaged(problem):  # what remains may be the only copy of the guest
+                self._emit(ev.Alarm(problem))
+            case ev.DisksUnusable():
+                self._on_disks_unusable(event)
+            case ev.StorageStalled():
+                self._on_storage_stalled(event)
+            case ev.OutOfSpace(_, error):
+                self._on_out_of_space(error)
+            case ev.ProtocolFault(_, error) if self.accepts_epochs:
+                self._suspend_epochs()
+                self._emit(ev.SuspendSession(), ev.Alarm(problems.session_suspended(error)))
+            case ev.InvalidateReceived() | ev.EndReceived():
+                self._on_session_end(event)
+            case ev.DisksFlushed():
+                self._on_disks_flushed(event)
             case ev.Tick():
-                self._tick(event)
+                self._on_tick(event)
             case ev.EngineLostReceived():
-                self.takeover.engine_lost(event)
+                self._on_engine_lost(event)
             case ev.ProbeDone():
-                self.takeover.probe_done(event)
+                self._on_probe_done(event)
             case ev.FenceDone():
-                self.takeover.fence_done(event)
-            case ev.TermStored(term, Side.PEER) if self.adopting:
-                self._adopt(term)
+                self._on_fence_done(event)
+            case ev.TermStored(term, Side.PEER) if self.storing_term:
+                self._adopt_term(term)
             case ev.TermStored(term):
-                self.takeover.term_stored(term)
-            case ev.TermFailed(text) if self.adopting:
-                self._not_adopted(text)
-            case ev.TermFailed(text, now_ns):
-                self.takeover.failed(f"the new term could not be stored: {text}", now_ns)
-            case ev.StartFailed(text, now_ns):
-                self.takeover.failed(f"the guest could not be started: {text}", now_ns)
-            case ev.GuestStarted(domid):
-                self.takeover.started(domid)
-            case ev.GuestPolled():
-                self.takeover.seen(event)
-            case ev.ReleaseRequested(reason) if self.releasable:
-                self._release(reason)
+                self._on_failover_term_stored(term)
+            case ev.TermFailed(error) if self.storing_term:
+                self._refuse_term(problems.term_not_stored(error))
+            case ev.TermFailed(error, now_ns) if self.state is SecondaryState.PROMOTING:
+                self._fail(problems.promotion_failed("storing the new term", error), now_ns)
+            case ev.StartFailed(error, now_ns) if self.state is SecondaryState.PROMOTING:
+                self._fail(problems.promotion_failed("starting the guest", error), now_ns)
+            case ev.GuestStarted(domid) if self.state is SecondaryState.PROMOTING:
+                self._on_guest_started(domid)
+            case ev.GuestPolled() if self.state in PROMOTED:
+                self._on_guest_polled(event)
+            case ev.ReleaseRequested(why) if self.releasable:
+                self._on_release(problems.released(why))
+            case ev.ExitRequested():
+                self._on_exit_requested(event)
+            case ev.HelloDuringExit():
+                self.exit.primary_reconnected = True
 
-    def _release(self, reason: str) -> None:
-        """Drop the replica and any unfinished failover. A primary that returns has to begin a new session."""
-        if self.takeover.step is not FailoverStep.FENCING:
-            self.takeover.enter(FailoverStep.NONE)
-        self.order(ev.ClearFailoverRecord())
-        in_session = self.session.number is not None and self.state is not SecondaryState.INVALIDATED
-        self.drop_replica(reason)
-        if in_session:
-            self.session.epochs, self.session.why_anew = EpochAcceptance.WORTHLESS, reason
+    # ------------------------------------------------------------ primitives
 
-    def _tick(self, event: ev.Tick) -> None:
-        self.old.tick(event.now_ns, event.silent_ns)
-        untold, self._untold = self._untold, False
-        if not (untold and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILOVER_INTERRUPTED)):
-            self.takeover.tick(event)
-            return
-        self.order(ev.Alarm(self.reason))
-        if self.takeover.step is FailoverStep.RESUMED:
-            self.takeover.go_on()
-
-    def heard(self, session: int) -> None:
-        """Take a word of the session's primary for a sign of life. If its guest is already stopped, refuse it;
-        otherwise call off what was begun because of its silence.
-        """
-        if session != self.session.number or self.old.deaf:
-            return
-        self.old.speak()  # also while a fence is under way, which may fail
-        if not self.refuse_taken_over(session):
-            self.engine_speaks()
-
-    def refuse_taken_over(self, session: int) -> bool:
-        """Refuse whoever speaks for the old guest, if that guest is stopped. Return whether it is."""
-        if self.takeover.is_fenced or self.state in PROMOTED:
-            self.order(ev.SendRefused(session, "active", handshake.taken_over(self)))
-            return True
-        return False
-
-    def engine_speaks(self) -> None:
-        """Go on with the session's engine, which has just spoken. If it has an epoch here, the replica may count as up
-        to date again.
-        """
-        if self.committed is not None and self.committed >= self.session.first_epoch:
-            self.old.catch_up()
-        self.is_back()
-
-    def is_back(self) -> None:
-        """Call off what was begun because of the primary's silence: it speaks again, and its guest was not stopped. If
-        the replica is in doubt, ask the primary for a new one.
-        """
-        self.old.is_back()
-        if self.doubt and self.takeover.step is not FailoverStep.FENCING:
-            self.session.reject(self.doubt)
-        if self.reason == BROKEN_OFF:
-            self.reason = FIRST_COPY
-        if self.state in (SecondaryState.PROBING, SecondaryState.ENGINE_LOST, SecondaryState.FAILED):
-            self.takeover.forget_note()
-            self.call_off(SecondaryState.STANDBY, "")
-
-    # ------------------------------------------------------------ a later term
-
-    def _adopt(self, term: int) -> None:
-        """Take on a later term, which is now stored. The guest has lived on elsewhere in that term, so give up what is
-        here: it is older.
-        """
-        self.adopting = False
-        self.term = term
-        self.session.first_epoch = 0
-        if self.taken_over:
-            self.session.committed = None  # the replica became the guest
-            self.takeover.enter(FailoverStep.NONE)
-            self.enter(SecondaryState.WAITING, f"the guest is in term {term}, and not here")
-        elif self.session.number is not None and self.state is not SecondaryState.INVALIDATED:
-            asking: list[ev.SecondaryEvent] = [word for word in self.held if isinstance(word, ev.HelloReceived)]
-            self.drop_replica(f"the guest has lived on elsewhere, in term {term}")
-            self.held = asking
-        self.release_held()
-
-    def _not_adopted(self, why: str) -> None:
-        """Refuse the engine that said hello in a later term, because this host could not store that term. Then handle
-        the other events, which were held back meanwhile.
-        """
-        self.adopting = False
-        held, self.held = self.held, []
-        for word in held:
-            if isinstance(word, ev.HelloReceived):
-                self.order(ev.SendRefused(word.session, "state", why))
-            else:
-                self._handle(word)
-        self.order(ev.Alarm(why))
-        if self.takeover.step is FailoverStep.FENCE_WANTED:
-            self.takeover.fence()
-
-    # ------------------------------------------------------------ steps that its parts take, too
-
-    def order(self, *instructions: ev.Instruction) -> None:
+    def _emit(self, *instructions: ev.Instruction) -> None:
         self._out += instructions
 
-    def enter(self, state: SecondaryState, reason: str) -> None:
-        """Change the state, which is done nowhere else, and clear what has no meaning in the new state."""
+    def _reply(self, reply: ev.SendHelloAck | ev.SendResyncRequest) -> None:
+        """Send a reply, or delay it until the session's disks are open."""
+        if self.session.delayed_replies is None:
+            self._emit(reply)
+        else:
+            self.session.delayed_replies[type(reply)] = reply
+
+    def _refuse(self, session: int, problem: Problem) -> None:
+        self._emit(ev.SendRefused(session, problem.code, str(problem)))
+
+    def _enter(self, state: SecondaryState, reason: Problem | None) -> None:
+        """Change the state, and clear what has no meaning in the new one."""
         self.state, self.reason = state, reason
-        if state in (SecondaryState.WAITING, SecondaryState.SYNCING, SecondaryState.INVALIDATED, SecondaryState.ACTIVE):
-            self.doubt = ""
+        if self.is_idle or state in (SecondaryState.SYNCING, SecondaryState.ACTIVE):
+            self.suspect = None
         if state is not SecondaryState.ENGINE_LOST:
-            self.old.forget_look()
+            self.peer.clear_detected_loss()
 
-    def call_off(self, state: SecondaryState, reason: str) -> None:
-        """Give up a probe, or a fence that has not begun. Go on with the replica in `state`."""
-        self.takeover.call_off()
-        self.enter(state, reason)
-        self.release_held()
+    def _defer(self, event: ev.SecondaryEvent) -> None:
+        """Keep an event until a fence ends or a term is stored. Only the last of each type is kept, but all parts."""
+        if not isinstance(event, ev.PartComplete):
+            self.deferred = [each for each in self.deferred if type(each) is not type(event)]
+        self.deferred.append(event)
 
-    def drop_replica(self, reason: str, *, keep_pages: bool = False, ended: EndReason | None = None) -> None:
-        """Throw the replica away, so that it is never activated. `keep_pages`: its pages begin the next copy.
-        `ended`: see ev.DropReplica.
+    def _replay_deferred(self) -> None:
+        events, self.deferred = self.deferred, []
+        for event in events:
+            self._dispatch(event)
+
+    def _keep_only_deferred_hello(self) -> None:
+        self.deferred = [each for each in self.deferred if isinstance(each, ev.HelloReceived)]
+
+    # ------------------------------------------------------------ start of a session
+
+    def _on_hello(self, hello: ev.HelloReceived) -> None:
+        if hello.storage_stall and self.state is SecondaryState.INVALIDATED and hello.term == self.term:
+            self._refuse(hello.session, Problem("storage", hello.storage_stall))  # a session would only block again
+            return
+        hello = replace(hello, storage_stall=None)  # outdated by the time that a deferred HELLO is handled
+        if handshake.is_split_brain(self, hello):
+            assert hello.split_brain is not None
+            self._refuse(hello.session, hello.split_brain)
+        elif self.failover.step is FailoverStep.FENCING or self.storing_term:
+            self._defer(hello)
+        elif handshake.is_obsolete(self, hello):
+            pass
+        elif handshake.is_competitor(self, hello):
+            # The guest may have been restarted while a message of its old engine was still in flight. That is clear by
+            # the time that the new engine repeats its HELLO.
+            if hello.repeated and self.peer.competitor is CompetingEngine.REJECTED:
+                self._refuse(hello.session, handshake.already_protected(hello))
+            self.peer.competitor = CompetingEngine.HELLO_RECEIVED
+        elif refusal := handshake.refusal(self, hello):
+            self._refuse(hello.session, refusal)
+        elif hello.term > self.term:
+            # Store the term first: if this process dies, the next one must refuse engines of lower terms.
+            self.storing_term = True
+            self._defer(hello)
+            self._emit(ev.StoreTerm(hello.term, Side.PEER, self.next_epoch))
+        elif hello.session == self.session.number:
+            self._on_engine_alive()
+            if self.session.epochs is EpochAcceptance.SUSPENDED and self.state in REPLICATING:
+                self.session.epochs = EpochAcceptance.ACCEPTED
+            self._reply(ev.SendHelloAck(hello.session, self.session.acked, self.session.replica_epoch))
+            self._request_resync()
+        else:
+            self._start_session(hello)
+
+    def _start_session(self, hello: ev.HelloReceived) -> None:
+        session = self.session
+        if session.replica_epoch is not None:
+            self.peer.on_engine_replaced()
+        self._on_primary_returned()
+        self.peer.on_new_session()
+        self.failover.unproven_fence_epoch = None
+        session.number, session.first_epoch, session.acked = hello.session, hello.first_epoch, 0
+        if (self.state is SecondaryState.STANDBY or self.pending) and not hello.same_guest:
+            self._invalidate(problems.GUEST_RESTARTED)
+        session.epochs, session.resync_reason = EpochAcceptance.ACCEPTED, None
+        if hello.resume:  # its epochs are deltas to a replica that this process does not have
+            self._require_resync(problems.UNKNOWN_SESSION)
+        if self.state is not SecondaryState.STANDBY:
+            self._enter(SecondaryState.SYNCING, problems.FULL_SYNC)
+        self._emit(ev.BeginSession(hello.session))
+        session.delayed_replies = {} if hello.has_disks else None
+        self._reply(ev.SendHelloAck(hello.session, session.acked, session.replica_epoch))
+
+    def _adopt_term(self, term: int) -> None:
+        """Adopt a later term that is now stored. The guest has run elsewhere, so the copy here is obsolete."""
+        self.storing_term = False
+        self.term = term
+        self.session.first_epoch = 0
+        if self.failed_over:
+            self.session.committed = None  # the replica became the guest
+            self.failover.enter(FailoverStep.NONE)
+            self._enter(SecondaryState.WAITING, problems.superseded(term))
+        elif self.session.number is not None and self.state is not SecondaryState.INVALIDATED:
+            self._keep_only_deferred_hello()
+            hellos = self.deferred
+            self._invalidate(problems.superseded(term))
+            self.deferred = hellos
+        self._replay_deferred()
+
+    def _refuse_term(self, problem: Problem) -> None:
+        """Refuse the engine whose term could not be stored, and handle the other deferred events."""
+        self.storing_term = False
+        events, self.deferred = self.deferred, []
+        for event in events:
+            if isinstance(event, ev.HelloReceived):
+                self._refuse(event.session, replace(problem, code="state"))
+            else:
+                self._dispatch(event)
+        self._emit(ev.Alarm(problem))
+        if self.failover.step is FailoverStep.FENCE_PENDING:
+            self._fence()
+
+    # ------------------------------------------------------------ epochs
+
+    def _on_part_complete(self, part: ev.PartComplete) -> None:
+        if not self.accepts_epochs:
+            self._request_resync()
+        elif (
+            self.state in (SecondaryState.FENCING, SecondaryState.FAILED)
+            or self.failover.step is FailoverStep.FENCE_PENDING
+        ):
+            self._defer(part)  # a stream of epochs must not postpone the fence indefinitely
+        else:
+            self._emit(ev.SendAck(part.epoch, part.part, part.final))
+            if part.final:
+                self.session.acked = part.epoch
+                self.pending.append(part.epoch)
+                self.next_epoch = max(self.next_epoch, part.epoch + 1)
+                self._emit(ev.Commit(part.epoch))
+
+    def _awaits_commit(self, epoch: int, *, failed: bool) -> bool:
+        """Return whether the result of this commit still matters. `failed`: the commit or its audit failed."""
+        return epoch in self.pending or (failed and epoch in self.session.abandoned and not self.failover.is_fenced)
+
+    def _on_commit_done(self, event: ev.CommitDone) -> None:
+        failover, epoch = self.failover, event.epoch
+        if not self._awaits_commit(epoch, failed=bool(event.mismatches)):
+            return
+        if event.mismatches:
+            self._reject_replica(problems.audit_failed(epoch, event.audited, event.mismatches))
+            return
+        self.pending.remove(epoch)
+        self.session.committed = epoch
+        if epoch >= self.session.first_epoch:
+            self.peer.on_commit()
+        failover.last_failure = None
+        if failover.unproven_fence_epoch is not None and epoch > failover.unproven_fence_epoch + MAX_STAGED_EPOCHS:
+            failover.unproven_fence_epoch = None
+        self._emit(ev.SendCommitted(epoch, event.commit_ns, event.audited))
+        if self.state is SecondaryState.SYNCING:
+            self._enter(SecondaryState.STANDBY, None)
+        if failover.step is FailoverStep.FENCE_PENDING:
+            self._fence()
+
+    def _on_out_of_space(self, error: str) -> None:
+        if self.state is SecondaryState.STANDBY and self.accepts_epochs:
+            self.pending.clear()
+            self.session.committed = None
+            self.session.disks_unflushed = False
+            reason = problems.out_of_space(error)
+            self._enter(SecondaryState.SYNCING, reason)
+            self._emit(ev.Alarm(reason), ev.DropReplica(keep_pages=True))
+
+    def _suspend_epochs(self) -> None:
+        if self.accepts_epochs:
+            self.session.epochs = EpochAcceptance.SUSPENDED
+
+    def _require_resync(self, reason: Problem) -> None:
+        self.session.epochs, self.session.resync_reason = EpochAcceptance.NEEDS_RESYNC, reason
+
+    def _request_resync(self) -> None:
+        """Ask the primary for a new session with a full sync, if one is required."""
+        if self.session.epochs is EpochAcceptance.NEEDS_RESYNC and self.session.resync_reason:
+            self._reply(ev.SendResyncRequest(self.session.resync_reason.message))
+
+    # ------------------------------------------------------------ invalidation
+
+    def _invalidate(self, reason: Problem, *, keep_pages: bool = False, ended: EndReason | None = None) -> None:
+        """Drop the replica, so that it is never promoted. For the options, see ev.DropReplica."""
+        self._clear_failed_fence()
+        self.failover.cancel()
+        self._suspend_epochs()
+        self.pending.clear()
+        self.session.abandoned.clear()
+        self.session.committed = None
+        self.session.disks_unflushed = ended is not None
+        self.deferred = []
+        self._enter(SecondaryState.INVALIDATED, reason)
+        self._emit(ev.DropReplica(keep_pages, ended))
+
+    def _reject_replica(self, reason: Problem) -> None:
+        """Invalidate a replica that may be corrupt, and request a resync."""
+        self._invalidate(reason)
+        self._require_resync(reason)
+        self._emit(ev.Alarm(problems.resync_required(reason)))
+        self._request_resync()
+
+    def _on_disks_unusable(self, event: ev.DisksUnusable) -> None:
+        """End the session. The primary is first informed that there is no replica, so that it unblocks the output."""
+        self.session.delayed_replies = None
+        reason = problems.disks_unusable(event.text)
+        self._emit(ev.Alarm(reason))
+        if self.state in REPLICATING:
+            self._invalidate(reason)
+            self._require_resync(reason)
+            if not event.temporary:  # the code "storage" already implies that there is no replica
+                self._reply(ev.SendHelloAck(event.session, 0, None))
+            self._refuse(event.session, replace(reason, code="storage" if event.temporary else event.code))
+
+    def _on_storage_stalled(self, event: ev.StorageStalled) -> None:
+        """End a session that hung storage blocks, so that the guest's output does not wait for it."""
+        if self.state is SecondaryState.SYNCING or (self.state is SecondaryState.STANDBY and event.journal_full):
+            self._on_disks_unusable(ev.DisksUnusable(event.session, event.text, temporary=True))
+
+    def _on_session_end(self, event: ev.InvalidateReceived | ev.EndReceived) -> None:
+        """Invalidate the replica and confirm that, unless the replica may be the only copy of the guest."""
+        failover = self.failover
+        if failover.is_fenced or self.state in PROMOTED:
+            self._on_message(event.session)
+            return
+        if isinstance(event, ev.InvalidateReceived):
+            guest_continues, keep_pages, ended = True, event.keep_pages, None
+            reason = problems.protection_stopped(event.reason)
+        elif event.reason is EndReason.HOST_LOST or (event.reason is EndReason.DESTROYED and failover.may_have_fenced):
+            self.peer.host_reported_lost = True
+            return
+        else:
+            guest_continues, keep_pages = event.reason is EndReason.REBOOT, False
+            reason, ended = problems.guest_ended(event.reason), event.reason if event.disks else None
+        if guest_continues and self.state is SecondaryState.FENCING:
+            self._defer(event)
+            return
+        if self.state is not SecondaryState.INVALIDATED:
+            until_ns = failover.late_fence_until_ns
+            if guest_continues and until_ns is not None and self.peer.last_contact_ns < until_ns:
+                return  # a failed fence may still stop the guest; the primary repeats its request
+            self._invalidate(reason, keep_pages=keep_pages, ended=ended)
+        self._emit(ev.FlushDisks(event.session) if self.session.disks_unflushed else ev.SendInvalidated())
+
+    def _on_disks_flushed(self, event: ev.DisksFlushed) -> None:
+        if event.problem:  # the primary repeats its request
+            self._emit(ev.Alarm(event.problem))
+            return
+        self.session.disks_unflushed = False
+        if event.session == self.session.number:
+            self._emit(ev.SendInvalidated())
+
+    def _on_release(self, reason: Problem) -> None:
+        """Drop the replica and any incomplete failover. A returning primary has to start a new session."""
+        if self.failover.step is not FailoverStep.FENCING:
+            self.failover.enter(FailoverStep.NONE)
+        self._emit(ev.ClearFailoverRecord())
+        in_session = self.session.number is not None and self.state is not SecondaryState.INVALIDATED
+        self._invalidate(reason)
+        if in_session:
+            self._require_resync(reason)
+
+    def _on_violation(self, violation: Problem) -> None:
+        """Handle a violated invariant, after which the replica may be corrupt. If the primary is reachable, resync.
+        Otherwise keep the replica, but promote it only on an operator's override.
         """
-        self.takeover.forget_note()
-        self.takeover.call_off()
-        self.session.drop_replica()
-        self.held.clear()
-        self.enter(SecondaryState.INVALIDATED, reason)
-        self.order(ev.DropReplica(keep_pages, ended))
+        failover, session = self.failover, self.session
+        self.suspect = violation
+        self._emit(ev.Alarm(violation, with_trace=True))
+        promoting = failover.is_fenced and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILED)
+        if promoting or self.state in PROMOTED:
+            return
+        fencing = failover.step is FailoverStep.FENCING
+        if not fencing:
+            failover.enter(FailoverStep.NONE)
+        if session.replica_epoch is None or (self.peer.reachable and not fencing):
+            self._reject_replica(violation)
+            return
+        # `pending` may be wrong, so stop waiting for it. The replica thread still finishes all commits before a start.
+        session.committed = session.replica_epoch
+        session.abandoned, session.pending = session.pending, []
+        if not fencing:
+            failover.retry_ns = 0
+        self._enter(SecondaryState.FENCING if fencing else SecondaryState.FAILED, violation)
 
-    def stop_session(self, why: str) -> None:
-        """End the session, because the old guest is stopped. Refuse an engine that has said HELLO meanwhile, and drop
-        the other events that were held.
+    # ------------------------------------------------------------ the primary is reachable
+
+    def _on_message(self, session: int) -> None:
+        if self.peer.host_reported_lost:
+            return
+        self.peer.on_message()  # also during a fence, which may fail
+        if not self._refuse_if_fenced(session):
+            self._on_engine_alive()
+
+    def _refuse_if_fenced(self, session: int) -> bool:
+        fenced = self.failover.is_fenced or self.state in PROMOTED
+        if fenced:
+            self._refuse(session, handshake.failed_over(self))
+        return fenced
+
+    def _on_engine_alive(self) -> None:
+        if self.committed is not None and self.committed >= self.session.first_epoch:
+            self.peer.revalidate_replica()
+        self._on_primary_returned()
+
+    def _on_primary_returned(self) -> None:
+        """Cancel a failover that has not stopped the old guest. Resync if the replica is suspect."""
+        self.peer.on_engine_present()
+        if self.suspect and self.failover.step is not FailoverStep.FENCING:
+            self._reject_replica(self.suspect)
+        if self._sync_interrupted:
+            self.reason = problems.FULL_SYNC
+        if self.state in (SecondaryState.PROBING, SecondaryState.ENGINE_LOST, SecondaryState.FAILED):
+            self._clear_failed_fence()
+            self._cancel_failover(SecondaryState.STANDBY, None)
+
+    @property
+    def _sync_interrupted(self) -> bool:
+        return self.reason is not None and self.reason.code == problems.SYNC_INTERRUPTED.code
+
+    def _cancel_failover(self, state: SecondaryState, reason: Problem | None) -> None:
+        self.failover.cancel()
+        self._enter(state, reason)
+        self._replay_deferred()
+
+    def _clear_failed_fence(self) -> None:
+        """Remove the failover record of a failed fence, which evidently did not stop the old guest."""
+        failover = self.failover
+        if failover.may_have_fenced and failover.step is not FailoverStep.FENCING and not failover.is_fenced:
+            self._emit(ev.ClearFailoverRecord())
+
+    # ------------------------------------------------------------ the primary or its engine is lost
+
+    def _on_tick(self, tick: ev.Tick) -> None:
+        self.peer.tick(tick.now_ns, tick.unreachable_ns)
+        recovering, self._recovering = self._recovering, False
+        if recovering and self.reason and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILOVER_INTERRUPTED):
+            self._emit(ev.Alarm(self.reason))
+            if self.failover.step is FailoverStep.RESUMED:
+                self._promote()
+        else:
+            self._advance_failover(tick)
+
+    def _advance_failover(self, tick: ev.Tick) -> None:
+        """Probe an unreachable primary, fence it, or retry a failed step, whichever is due."""
+        peer, failover, unreachable = self.peer, self.failover, tick.unreachable_ns > 0
+        lost = unreachable or peer.engine is EngineStatus.REPORTED_LOST
+        # The state of one guest never justifies fencing a host from which other guests' heartbeats arrive.
+        neighbours_ns = tick.neighbours_ns if lost and not peer.host_reported_lost else None
+        if neighbours_ns is not None:
+            self._spare_host(neighbours_ns, unreachable=unreachable)
+        timed_out = self.state is SecondaryState.ENGINE_LOST and peer.restart_timed_out(tick.now_ns)
+        withheld = timed_out and neighbours_ns is not None
+        if withheld and not failover.fence_withheld:
+            self._emit(ev.Alarm(problems.FENCE_WITHHELD))
+        failover.fence_withheld = withheld
+        match self.state:
+            case SecondaryState.STANDBY if unreachable:
+                self._enter(SecondaryState.PROBING, problems.PEER_TIMEOUT)
+                self._probe()
+            case SecondaryState.ENGINE_LOST if lost:
+                if timed_out and not withheld:
+                    self._enter(SecondaryState.PROBING, problems.ENGINE_RESTART_TIMEOUT)
+                    self._fence()
+                elif unreachable and failover.step is not FailoverStep.PROBING:
+                    self._probe()
+            case SecondaryState.SYNCING if unreachable and not self._sync_interrupted:
+                self.reason = problems.SYNC_INTERRUPTED
+                self._emit(ev.Alarm(self.reason))
+            case SecondaryState.FAILED if tick.now_ns >= failover.retry_ns:
+                if not failover.is_fenced:
+                    if lost:
+                        self._fence()
+                elif not self.storing_term:
+                    self._promote()
+
+    def _spare_host(self, neighbours_ns: int, *, unreachable: bool) -> None:
+        """Wait instead of fencing, which would stop the host's other guests. If the supervisor is `unreachable` too and
+        has not reported a stall, the guest may be running. The effect of an earlier failed fence is unknown.
         """
-        self.session.stop()
-        self.enter(SecondaryState.PROMOTING, why)
-        held, self.held = self.held, []
-        for word in held:
-            if isinstance(word, ev.HelloReceived):
-                self._handle(word)
+        if self.state is SecondaryState.FAILED and not self.failover.is_fenced:
+            self.peer.on_engine_lost(self.peer.last_contact_ns)
+            self._cancel_failover(SecondaryState.ENGINE_LOST, problems.NEIGHBOURS_REACHABLE)
+            self._emit(ev.Alarm(problems.NEIGHBOURS_REACHABLE))
+        if self.state is SecondaryState.ENGINE_LOST and unreachable and self.peer.guest is not OldGuestStatus.STALLED:
+            self.peer.assume_running(neighbours_ns)
 
-    def hold(self, event: ev.SecondaryEvent) -> None:
-        """Keep an event until a fence has ended, or a term is stored. It replaces an earlier event of its kind, except
-        that every PartWhole is kept.
+    def _on_engine_lost(self, event: ev.EngineLostReceived) -> None:
+        """Wait for a new engine, after the supervisor has reported the old one lost."""
+        peer = self.peer
+        if peer.host_reported_lost or self.failover.step is FailoverStep.FENCING:
+            return  # nothing is answered during a fence
+        if self._refuse_if_fenced(event.session):
+            return
+        self._emit(ev.SendEngineLostAck())
+        first_report = peer.engine is not EngineStatus.REPORTED_LOST
+        peer.on_engine_reported_lost(event.now_ns, released=event.released)
+        reason = problems.engine_lost(event.detail)
+        if self.state is SecondaryState.SYNCING:
+            self.reason = problems.engine_lost(event.detail, has_replica=False)
+        elif self.state is SecondaryState.ENGINE_LOST:
+            self.failover.cancel()  # the probe was started because the supervisor was unreachable
+            self.reason = reason
+        elif self.state is SecondaryState.STANDBY or (
+            self.state in (SecondaryState.PROBING, SecondaryState.FAILED) and not peer.restart_timed_out(event.now_ns)
+        ):
+            self._clear_failed_fence()
+            if event.released:  # the guest runs, so no fence has stopped it
+                self.failover.unproven_fence_epoch = None
+            self._cancel_failover(SecondaryState.ENGINE_LOST, reason)
+        if first_report:
+            self._emit(ev.Alarm(reason))
+
+    def _probe(self) -> None:
+        self.failover.enter(FailoverStep.PROBING)
+        self._emit(ev.ProbePeer(self.failover.attempt))
+
+    def _on_probe_done(self, event: ev.ProbeDone) -> None:
+        view, first_probe = event.view, self.state is SecondaryState.PROBING
+        if event.attempt != self.failover.attempt or self.failover.step is not FailoverStep.PROBING:
+            return
+        self.failover.enter(FailoverStep.NONE)
+        # If the probe is inconclusive, other guests' heartbeats prove that the host is up. It is then not fenced for
+        # one hung engine or one dead connection. After the first probe, those engines' own timeouts apply.
+        neighbour_alive = (
+            view.alive is None
+            and not self.peer.host_reported_lost
+            and event.neighbour_age is not None
+            and event.neighbour_age < (NEIGHBOUR_PROOF_AGE if first_probe else 1)
+        )
+        if view.another_engine:
+            self.peer.on_other_engine_attached(event.now_ns)
+        engine_gone = neighbour_alive or view.another_engine or (view.alive is True and view.engine_attached is False)
+        if first_probe and engine_gone:
+            self.peer.on_engine_detached(event.now_ns)
+            reason = problems.NEIGHBOURS_REACHABLE if neighbour_alive else problems.engine_lost(view.detail)
+            self._enter(SecondaryState.ENGINE_LOST, reason)
+            self._emit(ev.Alarm(reason))
+        elif first_probe or not (view.alive or neighbour_alive):
+            self._enter(SecondaryState.PROBING, problems.primary_lost(view.detail))
+            self._fence()
+
+    # ------------------------------------------------------------ fencing
+
+    def _fence(self) -> None:
+        """Fence once every acked epoch is committed and audited. Also wait while the term of a HELLO is being stored,
+        because that guest is newer than the replica.
         """
-        kind = type(event)
-        if kind is not ev.PartComplete:
-            self.held = [old for old in self.held if type(old) is not kind]
-        self.held.append(event)
+        if self.pending or self.storing_term:
+            self.failover.enter(FailoverStep.FENCE_PENDING)
+        else:
+            self._start_fence(FailoverStep.FENCING)
 
-    def release_held(self) -> None:
-        """Handle the events that were held."""
-        held, self.held = self.held, []
-        for word in held:
-            self._handle(word)
+    def _start_fence(self, step: FailoverStep) -> None:
+        """Fence the primary. For a stale or suspect replica, stop nothing and require an operator's override."""
+        failover, ahead_ns, epoch = self.failover, self.peer.ahead_ns, self.session.replica_epoch
+        failover.enter(step)
+        failover.suspect_at_attempt = self.suspect
+        self._enter(SecondaryState.FENCING, self.reason)
+        if self.suspect or ahead_ns:
+            failover.override_reason = (
+                problems.replica_suspect(epoch, self.suspect)
+                if self.suspect
+                else problems.replica_stale(epoch, ahead_ns)
+            )
+            self._emit(ev.RequireOverride(failover.attempt, ahead_ns, self.suspect))
+        else:
+            failover.override_reason = None
+            failover.unproven_fence_epoch = self.committed
+            self._emit(ev.FencePeer(failover.attempt))
+
+    def _on_fence_done(self, event: ev.FenceDone) -> None:
+        failover, result = self.failover, event.result
+        already_fenced = failover.step is FailoverStep.AWAITING_OVERRIDE
+        if event.attempt != failover.attempt or not (failover.step is FailoverStep.FENCING or already_fenced):
+            return
+        if not already_fenced:
+            failover.enter(FailoverStep.NONE)
+        if self.state is not SecondaryState.FENCING:  # the guest has ended meanwhile
+            self._emit(ev.ClearFailoverRecord())
+            if result.fenced:
+                self._emit(ev.Alarm(problems.fenced_after_end(self.reason, result.detail)))
+            self._replay_deferred()
+        elif result.fenced:
+            failover.enter(FailoverStep.FENCED)
+            self._suspend_epochs()
+            self._enter(SecondaryState.PROMOTING, problems.fenced(result.detail))
+            self._keep_only_deferred_hello()
+            self._replay_deferred()  # which refuses it
+            self._promote()
+        else:
+            self._on_not_fenced(event)
+            if not already_fenced and any(not isinstance(each, ev.PartComplete) for each in self.deferred):
+                self._on_primary_returned()  # a control message arrived during the fence
+
+    def _on_not_fenced(self, event: ev.FenceDone) -> None:
+        failover = self.failover
+        if event.cancelled:
+            self._clear_failed_fence()
+            failover.unproven_fence_epoch = None
+        if failover.may_have_fenced:
+            failover.late_fence_until_ns = event.now_ns + self._fence_timeout_ns
+        if event.no_override and failover.override_reason:
+            problem = failover.override_reason
+        elif event.deferred and failover.last_failure:
+            problem = failover.last_failure  # more useful than the fencing window, which changes every few seconds
+        else:
+            problem = problems.not_fenced(event.result.detail, deferred=event.deferred)
+        self._fail(problem, event.now_ns)
+
+    def _fail(self, problem: Problem, now_ns: int) -> None:
+        failover = self.failover
+        if problem != failover.last_failure:
+            self._emit(ev.Alarm(problem))
+        failover.last_failure = problem
+        failover.retry_ns = now_ns + (RESUME_RETRY_NS if failover.step is FailoverStep.RESUMED else RETRY_NS)
+        self._enter(SecondaryState.FAILED, problem)
+
+    # ------------------------------------------------------------ promotion
+
+    def _promote(self) -> None:
+        """Run or retry the next step after the fence: store the new term, then start the guest."""
+        step = self.failover.step
+        newly_suspect = step is not FailoverStep.RESUMED and self.suspect != self.failover.suspect_at_attempt
+        if step is FailoverStep.AWAITING_OVERRIDE or newly_suspect:
+            self._start_fence(FailoverStep.AWAITING_OVERRIDE)
+            return
+        self._enter(SecondaryState.PROMOTING, self.reason)
+        if step is FailoverStep.FENCED:
+            self._emit(ev.StoreTerm(self.term + 1, Side.LOCAL, self.next_epoch))
+        elif step is FailoverStep.RESUMED:
+            self._emit(ev.ResumeFailover())
+        else:
+            assert self.committed is not None, "fencing requires a committed epoch"
+            self._emit(ev.StartGuest(self.committed))
+
+    def _on_failover_term_stored(self, term: int) -> None:
+        if self.state is SecondaryState.PROMOTING and self.failover.step is FailoverStep.FENCED:
+            self.failover.enter(FailoverStep.TERM_STORED)
+            self.term = term
+            self._promote()
+
+    def _on_guest_started(self, domid: int) -> None:
+        self.failover.enter(FailoverStep.NONE)
+        self.failover.missing_since_ns = None
+        self._enter(SecondaryState.ACTIVE, problems.promoted(domid))
+        self._emit(ev.ClearFailoverRecord())
+
+    def _on_guest_polled(self, event: ev.GuestPolled) -> None:
+        failover = self.failover
+        if event.running:
+            failover.missing_since_ns = None
+            if self.state is SecondaryState.ENDED:
+                self._enter(SecondaryState.ACTIVE, problems.promoted_earlier(self.term))
+            return
+        if failover.missing_since_ns is None:
+            failover.missing_since_ns = event.now_ns
+        if self.state is SecondaryState.ACTIVE and event.now_ns - failover.missing_since_ns >= GONE_NS:
+            self._enter(SecondaryState.ENDED, problems.promoted_guest_gone(self.term))
+
+    # ------------------------------------------------------------ exit of the process
+
+    def _on_exit_requested(self, event: ev.ExitRequested) -> None:
+        """Log why the exit is delayed, and ask the primary to invalidate the replica. The primary then unblocks the
+        guest's output and runs unprotected until the next secondary starts.
+        """
+        if (delay := self.exit_delay) and self.state not in self.exit.logged:
+            self.exit.logged.add(self.state)
+            self._emit(ev.LogExitDelay(delay, urgent=self.has_only_copy))
+        if event.may_request and self.needs_invalidation and event.now_ns >= self.exit.next_request_ns:
+            assert self.session.number is not None, "a replica belongs to a session"
+            self.exit.next_request_ns = event.now_ns + SHUTDOWN_REQUEST_NS
+            self._emit(ev.SendShutdownRequest(self.session.number))

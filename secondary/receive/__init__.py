@@ -1,6 +1,1 @@
-"""Takes in the epochs that arrive for a replica.
-
-intake: has whole parts acked and committed; content: the sections that an epoch consists of; assembler: makes whole
-parts of frames; budget: the memory that the epochs of all guests share; prefetch: prepares frames while the rest of
-their part arrives; expander: makes pages of reduced frames.
-"""
+"""Receives epochs: assembles frames into parts, and has them acked and committed. Start with receiver.py."""

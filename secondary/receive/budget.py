@@ -1,4 +1,4 @@
-"""The memory of arriving epochs, which all guests of a standby share (--receive-buffer, invariant 6)."""
+"""Accounts for the memory of incoming epochs, which all guests share (--receive-buffer, invariant 6)."""
 
 from __future__ import annotations
 
@@ -6,37 +6,36 @@ import threading
 
 
 class Budget:
-    """Limits the bytes of all reservations together. Thread-safe.
+    """Limits the total bytes of all reservations. Thread-safe.
 
-    A part that finds no memory waits for its turn and holds nothing meanwhile, so that no two parts wait for each
-    other's halves. In its turn the whole part is reserved at once, so that it travels only once more. Parts of guests
-    that have a replica are urgent and wait for no turn: clients may wait for their answers, and the memory of live
-    parts beside a replica is free again only once their epoch is whole.
+    A part without memory joins a queue and holds nothing meanwhile, so that two parts cannot deadlock. At the head of
+    the queue it is reserved in full, so that it is retransmitted only once. Parts of guests with a replica are urgent
+    and bypass the queue: output may be waiting for them, and their pre-copy parts are freed only by the commit.
     """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0  # by all reservations
-        # For Reservation alone, which changes all of this under the lock:
+        # Only for Reservation:
         self.lock = threading.Lock()
-        self.waiting: dict[Reservation, bool] = {}  # those that wait for memory, the first one first; True: urgent
+        self.waiting: dict[Reservation, bool] = {}  # the queue, in order; True: urgent
 
 
 class Reservation:
-    """The memory of one part, or of all live parts beside a replica. Its owner releases it."""
+    """The memory of one part, or of an overlay. Its owner releases it."""
 
     def __init__(self, budget: Budget) -> None:
         self.size = 0  # bytes
         self._budget = budget
 
     def resize(self, size: int) -> bool:
-        """Reserve `size` bytes in all. False, and nothing changed, if the budget has no room for more."""
+        """Set the reservation to `size` bytes. Return False, and change nothing, if that exceeds the budget."""
         with self._budget.lock:
             return self._resize(size)
 
     def claim(self, size: int, *, urgent: bool) -> bool:
-        """Reserve at least `size` bytes in all. False if there is no room, or if others come first. The reservation
-        then keeps its place among those that wait until a later call succeeds.
+        """Reserve at least `size` bytes in total. Return False if that exceeds the budget, or if others are queued
+        ahead. The reservation then stays queued until a later call succeeds.
         """
         waiting = self._budget.waiting
         with self._budget.lock:
@@ -48,7 +47,7 @@ class Reservation:
             return True
 
     def release(self) -> None:
-        """Give all of it back, and wait no more. A second call does nothing."""
+        """Free the memory and leave the queue. Idempotent."""
         with self._budget.lock:
             self._budget.waiting.pop(self, None)
             self._resize(0)

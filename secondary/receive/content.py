@@ -1,6 +1,6 @@
-"""What an epoch consists of. A Section describes one kind of content, and a Part has the content itself, by section.
+"""The content of an epoch. A Section describes one kind of content, and a Part holds the content by section.
 
-A new kind of content is one more Section here, and one function that commits it (docs/design/overview.md).
+A new kind of content needs a Section here and a function that commits it (docs/design/overview.md).
 """
 
 from __future__ import annotations
@@ -30,29 +30,29 @@ Joined = TypeVar("Joined")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Section(Generic[Joined]):
-    """One kind of content: how its frames are checked, and what they are joined to once their part is whole."""
+    """One kind of content: how its frames are verified, and how they are joined once their part is complete."""
 
     kind: Kind  # of its frames
-    join: Callable[[list[Any]], Joined]  # gets a part's frames in their order; raises FrameError
-    # Says what is wrong with a payload of this guest, None if nothing is.
+    join: Callable[[list[Any]], Joined]  # receives a part's frames in order; raises FrameError
+    # Returns the text of the FrameError for an invalid payload.
     check: Callable[[BytesLike, DomainInfo], str | None] = lambda _, __: None
-    # Makes what is kept of a checked payload. PART_END counts the frame by the length of that. Raises FrameError.
+    # Converts a verified payload to what is stored. PART_END counts the length of that. Raises FrameError.
     keep: Callable[[BytesLike], Any] = lambda payload: payload
     final: bool = False  # only the final part of an epoch has this content
     needed: bool = False  # every final part has it
-    prefetch: bool = False  # Replica.prefetch() gets its frames while the rest of their part arrives
+    prefetch: bool = False  # Replica.prefetch() receives its frames while the rest of their part arrives
 
 
 class CompressedPages:
-    """A frame of pages that came as their changes, or compressed. The expander makes the PAGE_DATA record of it."""
+    """A frame of delta-encoded or compressed pages, which Decompressor turns into a PAGE_DATA record."""
 
-    __slots__ = ("length", "record", "reduced")
+    __slots__ = ("length", "payload", "record")
 
     def __init__(self, payload: BytesLike) -> None:
         """Parse the frame's payload. Raises FrameError."""
-        self.reduced: CompressedPayload | None = unpack(payload)  # None once there is a record
-        self.record: BytesLike | None = None  # set by the expander
-        self.length = self.reduced.length
+        self.payload: CompressedPayload | None = unpack(payload)  # None once there is a record
+        self.record: BytesLike | None = None  # set by Decompressor
+        self.length = self.payload.length
 
     def __len__(self) -> int:
         """Return the length of the PAGE_DATA record in bytes."""
@@ -64,9 +64,8 @@ def _words_fault(payload: BytesLike, info: DomainInfo, *, with_data: bool) -> st
 
 
 def _audit_fault(payload: BytesLike, info: DomainInfo) -> str | None:
-    """Say what is wrong with the payload of an AUDIT frame; None: nothing."""
     if len(payload) % AUDIT_ENTRY.size:
-        return f"has {len(payload)} octets, which are no whole entries"
+        return f"has {len(payload)} bytes, which is not a multiple of the entry size"
     for pfn, _ in AUDIT_ENTRY.iter_unpack(payload):
         if pfn >= info.nr_pfns:
             return f"names pfn {pfn:#x} of {info.nr_pfns:#x}"
@@ -74,14 +73,12 @@ def _audit_fault(payload: BytesLike, info: DomainInfo) -> str | None:
 
 
 def _records(frames: list[BytesLike]) -> bytes:
-    """Join the frames of a context. Records may span frames, so only all frames together can be checked.
-    Raises FrameError if they are no whole records.
-    """
+    """Join and verify the frames of a context, whose records may span frames. Raises FrameError."""
     records = b"".join(frames)
     try:
         split_records(records)
     except StreamError as error:
-        raise FrameError("CONTEXT", f"is not whole records: {error}") from None
+        raise FrameError("CONTEXT", f"has an incomplete record: {error}") from None
     return records
 
 
@@ -95,9 +92,9 @@ def _devices(frames: list[BytesLike]) -> bytes:
     try:
         kinds = [kind for kind, _ in split_records(state)]
     except StreamError as error:
-        raise FrameError("DEVICES", f"is no whole record: {error}") from None
+        raise FrameError("DEVICES", f"has an incomplete record: {error}") from None
     if kinds != [LibxlType.EMULATOR_CONTEXT]:
-        raise FrameError("DEVICES", f"has records of the types {kinds}, and not one EMULATOR_CONTEXT")
+        raise FrameError("DEVICES", f"has records of the types {kinds}, instead of one EMULATOR_CONTEXT")
     return state
 
 
@@ -106,38 +103,38 @@ PAGES: Section[list[BytesLike]] = Section(  # PAGE_DATA records
 )
 COMPRESSED: Section[list[CompressedPages]] = Section(Kind.COMPRESSED, list, keep=CompressedPages, prefetch=True)
 ZERO: Section[list[BytesLike]] = Section(Kind.ZERO, list, partial(_words_fault, with_data=True))  # pfn words
-GONE: Section[list[BytesLike]] = Section(Kind.UNPOPULATED, list, partial(_words_fault, with_data=False))  # pfn words
-CONTEXT: Section[bytes] = Section(
-    Kind.CONTEXT, _records, final=True, needed=True
-)  # registers, the hypervisor's devices
+UNPOPULATED: Section[list[BytesLike]] = Section(
+    Kind.UNPOPULATED, list, partial(_words_fault, with_data=False)
+)  # pfn words
+CONTEXT: Section[bytes] = Section(Kind.CONTEXT, _records, final=True, needed=True)  # registers, platform devices
 DEVICES: Section[bytes] = Section(Kind.DEVICES, _devices, final=True)  # the device model's state
 AUDIT: Section[bytes] = Section(Kind.AUDIT, b"".join, _audit_fault, final=True)  # digests of clean pages
 WRITES: Section[list[BytesLike]] = Section(  # records of writes to disks
     Kind.WRITES, list, lambda payload, info: records.fault(payload, info.disks)
 )
-UNCHANGED: Section[list[records.UnchangedRegion]] = Section(  # regions of disks that the primary leaves out
+UNCHANGED: Section[list[records.UnchangedRegion]] = Section(  # disk regions that a resync skips
     Kind.UNCHANGED, lambda frames: [entry for frame in frames for entry in records.split_unchanged(frame)]
 )
-PROGRESS: Section[ResumePoint | None] = Section(  # how far a resync of the disks had come before this part
+PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk resync before this part
     Kind.PROGRESS,
     lambda frames: ResumePoint.unpack(bytes(frames[-1])) if frames else None,
-    lambda payload, _: None if ResumePoint.unpack(bytes(payload)) else "is no resume point",
+    lambda payload, _: None if ResumePoint.unpack(bytes(payload)) else "is not a resume point",
 )
 
 SECTIONS: dict[Kind, Section[Any]] = {
     section.kind: section
-    for section in (PAGES, COMPRESSED, ZERO, GONE, CONTEXT, DEVICES, AUDIT, WRITES, UNCHANGED, PROGRESS)
+    for section in (PAGES, COMPRESSED, ZERO, UNPOPULATED, CONTEXT, DEVICES, AUDIT, WRITES, UNCHANGED, PROGRESS)
 }
 
 
 @dataclass(slots=True)
 class Part:
-    """A whole part of an epoch, checked. `part[PAGES]` is its content of that section."""
+    """A complete, verified part of an epoch. `part[PAGES]` is its content in that section."""
 
     epoch: int
     number: int
-    final: bool  # the part ends its epoch
-    memory: Reservation  # released by the intake, once
+    final: bool  # the last part of its epoch; the others are pre-copy parts
+    memory: Reservation  # released by EpochReceiver, once
     content: dict[Section[Any], Any] = field(default_factory=dict)
 
     def __getitem__(self, section: Section[Joined]) -> Joined:

@@ -1,8 +1,7 @@
-"""Makes pages of reduced frames again, before their part is acked (docs/reference/wire-protocol.md, section 6).
+"""Decompresses frames of pages before their part is acked (docs/reference/wire-protocol.md, section 6).
 
-A page's changes are laid over the page as the replica has it. Because a domain's jobs run in order, that is the epoch
-before, whole. If the primary assumed another page, the digest of the result is wrong, and the primary sends the part
-once more, not reduced.
+A delta is applied to the replica's page. A guest's jobs run in order, so that page is from the previous epoch. If the
+primary assumed another base, the digest of the result is wrong, and the primary resends the part uncompressed.
 """
 
 from __future__ import annotations
@@ -19,47 +18,45 @@ if TYPE_CHECKING:
     from checkpointd.wire.compression import CompressedPayload
     from checkpointd.wire.frames import BytesLike, Digester
 
-Pages = tuple[int, native.Bitmap]  # address of pfn 0, and which pages are there
+Pages = tuple[int, native.Bitmap]  # address of pfn 0, and the populated pages
 
 
 class DeltaBaseError(CheckpointdError):
-    """A reduced frame does not fit the pages that the replica has: the primary has to send the part without reducing
-    it.
-    """
+    """A compressed frame does not match the replica's pages. The primary has to resend the part uncompressed."""
 
 
 class Decompressor:
-    """Makes PAGE_DATA records of the reduced frames for one replica. Used by the replica's thread."""
+    """Turns one replica's compressed frames into PAGE_DATA records. Used by the replica thread."""
 
     def __init__(self) -> None:
         self._codec = ZstdCodec()
 
-    def expand(
+    def decompress(
         self, pages: CompressedPages, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None
     ) -> BytesLike:
-        """Return the PAGE_DATA record that a reduced frame stands for. Raises DeltaBaseError."""
+        """Return the frame's PAGE_DATA record. Raises DeltaBaseError."""
         if pages.record is None:
-            assert pages.reduced is not None, "there is one of the two"
-            pages.record = self._record(pages.reduced, key, nr_pfns, image, overlay)
-            pages.reduced = None  # the part's reservation is for one of the two
+            assert pages.payload is not None
+            pages.record = self._record(pages.payload, key, nr_pfns, image, overlay)
+            pages.payload = None  # the part's reservation covers only one of the two
         return pages.record
 
     def _record(
-        self, reduced: CompressedPayload, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None
+        self, payload: CompressedPayload, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None
     ) -> BytesLike:
         try:
-            body = self._codec.body(reduced)
+            body = self._codec.body(payload)
         except FrameError as error:
             raise DeltaBaseError(str(error)) from error
         record: BytesLike
-        if reduced.changes:
-            record = bytearray(reduced.length)
+        if payload.changes:
+            record = bytearray(payload.length)
             fault = native.decode_delta(body, record, nr_pfns, image, overlay)
         else:
             record = body
             fault = native.check_record(record, nr_pfns)
         if fault is not None:
-            raise DeltaBaseError(f"a reduced frame: {fault}")
-        if key.digest(record) != reduced.digest:
-            raise DeltaBaseError("pages of a reduced frame differ from what the primary staged")
+            raise DeltaBaseError(f"invalid compressed frame: {fault}")
+        if key.digest(record) != payload.digest:
+            raise DeltaBaseError("the decompressed pages differ from the primary's")
         return record

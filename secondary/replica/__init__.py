@@ -1,10 +1,4 @@
-"""Keeps the last committed epoch of a guest.
-
-worker: what is done with the replica, on the one thread that may touch it; digests: tells an engine which pages are
-here; replica: one whole epoch, or none; image: its pages, in memory or in a file; overlay: live parts of the next
-epoch, beside them; audit: compares the pages with the primary's digests; manifest: makes an image file usable after a
-crash; keep: saves replicas for people (keep-images).
-"""
+"""The memory replica: the last committed epoch of a guest. Start with replica.py."""
 
 from __future__ import annotations
 

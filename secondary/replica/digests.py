@@ -1,4 +1,4 @@
-"""Answers DIGESTS_REQUEST with the digests of all pages of the replica, one frame after another."""
+"""Page digests of a replica: the reply to DIGESTS_REQUEST, and the audit."""
 
 from __future__ import annotations
 
@@ -15,15 +15,13 @@ if TYPE_CHECKING:
     from checkpointd.wire.frames import Digester
 
 
-# Pages to a frame, a multiple of 64: 64 MiB. Primaries wait 30 s for a frame, and after a restart of the secondary all
-# of them ask at once, for images that have to be read from disk first.
-PAGES_A_FRAME = 16384
+# 64 MiB of pages, a multiple of 64. A primary waits 30 s for each frame, and after a restart of the secondary all
+# primaries request digests at the same time, of images that must first be read from disk.
+PAGES_PER_FRAME = 16384
 
 
 class DigestSender:
-    """Makes and sends the frames of one answer. The next frame is made once the link has taken the one before, so that
-    few are in memory at a time, whatever the guest's size.
-    """
+    """Sends the digests of all pages. Each frame is computed once the previous one is queued, which bounds memory."""
 
     def __init__(
         self,
@@ -31,7 +29,7 @@ class DigestSender:
         term: int,
         nr_pfns: int,
         key: Digester,
-        make: MakeDigests,
+        make: DigestSource,
         send: Callable[[Header, bytes], SendResult],
     ) -> None:
         self._session = session
@@ -40,31 +38,30 @@ class DigestSender:
         self._key = key
         self._make = make
         self._send = send
-        self._first = 0  # first pfn of the frame that is being made, or waits
-        self._waiting: tuple[Header, bytes] | None = None  # a frame that the link had no room for
-        self._over = False  # all is sent, or nobody waits for it any more
+        self._first = 0  # first pfn of the current frame
+        self._waiting: tuple[Header, bytes] | None = None  # a frame that found the send queue full
+        self._done = False  # everything is sent, or the request is obsolete
         self._next()
 
     def cancel(self) -> None:
-        """Stop, because the session is over, or the digests are asked for again."""
-        self._over = True
+        self._done = True
 
     def tick(self) -> None:
-        """Offer the frame that waits again, because the link may have room by now."""
-        if self._waiting and not self._over:
+        """Retry the frame that found the send queue full."""
+        if self._waiting and not self._done:
             self._offer(*self._waiting)
 
     def _next(self) -> None:
-        count = min(PAGES_A_FRAME, self._nr_pfns - self._first)
+        count = min(PAGES_PER_FRAME, self._nr_pfns - self._first)
         self._make(self._first, count, self._made)
 
     def _made(self, digests: bytes) -> None:
-        if self._over:
+        if self._done:
             return
         payload = self._first.to_bytes(8, "little") + digests
-        last = self._first + PAGES_A_FRAME >= self._nr_pfns
+        last = self._first + PAGES_PER_FRAME >= self._nr_pfns
         header = Header(
-            Kind.DIGESTS, self._session, self._term, sequence=self._first // PAGES_A_FRAME, flags=FLAG if last else 0
+            Kind.DIGESTS, self._session, self._term, sequence=self._first // PAGES_PER_FRAME, flags=FLAG if last else 0
         )
         self._offer(seal(header, payload, self._key), payload)
 
@@ -74,42 +71,35 @@ class DigestSender:
             case SendResult.FULL:
                 self._waiting = (header, payload)
             case SendResult.DISCONNECTED:
-                self._over = True  # the primary will ask again by its next connection
+                self._done = True  # the primary repeats the request on its next connection
             case SendResult.QUEUED:
-                self._over = bool(header.flags)
-                if not self._over:
-                    self._first += PAGES_A_FRAME
+                self._done = bool(header.flags)
+                if not self._done:
+                    self._first += PAGES_PER_FRAME
                     self._next()
 
 
-class MakeDigests(Protocol):
+class DigestSource(Protocol):
     def __call__(self, first: int, count: int, then: Callable[[bytes], None], /) -> None:
-        """Have `then` called, on the acceptor's thread, with the digests of `count` pages from pfn `first` on. They end
-        with the last page that the replica has, because a small guest may have a million pfns and few pages.
+        """Call `then` on the server thread with the digests of `count` pages from pfn `first`. They end at the last
+        populated page, because a small guest may have a million pfns.
         """
         ...
 
 
-# -------------------------------------------------------------------- audit
-# The audit: compares pages of the replica with what the primary says they are (invariant 10).
-#
-# With epochs the primary sends digests, taken in earlier pauses, of a rotating sample of pages that it believes to be
-# clean since. After the commit the replica's pages must have those digests. If a page differs, the guest has written to
-# it and the primary has missed that.
-
-
 class PageDigester(Protocol):
     def digest_pages(self, address: int, nr: int) -> bytes:
-        """Return the digests of `nr` pages from `address` on, 16 bytes for each."""
+        """Return the digests of `nr` pages at `address`, 16 bytes each."""
         ...
 
 
-def compare(entries: bytes, image: int, populated: Bitmap, key: PageDigester) -> tuple[int, tuple[int, ...]]:
-    """Compare the replica's pages with the primary's digests. Return how many pages were compared, and the pfns that
-    differ, in the order they came.
+def audit(entries: bytes, image: int, populated: Bitmap, key: PageDigester) -> tuple[int, tuple[int, ...]]:
+    """Compare the replica's pages with the primary's digests (invariant 10). Return the number of pages compared, and
+    the pfns that differ.
 
-    `entries`: the checked content of AUDIT frames; `image`: the address of the image, which holds every pfn named. A
-    page that has no memory here differs, whatever the image holds there.
+    Each epoch carries digests, from earlier checkpoints, of a rotating sample of pages that should be clean since then.
+    A difference means that the primary missed a write. `entries`: the verified content of AUDIT frames. `image`: the
+    address of the image. An unpopulated page always differs.
     """
     compared = 0
     differing = []

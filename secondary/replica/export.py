@@ -1,9 +1,8 @@
-"""Saves committed replicas as plain files in Xen's own stream format, for `checkpointd stream` (option keep-images).
+"""Exports committed replicas as Xen migration streams, for `checkpointd stream` (--keep-images).
 
-Such a file has the guest's memory and registers. The state of a device model has no place in it.
-
-A file is written before a replica is dropped, before the daemon ends, and before an activation, which is delayed by the
-time it takes to write the guest's memory. None is written while epochs come: they would not be acked meanwhile.
+A file has the guest's memory and registers, but no device model state. It is written before a replica is dropped,
+before the daemon exits, and before a promotion, which it delays. None is written during replication, because that would
+delay acks.
 """
 
 from __future__ import annotations
@@ -28,18 +27,16 @@ class ImageExporter:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def keep(self, uuid: str, static_records: bytes, replica: Replica) -> Path | None:
-        """Write the committed epoch to a file, and return that; None: no epoch is committed. Raises OSError,
-        StreamError, UsageError.
-        """
-        if replica.state is not ReplicaState.WHOLE:
+    def export(self, uuid: str, static_records: bytes, replica: Replica) -> Path | None:
+        """Write the committed epoch, if any, and return its path. Raises OSError, StreamError or UsageError."""
+        if replica.state is not ReplicaState.COMPLETE:
             return None
         make_private_directory(self._directory)
         path = self._directory / f"{uuid}.{replica.epoch}.xen"
         link = self._directory / f"{uuid}.latest"
         old = link.resolve()  # written by this process or an earlier one
         if old == path.resolve() and path.exists():
-            return path  # no epoch's number is used twice
+            return path  # epoch numbers are never reused
         with replacing(str(path)) as file:
             write_image(file, static_records, replica.pages(), replica.context)
         new_link = self._directory / f"{uuid}.latest.new"
@@ -47,5 +44,5 @@ class ImageExporter:
         new_link.symlink_to(path.name)
         os.replace(new_link, link)
         if old.parent == path.parent.resolve() and old.match(f"{uuid}.*.xen") and old.name != path.name:
-            old.unlink(missing_ok=True)  # somebody may have taken it away
+            old.unlink(missing_ok=True)  # an operator may have moved it
         return path

@@ -1,8 +1,7 @@
-"""The manifest of an image file (--replica-storage disk), written when an activation of its guest begins.
+"""The manifest of an image file (--replica-storage disk), written at the start of a promotion.
 
-An image file outlives the process. The manifest has what else a guest is built of: which pages of the file count, the
-rest of the epoch, and the guest's description. With it the next process can finish an activation. It is valid for this
-boot only, so the image need not have reached the disk.
+It has the rest of the guest: the populated pages, the registers and devices, and the description. With it, the next
+process can complete an interrupted failover. It is valid only for this boot, so the image need not be synced.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from checkpointd.util.proc import HostIdentity, boot_id, is_this_boot
 if TYPE_CHECKING:
     from pathlib import Path
 
-_STATE_MOST = 3 << 20  # bytes, as text: context and devices have 1 MiB each
+_MAX_STATE_BYTES = 3 << 20  # encoded; context and devices have up to 1 MiB each
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,15 +30,13 @@ class ImageManifest:
     epoch: int
     context: bytes
     devices: bytes
-    populated: bytes  # a bitmap, as native.Bitmap has it
-    disks: EpochId | None = None  # the last epoch that has changed the guest's disks; None: it has none
+    populated: bytes  # a serialized native.Bitmap
+    disks: EpochId | None = None  # the last epoch that changed the guest's disks; None: it has no disks
 
     @staticmethod
-    def most(nr_pfns: int) -> int:
-        """Return how many bytes the file takes at most: a bit for each pfn, and the guest's registers and devices, as
-        text.
-        """
-        return nr_pfns // 4 + _STATE_MOST
+    def max_bytes(nr_pfns: int) -> int:
+        """Return the maximum size of the file: the encoded bitmap, registers and devices."""
+        return nr_pfns // 4 + _MAX_STATE_BYTES
 
     def write(self, path: Path) -> None:
         """Write the manifest to `path`, replacing an older one. Raises OSError."""
@@ -60,7 +57,7 @@ class ImageManifest:
 
     @classmethod
     def read(cls, path: Path) -> Self | None:
-        """Read the manifest at `path`. Return None if there is none of this boot, or none that can be read."""
+        """Read the manifest. Return None if it is missing, unreadable, or from another boot."""
         try:
             fields = json.loads(path.read_text(encoding="ascii"))
             if not is_this_boot(fields["boot_id"]):
@@ -71,9 +68,9 @@ class ImageManifest:
                 _bytes(fields["static_records"]),
                 int(fields["epoch"]),
                 _bytes(fields["context"]),
-                _bytes(fields["devices"]) if "devices" in fields else b"",  # absent: of a release without them
+                _bytes(fields["devices"]),
                 _bytes(fields["populated"]),
-                EpochId(*fields["disks"]) if fields.get("disks") else None,  # absent: of a release without disks
+                EpochId(*fields["disks"]) if fields["disks"] else None,
             )
         except (OSError, ValueError, KeyError, TypeError, zlib.error):
             return None

@@ -1,9 +1,8 @@
-"""Work on one guest's replica, done by the only thread that may touch it (`replica-UUID`).
+"""The jobs of one guest's replica thread, the only thread that may access the replica.
 
-ReplicaWorker owns the replica, the restorer that makes a guest of it, and the digest key of the session. With the
-replica, which is the guest's memory, it leads the guest's disks from epoch to epoch (secondary/disk/). The driver
-gives the thread one job after another, each of which is a method. Any other thread may call only the methods that stand
-first, under "for any thread".
+ReplicaWorker owns the memory replica, the restorer that starts a guest from it, and the session's digest key. It
+advances the guest's disks (secondary/disk/) in step with the memory. Other threads may call only the methods under
+"thread-safe".
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, SplitBrainError, StateError, VolumeSizeError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,140 +46,141 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Description:
-    """How a session describes its guest. A domain is built by the description that came with its epochs."""
+class GuestDescription:
+    """A session's description of its guest. A domain is built from the description that came with its epoch."""
 
     info: DomainInfo
     static_records: bytes
 
 
 class ReplicaWorker:
-    """Owns one guest's replica, and makes the guest of it when the secondary takes over."""
+    """Owns one guest's replica, and starts the guest from it in a failover."""
 
     def __init__(
         self,
         budget: Budget,
         restorer: Restorer,
-        activations: FailoverLog,
+        failover_log: FailoverLog,
         uuid: str,
         disks: GuestDisks,
-        consent: OverwriteCheck,
+        overwrite_check: OverwriteCheck,
         *,
         replica_dir: Path | None,
-        keeper: ImageExporter | None,
+        exporter: ImageExporter | None,
         clock: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         self.disks = disks
-        self._consent = consent
+        self._overwrite_check = overwrite_check
         self._budget = budget
         self._restorer = restorer
-        self._activations = activations
+        self._failover_log = failover_log
         self._uuid = uuid
-        self._image_dir = replica_dir
-        self._keeper = keeper
+        self._replica_dir = replica_dir
+        self._exporter = exporter
         self._clock = clock
-        self._described: Description | None = None  # how the current session describes its guest
+        self._described: GuestDescription | None = None  # of the current session
         self._session = 0
         self._key: DigestKey | None = None  # the session's
-        self._committed: Description | None = None  # the description that came with the replica's epoch
-        self._replica: Replica | None = None  # made for the first part of a guest
-        self.nbytes = 0  # bytes that the image takes, as of the last commit; read by any thread
+        self._committed: GuestDescription | None = None  # of the replica's epoch
+        self._replica: Replica | None = None  # created for the first part
+        self.nbytes = 0  # size of the image at the last commit; readable from any thread
 
-    # ------------------------------------------------------------ for any thread
+    # ------------------------------------------------------------ thread-safe
 
     def warm(self) -> dict[str, object]:
-        """Return how far the restorer has prepared a domain, for people."""
+        """Return the status of the prepared domain."""
         status = self._restorer.status()
         return asdict(status) if status else {}
 
     @property
     def in_memory(self) -> bool:
         """Whether replicas are kept in memory, not on disk."""
-        return self._image_dir is None
+        return self._replica_dir is None
 
-    def look(self, info: DomainInfo) -> str:
-        """Try whether this host could run the guest. Return why not; "": it could. May hang with the host's files."""
+    def check_can_restore(self, info: DomainInfo) -> Problem | None:
+        """Check that this host could start the guest. May block on file systems."""
         problem = self._restorer.check_can_restore(info, self.nbytes if self.in_memory else 0)
-        return str(problem or self._lacks_disk(info))
+        return problem or self._check_manifest_space(info)
 
     def unverified(self, info: DomainInfo) -> list[str]:
-        """Name what a failover needs and cannot be tested in advance."""
+        """List the requirements of a failover that cannot be tested in advance."""
         return self._restorer.unverified(info)
 
-    def _lacks_disk(self, info: DomainInfo) -> str:
-        """Return why there is no room for the manifest that a failover writes beside an image on disk; "": there is."""
-        if self._image_dir is None:
-            return ""
+    def _check_manifest_space(self, info: DomainInfo) -> Problem | None:
+        directory = self._replica_dir
+        if directory is None:
+            return None
         try:
-            free = shutil.disk_usage(self._image_dir).free
+            free = shutil.disk_usage(directory).free
         except OSError as error:
-            return f"the replica's image is in {self._image_dir}, which is out of order: {error.strerror}"
-        if free < ImageManifest.most(info.nr_pfns):
-            return f"{self._image_dir} is full: if this process died in a failover, the replica would be lost"
-        return ""
+            return Problem(
+                "replica-dir-unusable", f"Cannot access the replica directory {directory}: {error.strerror}."
+            )
+        if free < ImageManifest.max_bytes(info.nr_pfns):
+            text = f"{directory} is full. A crash of the secondary during a failover would lose the replica."
+            return Problem("replica-dir-full", text, "Free some space there.")
+        return None
 
-    def trouble(self) -> str:
-        """Return why an activation is likely to fail though the replica is whole; "": nothing is known."""
+    def problem(self) -> Problem | None:
+        """Return why a promotion of the complete replica is likely to fail."""
         disks = self.disks
-        of_disks = disks.volume_problem or disks.sync_problem
-        return str(self._restorer.problem() or of_disks or next(iter([*disks.unreadable.values()]), ""))
+        fault = disks.volume_problem or disks.sync_problem or next(iter([*disks.unreadable.values()]), None)
+        return self._restorer.problem() or fault
 
-    # ------------------------------------------------------------ jobs of the replica's thread
+    # ------------------------------------------------------------ on the replica thread
 
-    def begin(self, hello: Hello, address: str) -> DisksUnusable | None:
-        """Begin a session with the primary at `address`. Its key is used from now on, its description from its first
-        commit on. Return why this host cannot be the guest's standby; None: it can.
+    def start_session(self, hello: Hello, address: str) -> DisksUnusable | None:
+        """Start a session with the primary at `address`, and open the disks. The session's key applies immediately, its
+        description from its first commit.
         """
         self._session = hello.session
-        self._described = Description(hello.info, hello.static_records)
+        self._described = GuestDescription(hello.info, hello.static_records)
         if self._committed not in (None, self._described):
-            self._restorer.discard()  # now, because this takes time, and the first commit must not wait for it
-        # A key of this thread's own, because the acceptor's thread uses another one for frames.
+            self._restorer.discard()  # now, because this is slow and must not delay the first commit
+        # Not shared with the server thread, which has a key object for frames.
         self._key = DigestKey(hello.digest_seed)
         if self._replica is not None:
-            self._replica.forget_live()
+            self._replica.discard_overlay()
             self._replica.max_pages = hello.info.max_pages
             if self._replica.nr_pfns != hello.info.nr_pfns:
                 self._restorer.discard()
-                self._forget(remove=True)
+                self._close_replica(remove=True)
         try:
-            self._consent.begin(hello, address, self.disks)
+            self._overwrite_check.begin(hello, address, self.disks)
         except (CheckpointdError, OSError) as error:
             self.disks.refuse()
             code = RefusalCode.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
             return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
         return None
 
-    def sync(self) -> str:
-        """Begin to write the replica's file, if any, to its disk. Return why an earlier call has failed, or ""."""
-        return self._replica.sync() if self._replica is not None else ""
+    def sync(self) -> Problem | None:
+        """See Image.sync()."""
+        return self._replica.sync() if self._replica is not None else None
 
     def prefetch(self, session: int, epoch: int, content: BytesLike | CompressedPages) -> None:
-        """Prepare one frame for the commit of its part, while the rest of the part arrives. Does nothing before the
-        first part of a guest is whole, because none may ever be.
-        """
+        """Prepare one frame for its commit. Does not create the replica, because the part may never complete."""
         if self._replica is not None and self._key is not None and session == self._session:
             self._replica.prefetch(epoch, content, self._key)
 
     def admit(self, part: Part) -> None:
-        """Expand a whole part and have the replica and the disks admit it. Raises DeltaBaseError; or NoSpaceError and
-        what GuestDisks.admit() raises, and then the same part may come again.
+        """Decompress a complete part, and admit it to the disks and the replica. Raises DeltaBaseError. After
+        NoSpaceError or an error of GuestDisks.admit(), the same part may be admitted again.
         """
-        assert self._key is not None, "parts are of a session"
-        replica = self._the_replica()
+        assert self._key is not None, "a session has started"
+        replica = self._ensure_replica()
         self.disks.admit(
             part.epoch, part[WRITES], part[UNCHANGED], part[PROGRESS], final=part.final, alone=replica.epoch is None
         )
-        replica.expand(part, self._key)
+        replica.decompress(part, self._key)
         replica.admit(part)
 
     def commit(self, part: Part) -> CommitDone | CommitFailed:
-        """Make an admitted part the replica. Return how that went, as an event for the state machine."""
+        """Commit an admitted final part, and return the result as an event."""
         replica, key = self._replica, self._key
         started = self._clock()
         try:
             if replica is None or key is None:
-                return CommitFailed(part.epoch, "its replica is gone")
+                return CommitFailed(part.epoch, "the replica is gone")
             failpoints.point("secondary.before-commit")
             audited, mismatches = replica.commit(part, key)
             self.disks.commit(part.epoch)
@@ -192,80 +193,72 @@ class ReplicaWorker:
         self.nbytes = replica.size
         return CommitDone(part.epoch, audited, mismatches, self._clock() - started)
 
-    def _describe(self, description: Description | None) -> None:
-        """Keep the description of the guest that came with the replica's epoch. The restorer gets it, too, because it
-        builds the guest's domain by it.
-        """
+    def _describe(self, description: GuestDescription | None) -> None:
+        """Record the description of the replica's epoch, and pass it to the restorer."""
         if description is not None and description != self._committed:
             self._committed = description
             self._restorer.set_guest(description.info, description.static_records)
 
     def prepare(self) -> None:
-        """Have the restorer make ready what shortens an activation. A failure is logged: start() tries again."""
+        """Have the restorer prepare a domain, which shortens a failover. An error is only logged."""
         if self._replica is None or self._committed is None:
             return
         try:
             self._restorer.prepare(self._committed.info, self._replica)
         except (CheckpointdError, OSError) as error:
-            log.warning("%s: not prepared, will try at activation: %s", self._uuid, error)
+            log.warning("%s: Cannot prepare a domain in advance, so a failover will be slower: %s", self._uuid, error)
 
     def digests(self, first: int, count: int) -> bytes:
-        """Return the digests of `count` pages from pfn `first` on: 16 bytes for each, zeros where the replica has no
-        page.
-        """
-        assert self._key is not None, "digests are asked for in a session"
+        """See Image.digests()."""
+        assert self._key is not None, "a session has started"
         try:
-            return self._the_replica().digests(self._key, first, count)
+            return self._ensure_replica().digests(self._key, first, count)
         except NoSpaceError as error:
             log.warning("%s", error)
-            # No page has such a digest (each half of one is below 2^61 - 1), so the engine sends every page and names
-            # every hole. Zeros would say that nothing is here, while an earlier process may have left an image.
+            # No page has this digest (each half of a digest is below 2^61 - 1), so the engine sends every page and
+            # every hole. Zeros would mean that the image is empty, but an earlier process may have left one.
             return b"\xff" * (DIGEST_SIZE * count)
 
     def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
-        """Give the replica up. `keep_pages`: its pages stay, as the beginning of the next copy, or of one under way.
-        `ended`: see GuestDisks.end().
-        """
+        """Drop the replica. For the arguments, see events.DropReplica."""
         if keep_pages:
             if self._replica is not None:
                 self._restorer.discard()
-                self._replica.give_up_epoch()
+                self._replica.invalidate_epoch()
             return
-        trouble = self.end_disks(ended)  # first, because the engine may wait for this
-        if trouble and ended is None:  # else it is tried again
-            log.error("%s: %s", self._uuid, trouble)
-        self._keep()
+        problem = self.close_disks(ended)  # first, because the engine may be waiting for this
+        if problem and ended is None:  # otherwise FlushDisks retries it
+            log.error("%s: %s", self._uuid, problem)
+        self._export()
         self._restorer.purge(self._uuid)
-        self._forget(remove=True)
+        self._close_replica(remove=True)
 
-    def end_disks(self, ended: EndReason | None = None) -> str:
-        """Close the guest's disks, because their replica was dropped. Return why all that they have to get is not there
-        yet, and then call this again; "": it is.
-        """
+    def close_disks(self, ended: EndReason | None = None) -> Problem | None:
+        """Flush and close the disks of a dropped replica. After a problem, this may be called again."""
         try:
             final = self.disks.end(ended)
         except StateError as error:
-            self._consent.end()
-            return str(error)
-        self._consent.end(final=final)
-        return ""
+            self._overwrite_check.end()
+            return Problem("disk-flush-failed", str(error))
+        self._overwrite_check.end(final=final)
+        return None
 
-    def settle(self) -> str:
-        """Sync every committed write to the volumes, before a failover stores its term. Return the error, or ""."""
+    def flush_disks(self) -> Problem | None:
+        """Sync every committed write to the volumes, before a failover stores its term."""
         try:
             self.disks.sync_for_failover(self._replica.epoch if self._replica else None)
         except StateError as error:
-            return str(error)
-        return ""
+            return Problem("disk-flush-failed", str(error))
+        return None
 
     def start(self, term: int, *, paused: bool) -> GuestStarted | StartFailed:
-        """Run the guest from the replica. `term`: the activation's, in which the guest runs from now on."""
+        """Start the guest from the replica, in the failover's `term`."""
         try:
             if self._replica is None or self._committed is None:
                 return StartFailed("the replica is gone", self._clock())
             disks = self.disks.sync_for_failover(self._replica.epoch)
-            self._write_manifest(disks)  # before the other copy, which may take minutes
-            self._keep()
+            self._write_manifest(disks)  # before the export, which may take minutes
+            self._export()
             self.disks.hand_over()
             failpoints.point("secondary.before-start")
             started = self._restorer.start(self._committed.info.in_term(term), self._replica, paused=paused)
@@ -273,46 +266,43 @@ class ReplicaWorker:
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:
-            # A mistake of ours would end the daemon, and with it the only copy of the guest.
-            log.exception("the guest was not started")
+            # A bug must not end the daemon, which has the only copy of the guest.
+            log.exception("%s: Unexpected error while starting the guest.", self._uuid)
             return StartFailed(repr(error), self._clock())
-        self._forget(remove=True)  # the guest has its own handle of the memory
+        self._close_replica(remove=True)  # the guest has a separate reference to the memory
         return GuestStarted(started.domid)
 
     def resume(self, *, paused: bool) -> GuestStarted | StartFailed:
-        """Finish the activation that an earlier process began, if that is certain to be right. StartFailed says why it
-        is not, and what to do.
-        """
+        """Complete an interrupted failover, if the last acked epoch is certain to be intact."""
         try:
-            left = self._activations.load(self._uuid)
-            if left is None:
-                return StartFailed(
-                    "its ownership record has no failover any more: restart this secondary", self._clock()
-                )
+            record = self._failover_log.load(self._uuid)
+            if record is None:
+                text = "the failover record has been removed. Restart the secondary."
+                return StartFailed(text, self._clock())
             try:
-                domid = self._restorer.resume(left)
+                domid = self._restorer.resume(record)
             except NoCompleteCheckpointError as error:
-                if left.phase is FailoverPhase.FINISHED or not self._take_up(left):
+                if record.phase is FailoverPhase.FINISHED or not self._load_image(record):
                     raise
-                log.error("%s: building it anew from its image on disk: %s", self._uuid, error)
+                log.error("%s: Rebuilding the guest from its image on disk: %s", self._uuid, error)
             else:
-                self._forget_files()
+                self._remove_image()
                 return GuestStarted(domid)
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
-        except Exception as error:  # as in start(): one guest's trouble must not end the standby of all others
-            log.exception("the activation was not finished")
+        except Exception as error:  # a bug must not end the protection of the other guests
+            log.exception("%s: Unexpected error while resuming the failover.", self._uuid)
             return StartFailed(repr(error), self._clock())
-        return self.start(left.term, paused=paused)
+        return self.start(record.term, paused=paused)
 
-    def _forget_files(self) -> None:
+    def _remove_image(self) -> None:
         """Remove the image, because the guest runs and must never be built from an older epoch."""
-        self._forget(remove=True)
-        if self._image_dir is not None:
-            ImageFiles(self._image_dir, self._uuid).remove()
+        self._close_replica(remove=True)
+        if self._replica_dir is not None:
+            ImageFiles(self._replica_dir, self._uuid).remove()
 
     def _write_manifest(self, disks: EpochId | None) -> None:
-        """Note what makes an epoch of the image file, for the next process if this one dies in the activation."""
+        """Write the manifest of an image file, in case this process dies during the promotion."""
         replica, description = self._replica, self._committed
         if replica is None or replica.files is None or description is None or replica.epoch is None:
             return
@@ -328,54 +318,51 @@ class ReplicaWorker:
         try:
             manifest.write(replica.files.manifest)
         except OSError as error:
-            log.error("%s: the image could not be taken up again: %s", self._uuid, error)
+            log.error("%s: Cannot write the image's manifest, so a crash now would lose it: %s", self._uuid, error)
 
-    def _take_up(self, left: FailoverRecord) -> bool:
-        """If there is no replica, make one of the image file that an earlier process left. Return whether there is a
-        replica of the activation's epoch now.
-        """
-        if self._replica is None and self._image_dir is not None:
-            files = ImageFiles(self._image_dir, left.uuid)
-            kept = ImageManifest.read(files.manifest)
-            if kept is None or kept.epoch != left.epoch or kept.info.uuid != left.uuid:
+    def _load_image(self, record: FailoverRecord) -> bool:
+        """Load an earlier process's image file as the replica. Return whether there is one of the failover's epoch."""
+        if self._replica is None and self._replica_dir is not None:
+            files = ImageFiles(self._replica_dir, record.uuid)
+            manifest = ImageManifest.read(files.manifest)
+            if manifest is None or manifest.epoch != record.epoch or manifest.info.uuid != record.uuid:
                 return False
-            if not files.image.exists() or files.image.stat().st_size != kept.info.nr_pfns * PAGE_SIZE:
+            if not files.image.exists() or files.image.stat().st_size != manifest.info.nr_pfns * PAGE_SIZE:
                 return False
-            self._described = Description(kept.info, kept.static_records)
-            self.disks.reopen_for_failover(kept.info, kept.epoch, kept.disks)
+            self._described = GuestDescription(manifest.info, manifest.static_records)
+            self.disks.reopen_for_failover(manifest.info, manifest.epoch, manifest.disks)
             self._describe(self._described)
-            self._the_replica().take_up(kept.epoch, kept.context, kept.devices, kept.populated)
+            self._ensure_replica().adopt(manifest.epoch, manifest.context, manifest.devices, manifest.populated)
         return self._replica is not None
 
     def close(self) -> None:
-        """Let go of the replica, because the process ends."""
+        """Close the replica and the disks at the exit of the process."""
         if self._replica is not None:
-            self._keep()
+            self._export()
         self._restorer.discard()
-        self._forget(remove=False)
-        if trouble := self.end_disks():
-            log.error("%s: %s", self._uuid, trouble)
+        self._close_replica(remove=False)
+        if problem := self.close_disks():
+            log.error("%s: %s", self._uuid, problem)
         self.disks.close()
 
-    def _the_replica(self) -> Replica:
+    def _ensure_replica(self) -> Replica:
         if self._replica is None:
-            assert self._described is not None, "a session has begun"
-            self._replica = Replica(self._uuid, self._described.info.nr_pfns, self._budget, directory=self._image_dir)
+            assert self._described is not None, "a session has started"
+            self._replica = Replica(self._uuid, self._described.info.nr_pfns, self._budget, directory=self._replica_dir)
             self._replica.max_pages = self._described.info.max_pages
         return self._replica
 
-    def _keep(self) -> None:
-        """Save the replica for people, if keep-images wants that. A failure is only logged."""
-        if self._keeper is None or self._replica is None or self._committed is None:
+    def _export(self) -> None:
+        """Export the replica for --keep-images. An error is only logged."""
+        if self._exporter is None or self._replica is None or self._committed is None:
             return
         try:
-            self._keeper.keep(self._uuid, self._committed.static_records, self._replica)
+            self._exporter.export(self._uuid, self._committed.static_records, self._replica)
         except (CheckpointdError, OSError) as error:
-            # A copy for people to look at: never a reason not to go on.
-            log.error("%s: image not kept: %s", self._uuid, error)
+            log.error("%s: Cannot export the image for --keep-images: %s", self._uuid, error)
 
-    def _forget(self, *, remove: bool) -> None:
-        """Close the replica. `remove`: its image file goes, too."""
+    def _close_replica(self, *, remove: bool) -> None:
+        """Close the replica. `remove`: also delete its image file."""
         if self._replica is not None:
             self._replica.close(remove=remove)
             self._replica = None

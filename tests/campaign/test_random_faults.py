@@ -77,11 +77,11 @@ class FaultInjector:
                 toolstack.balloon_out(guest.info, pages)
                 toolstack.balloon_in(guest.info, pages[: self._random.randrange(60)])
             case "fault":
-                standby.service._acceptor.post(
+                standby.service._server.post(
                     lambda: driver.handle(ProtocolFault(driver.machine.session.number or 0, "injected"))
                 )
             case "full copy":
-                standby.service._acceptor.post(lambda: driver._send(messages.ResyncRequest("injected")))
+                standby.service._server.post(lambda: driver._send(messages.ResyncRequest("injected")))
         acks.stop()
 
     def _wait(self) -> None:

@@ -169,7 +169,7 @@ def test_authenticated_peer_sending_garbage_does_not_affect_other_sessions(pair:
     own, peer = loopback_pair(pair.directory / "state" / "keys")
     endpoint = Endpoint("127.0.0.1", peer.own().public, *standby.ports)
     context = new_context()
-    acceptor = standby.service._acceptor
+    acceptor = standby.service._server
 
     def wait_bad_frames(times: int) -> None:
         while sum(acceptor.bad_frames.values()) < times:

@@ -40,7 +40,7 @@ def test_replica_dropped_by_secondary_makes_the_primary_resync(pair: Pair) -> No
     driver = standby.driver(guest)
     session = driver.machine.session.number
     assert session is not None
-    standby.service._acceptor.post(lambda: driver.handle(OutOfSpace(session, "out of memory")))
+    standby.service._server.post(lambda: driver.handle(OutOfSpace(session, "out of memory")))
     until(lambda: engine.states.count("syncing") == 2, "the resync")  # the first "syncing" is the initial sync
     engine.wait("protected")
     engine.committed()
@@ -408,7 +408,10 @@ def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair)
         assert on_wire is not None
         frames = len(engine.service._memory.frames(on_wire.arena))
         driver = standby.driver(guest)
-        until(lambda: driver._intake.assembler and len(driver._intake.assembler._making.frames) == frames, "its frames")
+        until(
+            lambda: driver._receiver.assembler and len(driver._receiver.assembler._current.frames) == frames,
+            "its frames",
+        )
         first.cut()
         second.cut()
         until(lambda: not engine.service._control.connected, "the loss of the connection")
@@ -438,7 +441,7 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(pair: Pair)
     assert "--fence-command" in standby.alarm(guest)
     assert "not activated" in standby.alarm(guest)
     standby.service.stop()
-    until(lambda: standby.driver(guest).parting.told, "the warning about the only copy")
+    until(lambda: standby.driver(guest).machine.exit.logged, "the warning about the only copy")
     assert not standby.thread.over
     assert "active" not in standby.states
     standby.service.failover(guest.info.uuid)
@@ -466,7 +469,7 @@ def test_daemon_crash_writes_a_report(pair: Pair, monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(engine.service._memory, "take", bug)
     until(lambda: engine.thread.over, "the engine's exit")
-    standby.service._acceptor.post(bug)
+    standby.service._server.post(bug)
     until(lambda: standby.thread.over, "the secondary's exit")
     engine.thread.error = standby.thread.error = None  # both errors are expected
     for role, event in {"primary-4": "Acked(", "secondary": "PartWhole("}.items():

@@ -228,7 +228,7 @@ def test_dirty_pages_dropped_with_a_lost_session_are_detected(
     until(lambda: engine.gate.waiting, "an epoch held at its end")
     session = engine.service._peer.session
     driver = standby.driver(guest)
-    standby.service._acceptor.post(lambda: driver._send(messages.ResyncRequest("a test asks")))
+    standby.service._server.post(lambda: driver._send(messages.ResyncRequest("a test asks")))
     until(lambda: engine.service._peer.session is not session, "a new session")
     engine.gate.let_go()
     engine.wait("protected")
@@ -347,15 +347,15 @@ def _commit_at_start(standby: Standby, guest: Guest) -> None:
     driver = standby.driver(guest)
     worker = driver._worker
     start = worker.start
-    assert driver._intake.assembler is not None
-    driver._intake.assembler.leave = lambda: None  # type: ignore[method-assign]  # the plant
+    assert driver._receiver.assembler is not None
+    driver._receiver.assembler.yield_memory = lambda: None  # type: ignore[method-assign]  # the plant
 
     def premature(term: int, *, paused: bool) -> Any:
-        assembler, replica, key = driver._intake.assembler, worker._replica, worker._key
+        assembler, replica, key = driver._receiver.assembler, worker._replica, worker._key
         assert assembler is not None
         assert replica is not None
         assert key is not None
-        frames = assembler._making.frames.values()
+        frames = assembler._current.frames.values()
         assert frames, "nothing of an unacked epoch has arrived"
         came = {
             each: [frame for section, frame in frames if section is each]
@@ -363,8 +363,8 @@ def _commit_at_start(standby: Standby, guest: Guest) -> None:
         }
         context = b"".join(came.pop(CONTEXT)) or replica.context
         devices = b"".join(came.pop(DEVICES)) or replica.devices
-        torn = parts.part(assembler.under_way[0], 0, {**came, CONTEXT: context, DEVICES: devices})
-        replica.expand(torn, key)
+        torn = parts.part(assembler.current[0], 0, {**came, CONTEXT: context, DEVICES: devices})
+        replica.decompress(torn, key)
         replica.admit(torn)
         replica.commit(torn, key)
         return start(term, paused=paused)
@@ -388,7 +388,7 @@ def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut
         engine.gate.hold(lambda header: header.epoch > held or (header.epoch == held and header.kind is cut))
     until(lambda: engine.gate.waiting, "an epoch cut short")
     driver = standby.driver(guest)
-    until(lambda: _arrived(driver._intake.assembler, held), "its pages on the secondary")
+    until(lambda: _arrived(driver._receiver.assembler, held), "its pages on the secondary")
     guest.kill()
     standby.wait(guest, "active", "failed")
     found = ""
@@ -409,7 +409,7 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     guest, standby, engine = pair.protected("dirty:64@200")
     worker = standby.driver(guest)._worker
     commit = worker.commit
-    first = worker._the_replica().devices
+    first = worker._ensure_replica().devices
 
     def forgetful(part: Part) -> Any:
         part.content[DEVICES] = first
@@ -429,4 +429,4 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
 
 
 def _arrived(assembler: Any, epoch: int) -> bool:
-    return bool(assembler.under_way[0] == epoch and assembler._making.frames)
+    return bool(assembler.current[0] == epoch and assembler._current.frames)

@@ -160,7 +160,7 @@ def test_words_of_a_session_that_was_given_up_are_not_about_the_next(
 
     service._memory.take = held  # type: ignore[method-assign]  # keeps the loop busy
     assert busy.wait(LIMIT)
-    me = standby.service._around.identity
+    me = standby.service._context.identity
     welcome = messages.HelloAck(service._peer.session.number, 1, 1, 1, False, 1 << 30, me, 1, 1)
     for word in (messages.ResyncRequest("audit"), welcome, messages.ResyncRequest("audit")):
         service._deliver(word)

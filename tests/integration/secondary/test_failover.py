@@ -18,7 +18,7 @@ from checkpointd.ha.fencing.base import FenceResult, HostStatus
 from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest import monitor
-from checkpointd.secondary.machine import SecondaryState, failover
+from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
@@ -64,11 +64,11 @@ def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> 
 def test_a_guest_that_has_ended_here_is_not_active_in_this_life_nor_in_the_next(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failover, "GONE_NS", 0)
+    monkeypatch.setattr("checkpointd.secondary.machine.machine.GONE_NS", 0)
     lab.engine().protect().close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     lab.secondary.hypervisor.started.clear()
-    assert "runs here no more" in lab.secondary.wait_state(SecondaryState.ENDED)["reason"]
+    assert "no longer runs here" in lab.secondary.wait_state(SecondaryState.ENDED)["reason"]
     lab.restart_secondary()
     lab.secondary.wait_state(SecondaryState.ENDED)
 
@@ -103,7 +103,7 @@ def test_what_came_while_the_old_guest_was_fenced_is_let_go(lab: Lab, whole: boo
     used = lab.secondary.service._budget
     until(lambda: used.used, "the frames")
     if whole:
-        until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.held, "the part")
+        until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.deferred, "the part")
     going_on.set()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     until(lambda: used.used == 0, "memory given back")
@@ -175,7 +175,7 @@ def test_a_new_engine_that_comes_before_the_fence_is_left_alone(
 
         until(noted, "the note")
         lab.engine(session=8)
-        until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.held, "the new engine's Hello")
+        until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.deferred, "the new engine's Hello")
         going_on.set()
         until(lambda: lab.secondary.domain()["state"] != SecondaryState.FENCING, "the end of the fence")
     assert "fence" not in lab.secondary.fence.calls
@@ -220,8 +220,8 @@ def test_a_fenced_guest_that_cannot_be_started_holds_up_the_end(
     failed = hypervisor.failed
     lives = lab.secondary._thread.is_alive
     until(lambda: hypervisor.failed > failed + 1 or not lives(), "two more starts")
-    (told,) = [text for text in caplog.messages if "not ending yet: its old guest is stopped" in text]
-    assert "epoch 1 is here alone; mend this" in told
+    (told,) = [text for text in caplog.messages if "Exit is delayed: the old guest is stopped" in text]
+    assert "epoch 1 is the only copy" in told
     assert str(trouble) in told
     assert "To drop this copy, run `checkpointd discard GUEST`" in told
     assert lab.secondary.records.load(INFO.uuid).failover is not None
@@ -237,7 +237,7 @@ def test_that_a_guest_could_not_be_fenced_is_told_from_the_beginning(lab: Lab) -
     engine = lab.engine().protect()
     until(lambda: lab.secondary.domain()["no_fence"], "the look at the fence")
     domain = lab.secondary.domain()
-    assert "nothing here can stop g on 127.0.0.1: give --fence-command" in domain["no_fence"]
+    assert "No fence is configured for g on 127.0.0.1. Set --fence-command" in domain["no_fence"]
     assert domain["no_fence"] in domain["alarm"]
     engine.close()
     assert "--fence-command" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
@@ -283,7 +283,7 @@ def test_a_fence_is_looked_at_when_a_session_begins_and_then_each_minute(lab: La
     engine.protect()
     lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: "no route to its IPMI" in str(lab.secondary.service.not_ready()), "that it is not ready")
-    rehearsal = lab.secondary.service._drivers[INFO.uuid]._rehearsal
+    rehearsal = lab.secondary.service._drivers[INFO.uuid]._monitor
     until(
         lambda: (rehearsal.due_ns or 0) > time.monotonic_ns() + monitor.CHECK_INTERVAL_NS // 2,
         "the next look in a minute",
@@ -361,7 +361,7 @@ def test_stranded_guest_with_live_neighbour_does_not_get_host_fenced(
     lab.engine(session=8, info=OTHER).protect()
     with closing(lost_engine(lab)) as watcher:
         answered(watcher, STRANDED, m.EngineLostAck)
-        until(lambda: failover.FENCE_WITHHELD in caplog.text or lab.secondary.fence.calls, "a decision")
+        until(lambda: problems.FENCE_WITHHELD.message in caplog.text or lab.secondary.fence.calls, "a decision")
     assert lab.secondary.fence.calls == []
 
 
@@ -433,7 +433,7 @@ def test_a_replica_that_its_guest_has_outrun_waits_for_an_operator(lab: Lab) -> 
     with closing(lost_engine(lab)) as watcher:
         answered(watcher, LOST, m.EngineLostAck)
         keep_saying(watcher, 1 + SILENCE_NS / 1e9)  # told in whole seconds
-    assert "may have run on there for" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
+    assert "may have run there for" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
     until(lambda: lab.secondary.domain()["confirmable"], "that an operator's word would do")
     assert "fence" not in lab.secondary.fence.calls
     assert lab.secondary.domain()["committed_epoch"] == 1
@@ -450,10 +450,10 @@ def test_a_replica_that_may_be_wrong_is_started_only_by_an_operator_who_hears_wh
     lab.engine().protect().close()
     lab.secondary.wait_state(SecondaryState.FAILED)
     machine = lab.secondary.service._drivers[INFO.uuid].machine
-    lab.secondary.service._acceptor.post(lambda: machine.pending.append(9))  # the mistake
+    lab.secondary.service._server.post(lambda: machine.pending.append(9))  # the mistake
     lab.secondary.fence.result = FenceResult(True, "it is off")
-    until(lambda: "may be wrong" in lab.secondary.domain()["reason"], "what is wrong")
-    assert "the last events, for a report" in caplog.text
+    until(lambda: "may be corrupt" in lab.secondary.domain()["reason"], "what is wrong")
+    assert "these last events in the bug report" in caplog.text
     assert "epochs [9] wait for their commit" in lab.secondary.domain()["suspect"]
     lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
@@ -470,8 +470,8 @@ def test_an_operators_word_is_not_about_a_doubt_that_came_after_it(lab: Lab, mon
         service.failover(INFO.uuid)
         service._drivers[INFO.uuid].machine.pending.append(9)
 
-    service._acceptor.post(confirm_and_err)
-    until(lambda: "may be wrong" in lab.secondary.domain()["reason"], "what is wrong")
+    service._server.post(confirm_and_err)
+    until(lambda: "may be corrupt" in lab.secondary.domain()["reason"], "what is wrong")
     service.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 

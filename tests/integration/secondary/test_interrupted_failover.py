@@ -140,7 +140,7 @@ def test_the_domain_that_a_dead_secondary_had_prepared_is_no_copy_of_the_guest(s
             back.close()
 
 
-@pytest.mark.parametrize("point", ["secondary.fencing", "secondary.after-fence", "secondary.fence-noted"])
+@pytest.mark.parametrize("point", ["secondary.fencing", "secondary.after-fence", "secondary.fence-recorded"])
 def test_a_fence_without_a_term_is_told_and_a_primary_that_is_back_begins_anew(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
     assert scene.fences() == (point != "secondary.fencing")
@@ -151,7 +151,8 @@ def test_a_fence_without_a_term_is_told_and_a_primary_that_is_back_begins_anew(s
         assert f"Epoch {EPOCH}" in domain["reason"]
         assert "Start the guest on 127.0.0.1" in domain["alarm"]
         (why,) = life.service.not_ready()
-        assert why.startswith(f"guest ({UUID}): unfinished: an earlier process")
+        assert why == f"guest ({UUID}): failover-interrupted: {domain['reason']}"
+        assert domain["reason_code"] == "failover-interrupted"
         assert scene.pauses != 0
         back = scene.engine(8)
         try:

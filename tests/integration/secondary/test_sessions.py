@@ -20,6 +20,7 @@ from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
 from checkpointd.util.errors import UsageError
+from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import HEADER_BYTES, Header, Kind
 from tests.support.fakes.scripts import script
@@ -83,10 +84,10 @@ def test_a_new_engine_learns_of_pages_that_are_just_coming_to_be_here(lab: Lab) 
     engine.wait(m.HelloAck)
     going_on = threading.Event()
     driver = lab.secondary.service._drivers[INFO.uuid]
-    driver._replica_jobs.do(lambda: going_on.wait(LIMIT_S), lambda _: None)
+    driver._replica_jobs.submit(lambda: going_on.wait(LIMIT_S), lambda _: None)
     engine.send(engine.frames(1, {1: 5}, final=False))
-    until(lambda: driver._intake.assembler and driver._intake.assembler.under_way == (1, 0), "the part")
-    until(lambda: driver._intake.has_pages, "its end")
+    until(lambda: driver._receiver.assembler and driver._receiver.assembler.current == (1, 0), "the part")
+    until(lambda: driver._receiver.has_pages, "its end")
     again = lab.engine(session=8)
     assert again.wait(m.HelloAck).has_image
     going_on.set()
@@ -134,11 +135,11 @@ def test_digests_go_back_by_the_connection_that_asked_or_not_at_all(lab: Lab) ->
     assert asked.wait(LIMIT_S)
     again.bulk.close()
     again.send(again.frames(2, {3: 3}))
-    until(lambda: driver._intake.assembler and driver._intake.assembler.under_way[0] == 2, "a frame by the new one")
+    until(lambda: driver._receiver.assembler and driver._receiver.assembler.current[0] == 2, "a frame by the new one")
     going_on.set()
     assert again.wait(m.Ack) == m.Ack(2, 0, final=True)
     assert driver._digests is not None
-    assert driver._digests._over
+    assert driver._digests._done
     assert again.bulk.receive(0.0) is None
 
 
@@ -158,7 +159,7 @@ def test_a_guest_of_another_hypervisor_is_refused(lab: Lab) -> None:
     engine = lab.engine(info=replace(INFO, hypervisor="xen"))
     refused = engine.wait(m.Refused)
     assert refused.code == "hypervisor"
-    assert "a guest of xen cannot run here" in refused.text
+    assert "The guest needs the hypervisor xen" in refused.text
     assert lab.secondary.service.status()["domains"] == []
 
 
@@ -189,7 +190,7 @@ def test_a_copy_of_a_guest_on_a_third_host_takes_nothing_from_the_guest(lab: Lab
     copy = lab.engine(session=8, info=replace(INFO, host=replace(INFO.host, boot_id="a third host's")))
     refused = copy.wait(m.Refused)
     assert refused.code == "busy"
-    assert f"protected already, from 127.0.0.1 (domain {INFO.domid}, {INFO.name})" in refused.text
+    assert f"already protected from 127.0.0.1 (domain {INFO.domid}, {INFO.name})" in refused.text
     engine.protect(2, fill=2)
 
 
@@ -198,7 +199,7 @@ def test_a_copy_of_a_guest_that_runs_on_the_standbys_own_host_is_refused(lab: La
     lab.secondary.hypervisor.started.append((INFO, b"", b""))
     refused = lab.engine().wait(m.Refused)
     assert refused.code == "hypervisor"
-    assert "lives on the secondary's host already" in refused.text
+    assert "already runs on the secondary's host" in refused.text
     assert lab.secondary.service.status()["domains"] == []
 
 
@@ -231,7 +232,7 @@ def test_an_epoch_given_up_while_it_is_made_ready_is_not_acked(lab: Lab) -> None
     engine.send(engine.frames(2, {1: 5}))
     assert waiting.wait(LIMIT_S)
     engine.send(engine.frames(3, {3: 6}, final=False))
-    until(lambda: lab.secondary.service._drivers[INFO.uuid]._intake._discarded, "epoch 2 given up")
+    until(lambda: lab.secondary.service._drivers[INFO.uuid]._receiver._discarded, "epoch 2 given up")
     going_on.set()
     until(lambda: m.Ack(3, 0, final=False) in list(engine.got), "ack of epoch 3")
     assert m.Ack(2, 0, final=True) not in engine.got
@@ -331,11 +332,11 @@ def test_guests_that_are_copied_at_once_take_turns(lab: Lab) -> None:
 
 def test_replicas_that_do_not_fit_together_are_refused_but_not_the_truth(lab: Lab) -> None:
     """An engine that comes back for a guest that runs here has to hear so, however little memory there is."""
-    lab.secondary.service._admission._most_pages = INFO.ram_pages * 3 // 2
+    lab.secondary.service._admission._max_pages = INFO.ram_pages * 3 // 2
     first = lab.engine().protect()
     refused = lab.engine(session=17, info=OTHER).wait(m.Refused)
     assert refused.code == "memory"
-    assert f"replicas take {INFO.ram_pages} already" in refused.text
+    assert f"replicas take {INFO.ram_pages} pages" in refused.text
     first.close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     lab.engine(session=18, info=OTHER).protect()
@@ -350,7 +351,7 @@ def test_guests_that_have_ended_make_room(lab: Lab, monkeypatch: pytest.MonkeyPa
         assert guest.control.send(m.End(EndReason.POWEROFF))
         guest.wait(m.Invalidated)
         guest.close()
-        until(lambda info=info: lab.secondary.service._drivers[info.uuid].is_over, "silence")  # type: ignore[misc]  # a lambda's default
+        until(lambda info=info: lab.secondary.service._drivers[info.uuid].is_obsolete, "silence")  # type: ignore[misc]  # a lambda's default
     assert len(lab.secondary.service.status()["domains"]) <= 2
 
 
@@ -423,7 +424,7 @@ def test_a_guest_that_could_hardly_be_activated_is_not_ready_though_acks_go_on(
     engine = lab.engine().protect()
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
     worker = lab.secondary.service._drivers[INFO.uuid]._worker
-    monkeypatch.setattr(worker, "trouble", lambda: "xl has taken in no epoch in 2 tries")
+    monkeypatch.setattr(worker, "problem", lambda: Problem("warm-failed", "xl has taken in no epoch in 2 tries"))
     assert lab.secondary.service.not_ready() == [f"g ({INFO.uuid}): standby: xl has taken in no epoch in 2 tries"]
     engine.protect(2)
     monkeypatch.undo()

@@ -238,7 +238,7 @@ class Backup:
     """A client of `disk freeze`."""
 
     def __init__(self, lab: Lab, timeout_ns: int = freeze.MAX_TIMEOUT_NS) -> None:
-        self._orders = lab.secondary.service.disk_orders()
+        self._orders = lab.secondary.service.disk_commands()
         self.frozen = self._orders["freeze"](INFO.uuid, timeout_ns)
 
     def thaw(self) -> None:

@@ -38,7 +38,7 @@ ENGINE_POINTS = (
 )
 SECONDARY_POINTS = (
     "secondary.frame",
-    "secondary.part-whole",
+    "secondary.part-complete",
     "secondary.before-ack",
     "secondary.after-ack",
     "secondary.before-commit",

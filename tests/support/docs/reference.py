@@ -81,6 +81,7 @@ BOTH = {
     "state": "the state of its protection: `checkpointd runbook STATE` says what to do about it",
     "since": "since when it is in that state",
     "reason": "why it is in that state",
+    "reason_code": "the stable code of `reason`",
     "not_ready": "why the guest is not protected, or could not go on here; empty if all is well",
     "peer": "the other side",
     "term": "grows with each takeover, and names who may run the guest",

@@ -20,7 +20,7 @@ from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.secondary.receive.content import CONTEXT, DEVICES, GONE, PAGES, ZERO
+from checkpointd.secondary.receive.content import CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO
 from checkpointd.secondary.replica import Replica
 from checkpointd.stream.bodies import TscInfo
 from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
@@ -92,7 +92,7 @@ class Guest:
                 body = struct.pack(f"<II{len(data)}Q", len(data), 0, *data) + b"".join(data.values())
                 made[PAGES].append(record(RecordType.PAGE_DATA, body))
             made[ZERO].append(struct.pack(f"<{len(zero)}Q", *zero))
-            made[GONE].append(struct.pack(f"<{len(gone)}Q", *(XTAB | pfn for pfn in gone)))
+            made[UNPOPULATED].append(struct.pack(f"<{len(gone)}Q", *(XTAB | pfn for pfn in gone)))
             for pfn in gone:
                 self.memory.pop(pfn, None)
             self.memory |= dict.fromkeys(zero, bytes(4096)) | data

@@ -328,7 +328,7 @@ class Standby:
     def owe_nobody(self) -> None:
         """stop() is like SIGKILL from now on: neither a primary nor a fenced guest is waited for."""
         for driver in self.service._drivers.values():
-            driver.may_end = lambda *, ask: True  # type: ignore[method-assign]
+            driver.may_exit = lambda *, may_request: True  # type: ignore[method-assign]
 
     def stop(self) -> None:
         self.service.stop()

@@ -204,7 +204,7 @@ class Secondary:
     def close(self) -> None:
         """End as by SIGKILL, because the test's engines never let their replicas go."""
         for driver in self.service._drivers.values():
-            driver.may_end = lambda *, ask: True  # type: ignore[method-assign]
+            driver.may_exit = lambda *, may_request: True  # type: ignore[method-assign]
         self.service.stop()
         self._thread.join(LIMIT_S)
         assert not self._thread.is_alive()

@@ -46,6 +46,10 @@ def state(standby: SecondaryMachine) -> SecondaryState:
     return standby.state
 
 
+def reason_code(standby: SecondaryMachine) -> str | None:
+    return standby.reason.code if standby.reason else None
+
+
 def of_kind(kind: type, out: list[ev.Instruction]) -> list[ev.Instruction]:
     return [step for step in out if isinstance(step, kind)]
 

@@ -17,7 +17,7 @@ SMALL_GUEST = Guest("kept", pages=512, rate=100)
 PRIMARY_STEPS = ["primary.before-pause", "primary.after-pause", "ship.frame", "ship.end", "ship.shipped"]
 SECONDARY_STEPS = [
     "secondary.frame",
-    "secondary.part-whole",
+    "secondary.part-complete",
     "secondary.before-ack",
     "secondary.after-ack",
     "secondary.before-commit",

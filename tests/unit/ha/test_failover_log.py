@@ -48,7 +48,7 @@ def activations(tmp_path: Path) -> FailoverLog:
 
 def authority(activations: FailoverLog, fence: Fence) -> Fencer:
     made = Fencer(UUID, activations, lambda *_: fence, 1.0, lambda: 0)
-    assert made.begin(INFO, "192.0.2.1") == ""
+    assert made.start_session(INFO, "192.0.2.1") is None
     return made
 
 
@@ -98,10 +98,10 @@ def test_who_is_heard_again_before_the_command_is_run_is_left_alone(activations:
     secondary = authority(activations, fence)
     if confirmed:
         secondary.forced_ns = 1000
-    done = secondary.fence(1, 2, 8, 0, back=lambda: activations.load(UUID) is not None)
+    done = secondary.fence(1, 2, 8, 0, returned=lambda: activations.load(UUID) is not None)
     assert not done.result.fenced
-    assert "heard again" in done.result.detail
-    assert done.called_off
+    assert "reachable again" in done.result.detail
+    assert done.cancelled
     assert fence.seen == []
 
 
@@ -109,11 +109,11 @@ def test_the_old_host_is_not_switched_off_while_it_may_do_the_same_to_this_one(a
     """The two hosts take turns. A standby that was told that the old host is off need not wait."""
     fence = FenceThatLooks(activations, fenced=True)
     secondary = authority(activations, fence)
-    done = secondary.fence(1, 2, 8, 0, may=lambda: activations.load(UUID) is None)
-    assert (done.result.fenced, done.waits) == (False, True)
+    done = secondary.fence(1, 2, 8, 0, in_window=lambda: activations.load(UUID) is None)
+    assert (done.result.fenced, done.deferred) == (False, True)
     assert fence.seen == []
     secondary.forced_ns = 1000
-    assert secondary.fence(2, 2, 8, 0, may=lambda: False).result.fenced
+    assert secondary.fence(2, 2, 8, 0, in_window=lambda: False).result.fenced
 
 
 def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(activations: FailoverLog) -> None:
@@ -126,7 +126,7 @@ def test_an_operators_word_is_as_good_as_a_fence_until_the_guest_is_heard(activa
     assert len(fence.seen) == 1, "nothing is done to a host that is off"
     found = activations.load(UUID)
     assert found is not None
-    assert found.proof == "the guest runs no more on 192.0.2.1, as an operator has confirmed"
+    assert found.proof == "an operator confirmed that the guest no longer runs on 192.0.2.1"
     assert not secondary.fence(3, 2, 8, 1001).result.fenced, "the old host has sent something since"
     assert not authority(activations, fence).fence(1, 2, 8, 999).result.fenced, "it ends with its process"
 

@@ -87,7 +87,7 @@ class Pair:
                 records.append(frame.payload)
         self.compressor.sent(10)
         image = (address_of(self.image), self.populated)
-        records += [self.expander.expand(pages, KEY, NR_PFNS, image, None) for pages in came]
+        records += [self.expander.decompress(pages, KEY, NR_PFNS, image, None) for pages in came]
         sent = [frame.payload for frame in frames if frame.kind is Kind.PAGES]
         assert sorted(map(bytes, records)) == sorted(map(bytes, sent))
         for record in records:
@@ -156,7 +156,7 @@ def test_a_history_that_is_wrong_is_found_and_nothing_is_taken_in(pair: Pair) ->
     pair.part(pages_frame({3: page}))
     pair.image[3 * PAGE + 100] ^= 1  # the standby has something else
     before = bytes(pair.image)
-    with pytest.raises(DeltaBaseError, match="differ from what the primary staged"):
+    with pytest.raises(DeltaBaseError, match="differ from the primary's"):
         pair.part(pages_frame({3: poked(page, random.Random(1), 1)}))
     assert pair.image == before
     # Sent again as it is; what is known begins anew.

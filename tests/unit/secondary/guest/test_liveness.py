@@ -6,8 +6,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, cast
 
-from checkpointd.secondary.guest.context import DriverConfig
-from checkpointd.secondary.guest.liveness import PeerLiveness
+from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.machine.peer import EngineStatus
 from checkpointd.util.domain import HostIdentity
 from checkpointd.wire.messages import Heartbeat
@@ -24,23 +23,19 @@ class Standby:
     signs: PeerLiveness = field(init=False)
 
     def __post_init__(self) -> None:
-        self.old = SimpleNamespace(engine=EngineStatus.PRESENT)
-        limits = DriverConfig(1 * S, 15 * S, 20 * S, 50 * MS, 5 * S, promote_paused=False)
-        others = self.others
-        around = SimpleNamespace(
-            limits=limits,
-            clock=lambda: self.now,
-            others_turns=lambda host, uuid: others.signs.turns_with(host) if others else None,
+        self.old = SimpleNamespace(engine=EngineStatus.PRESENT, host_reported_lost=False)
+        machine = cast("Any", SimpleNamespace(peer=self.old, committed=1))
+        neighbours = [self.others.signs] if self.others else []
+        self.signs = PeerLiveness(
+            machine, PeerTimeouts(S, 20 * S, 50 * MS, 5 * S), lambda: self.now, lambda _: neighbours
         )
-        machine = SimpleNamespace(old=self.old, deaf=False, committed=1)
-        self.signs = PeerLiveness("uuid", cast("Any", machine), cast("Any", around))
 
     def beats(self, times: int, *, heard: bool) -> None:
         """Let the primary send heartbeats. `heard`: the answers come through."""
         echoed = 0
         for count in range(1, times + 1):
-            self.signs.beat(Heartbeat(count, self.now, 1, count, 0, 0, echoed), "web")
-            self.signs.answer(self.now)
+            self.signs.on_heartbeat(Heartbeat(count, self.now, 1, count, 0, 0, echoed), "web")
+            self.signs.on_reply(self.now)
             echoed = self.now if heard else 0
             self.now += 50 * MS
 
@@ -55,14 +50,14 @@ class Standby:
 
 def test_it_may_at_any_time_if_the_primary_has_no_command() -> None:
     standby = Standby()
-    standby.signs.begin(HOST, fences=False)
+    standby.signs.start_session(HOST, fences=False)
     standby.beats(3, heard=True)
     assert standby.may(1000, 8000, 9000) == [True, True, True]
 
 
 def test_it_may_in_its_turn() -> None:
     standby = Standby()
-    standby.signs.begin(HOST, fences=True)
+    standby.signs.start_session(HOST, fences=True)
     standby.beats(3, heard=True)
     assert standby.may(1000, 1900, 2100, 8000, 14_900, 15_100) == [True, True, False, False, False, True]
 
@@ -70,27 +65,27 @@ def test_it_may_in_its_turn() -> None:
 def test_a_primary_that_hears_no_answers_has_its_turn_sooner() -> None:
     """Half the link is cut: heartbeats come, and the answers to them do not arrive."""
     standby = Standby()
-    standby.signs.begin(HOST, fences=True)
+    standby.signs.start_session(HOST, fences=True)
     standby.beats(11, heard=False)  # the last one half a second after the beginning
     assert standby.may(1000, 1400, 1600) == [True, True, False]
 
 
 def test_a_dead_engine_has_nobody_switched_off() -> None:
     standby = Standby()
-    standby.signs.begin(HOST, fences=True)
+    standby.signs.start_session(HOST, fences=True)
     standby.beats(3, heard=True)
-    standby.old.engine = EngineStatus.TOLD_LOST
+    standby.old.engine = EngineStatus.REPORTED_LOST
     assert standby.may(8000) == [True]
 
 
 def test_another_guests_engine_may_still_have_this_host_switched_off() -> None:
     """Both hosts would be off if the host of a dead engine, or of one without a command, were switched off then."""
     other = Standby()
-    other.signs.begin(HOST, fences=True)
+    other.signs.start_session(HOST, fences=True)
     other.beats(3, heard=True)
     standby = Standby(others=other)
-    standby.signs.begin(HOST, fences=False)
+    standby.signs.start_session(HOST, fences=False)
     standby.beats(3, heard=True)
     assert standby.may(1000, 8000, 15_100) == [True, False, True]
-    other.old.engine = EngineStatus.TOLD_LOST
+    other.old.engine = EngineStatus.REPORTED_LOST
     assert standby.may(8000) == [True]

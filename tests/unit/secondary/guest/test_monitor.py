@@ -1,4 +1,4 @@
-"""The lookout tries what a failover needs: never twice at the same time. A look that hangs is reported."""
+"""BackgroundCheck never runs twice concurrently, and reports a check that hangs."""
 
 from __future__ import annotations
 
@@ -7,65 +7,66 @@ from collections.abc import Iterator
 
 import pytest
 
-from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, NOT_YET, BackgroundCheck
+from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, CHECK_PENDING, BackgroundCheck
+from checkpointd.util.problem import Problem
 from tests.support.processes import until
 
 LIMIT = 20.0  # s
+MISSING = Problem("file-missing", "A file is missing.")
 
 
 class Host:
-    """Files that may hang, and what is found there."""
+    """A host whose check may hang."""
 
     def __init__(self) -> None:
-        self.answers = threading.Event()
-        self.answers.set()
-        self.found = ""
-        self.looks = 0
-        self.told: list[str] = []
-        self.lookout = BackgroundCheck("look", self._look, lambda: self.told.append(self.found))
+        self.responsive = threading.Event()
+        self.responsive.set()
+        self.result: Problem | None = None
+        self.checks = 0
+        self.reported: list[Problem | None] = []
+        self.background = BackgroundCheck("monitor", self._check, lambda: self.reported.append(self.result))
 
-    def _look(self) -> str:
-        self.looks += 1
-        assert self.answers.wait(LIMIT)
-        return self.found
+    def _check(self) -> Problem | None:
+        self.checks += 1
+        assert self.responsive.wait(LIMIT)
+        return self.result
 
-    def look(self, now_ns: int = 0) -> None:
-        """A whole one."""
-        self.lookout.begin(now_ns)
-        self.lookout.close()
+    def run_check(self) -> None:
+        self.background.start(0)
+        self.background.close()
 
 
 @pytest.fixture
 def host() -> Iterator[Host]:
     host = Host()
     yield host
-    host.answers.set()
-    host.lookout.close()
+    host.responsive.set()
+    host.background.close()
 
 
-def test_what_is_found_is_told_once_until_it_changes(host: Host) -> None:
-    assert host.lookout.trouble(0) == NOT_YET, "nobody is ready without having looked"
-    for host.found in ("", "a file is gone", "a file is gone", ""):
-        host.look()
-        assert host.lookout.trouble(0) == host.found
-    assert host.told == ["", "a file is gone", ""]
+def test_check_same_result_is_reported_once(host: Host) -> None:
+    assert host.background.problem(0) == CHECK_PENDING, "not ready before the first check"
+    for host.result in (None, MISSING, MISSING, None):
+        host.run_check()
+        assert host.background.problem(0) == host.result
+    assert host.reported == [None, MISSING, None]
 
 
-def test_a_look_that_hangs_is_told_and_no_other_begins(host: Host) -> None:
-    host.look()
-    host.answers.clear()
-    host.lookout.begin(0)
-    until(lambda: host.looks == 2, "the look")
-    host.lookout.begin(CHECK_HUNG_NS)
-    assert host.lookout.trouble(CHECK_HUNG_NS) == ""
-    assert "has not ended for 120 s" in host.lookout.trouble(120_000_000_000)
-    host.answers.set()
-    host.lookout.close()
-    assert host.lookout.trouble(120_000_000_000) == ""
-    assert host.looks == 2
+def test_check_hung_is_reported_and_not_started_again(host: Host) -> None:
+    host.run_check()
+    host.responsive.clear()
+    host.background.start(0)
+    until(lambda: host.checks == 2, "the check")
+    host.background.start(CHECK_HUNG_NS)
+    assert host.background.problem(CHECK_HUNG_NS) is None
+    assert "has hung for 120 s" in str(host.background.problem(120_000_000_000))
+    host.responsive.set()
+    host.background.close()
+    assert host.background.problem(120_000_000_000) is None
+    assert host.checks == 2
 
 
-def test_a_mistake_of_ours_ends_nobody(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host.lookout, "_look", lambda: 1 // 0)
-    host.look()
-    assert "ZeroDivisionError" in host.lookout.trouble(0)
+def test_check_exception_becomes_a_problem(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host.background, "_check", lambda: 1 // 0)
+    host.run_check()
+    assert "ZeroDivisionError" in str(host.background.problem(0))

@@ -9,7 +9,7 @@ from checkpointd.ha.ownership import Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.failover import FENCE_WITHHELD
+from checkpointd.secondary.machine.problems import FENCE_WITHHELD
 from tests.support.rigs.secondary_machine import (
     FENCED,
     NOT_FENCED,
@@ -62,7 +62,7 @@ def fencing_after_the_limit() -> SecondaryMachine:
 
 def test_the_word_needs_no_silence_and_is_alarmed_once() -> None:
     standby = lost()
-    assert "killed" in standby.reason
+    assert "killed" in str(standby.reason)
     assert tell(standby, word(SECOND)) == [HEARD]
     assert state(standby) is SecondaryState.ENGINE_LOST
 
@@ -77,7 +77,7 @@ def test_while_it_is_repeated_a_new_engine_is_waited_for_within_the_limit() -> N
     (refused, *_) = tell(standby, word(RESTART))
     assert isinstance(refused, ev.SendRefused)
     assert refused.code == "active"
-    assert "stopped the old guest and not got it to run here yet" in refused.text
+    assert "fenced the old guest and has not started the new one yet" in refused.text
     tell(standby, ev.GuestStarted(7))
     assert isinstance(tell(standby, word(RESTART))[0], ev.SendRefused)
 
@@ -111,10 +111,10 @@ def test_a_replica_that_its_guest_has_outrun_is_left_to_an_operator() -> None:
         tell(standby, word(now, released=True))
     went_on = RESTART + SECOND
     tell(standby, silence(went_on + SECOND))
-    assert tell(standby, ev.ProbeDone(1, UNSEEN, went_on + SECOND)) == [ev.FencePeer(2, went_on)]
+    assert tell(standby, ev.ProbeDone(1, UNSEEN, went_on + SECOND)) == [ev.RequireOverride(2, went_on)]
     tell(standby, ev.FenceDone(2, NOT_FENCED, went_on + SECOND))
-    assert standby.unproved
-    assert tell(standby, silence(went_on + SECOND + RETRY_NS)) == [ev.FencePeer(3, went_on)]
+    assert standby.awaits_fence
+    assert tell(standby, silence(went_on + SECOND + RETRY_NS)) == [ev.RequireOverride(3, went_on)]
     tell(standby, ev.FenceDone(3, NOT_FENCED, went_on + SECOND), word(2 * went_on, released=True))
     assert state(standby) is SecondaryState.ENGINE_LOST
     tell(standby, ev.EndReceived(1, EndReason.DESTROYED))
@@ -145,7 +145,7 @@ def test_until_then_it_is_still_outrun(lost_again: bool) -> None:
     if lost_again:
         tell(standby, word(now, session=2))
     tell(standby, silence(now + SECOND))
-    assert tell(standby, ev.ProbeDone(1, UNSEEN, now + SECOND)) == [ev.FencePeer(2, now)]
+    assert tell(standby, ev.ProbeDone(1, UNSEEN, now + SECOND)) == [ev.RequireOverride(2, now)]
 
 
 def test_a_new_engine_that_begins_under_a_fence_does_not_make_it_forget() -> None:
@@ -154,14 +154,14 @@ def test_a_new_engine_that_begins_under_a_fence_does_not_make_it_forget() -> Non
     assert state(standby) is SecondaryState.STANDBY
     now = 2 * RESTART
     tell(standby, quiet(now), silence(now + SECOND))
-    assert tell(standby, ev.ProbeDone(2, UNSEEN, now + SECOND)) == [ev.FencePeer(3, now)]
+    assert tell(standby, ev.ProbeDone(2, UNSEEN, now + SECOND)) == [ev.RequireOverride(3, now)]
 
 
 def test_a_replica_is_outrun_while_an_engine_that_was_replaced_at_once_copies_for_long() -> None:
     standby = standing_by()
     tell(standby, quiet(SECOND), hello(session=2, first_epoch=10_001), quiet(2 * RESTART))
     tell(standby, silence(2 * RESTART + SECOND))
-    assert tell(standby, ev.ProbeDone(1, UNSEEN, 2 * RESTART + SECOND)) == [ev.FencePeer(2, 2 * RESTART - SECOND)]
+    assert tell(standby, ev.ProbeDone(1, UNSEEN, 2 * RESTART + SECOND)) == [ev.RequireOverride(2, 2 * RESTART - SECOND)]
 
 
 def test_an_epoch_of_the_old_engine_that_is_committed_late_changes_nothing() -> None:
@@ -171,7 +171,7 @@ def test_an_epoch_of_the_old_engine_that_is_committed_late_changes_nothing() -> 
         tell(standby, word(now, released=True))
     tell(standby, hello(session=2, first_epoch=10_001), committed(2))
     tell(standby, quiet(2 * RESTART), silence(2 * RESTART + SECOND))
-    assert tell(standby, ev.ProbeDone(1, UNSEEN, 2 * RESTART + SECOND)) == [ev.FencePeer(2, 2 * RESTART)]
+    assert tell(standby, ev.ProbeDone(1, UNSEEN, 2 * RESTART + SECOND)) == [ev.RequireOverride(2, 2 * RESTART)]
 
 
 def test_a_fence_that_failed_is_not_tried_again_once_the_guest_is_known_to_be_served() -> None:
@@ -223,7 +223,7 @@ def test_an_engine_heard_while_its_fence_fails_is_not_silent() -> None:
     standby = lost()
     assert tell(standby, silence(RESTART)) == [ev.FencePeer(1)]
     tell(standby, ev.MessageReceived(1), ev.FenceDone(1, NOT_FENCED, RESTART))
-    assert not standby.owes_guest
+    assert not standby.has_only_copy
 
 
 def test_a_fence_that_fails_after_the_limit_is_tried_again_though_the_watcher_is_heard() -> None:
@@ -274,7 +274,7 @@ def test_without_a_committed_epoch_there_is_nothing_to_activate() -> None:
     out = tell(standby, word())
     assert [type(step) for step in out] == [ev.SendEngineLostAck, ev.Alarm]
     assert state(standby) is SecondaryState.SYNCING
-    assert "nothing to activate" in standby.reason
+    assert "Failover is not possible" in str(standby.reason)
     assert tell(standby, word(2 * RESTART), quiet(2 * RESTART)) == []
     assert state(standby) is SecondaryState.SYNCING
 
@@ -328,13 +328,17 @@ def others(now: int) -> ev.Tick:
     return ev.Tick(now, now, now)
 
 
-def host_dies(standby: SecondaryMachine, now: int) -> ev.FencePeer:
+def host_dies(standby: SecondaryMachine, now: int) -> ev.FencePeer | ev.RequireOverride:
     """Let all engines of the host fall silent; the fence that follows."""
     (probe,) = tell(standby, silence(now))
     assert isinstance(probe, ev.ProbePeer)
     (fence,) = tell(standby, ev.ProbeDone(probe.attempt, UNSEEN, now))
-    assert isinstance(fence, ev.FencePeer)
+    assert isinstance(fence, ev.FencePeer | ev.RequireOverride)
     return fence
+
+
+def ahead_ns(fence: ev.FencePeer | ev.RequireOverride) -> int:
+    return fence.ahead_ns if isinstance(fence, ev.RequireOverride) else 0
 
 
 def test_a_host_on_which_others_are_heard_is_not_fenced_for_one_guest() -> None:
@@ -344,9 +348,9 @@ def test_a_host_on_which_others_are_heard_is_not_fenced_for_one_guest() -> None:
     late = 5 * RESTART
     for now in range(SECOND, late, SECOND):
         tell(standby, others(now))
-        tell(standby, ev.ProbeDone(standby.takeover.attempt, HostStatus(True, False, "so"), now))
+        tell(standby, ev.ProbeDone(standby.failover.attempt, HostStatus(True, False, "so"), now))
         assert state(standby) is SecondaryState.ENGINE_LOST
-    assert host_dies(standby, late).outrun_ns > RESTART, "it may have gone on: only an operator has it set back"
+    assert ahead_ns(host_dies(standby, late)) > RESTART, "it may have gone on: only an operator has it set back"
 
 
 def test_nor_is_it_once_a_fence_has_failed_and_others_are_heard_again() -> None:
@@ -362,8 +366,8 @@ def test_nor_is_it_once_a_fence_has_failed_and_others_are_heard_again() -> None:
     assert state(standby) is SecondaryState.ENGINE_LOST
     tell(standby, ev.EndReceived(1, EndReason.DESTROYED))
     assert standby.committed == 1
-    tell(standby, ev.ProbeDone(standby.takeover.attempt, HostStatus(True, False, "so"), late))
-    assert host_dies(standby, late + SECOND).outrun_ns == late, "since it was heard last"
+    tell(standby, ev.ProbeDone(standby.failover.attempt, HostStatus(True, False, "so"), late))
+    assert ahead_ns(host_dies(standby, late + SECOND)) == late, "since it was heard last"
 
 
 def test_stalled_guest_with_live_neighbours_raises_one_alarm_and_no_fence() -> None:
@@ -377,7 +381,7 @@ def test_stalled_guest_with_live_neighbours_raises_one_alarm_and_no_fence() -> N
 def test_stalled_guest_with_dead_watcher_and_live_neighbours_is_left_to_the_operator() -> None:
     standby = lost()
     assert tell(standby, others(RESTART)) == [ev.Alarm(FENCE_WITHHELD), ev.ProbePeer(1)]
-    assert standby.confirmable
+    assert standby.can_force
 
 
 def test_failed_fence_for_stalled_guest_is_not_retried_with_live_neighbours() -> None:
@@ -395,11 +399,11 @@ def test_an_engine_that_was_unheard_for_long_is_back_with_its_next_epoch() -> No
     tell(standby, others(late), ev.MessageReceived(1))
     assert state(standby) is SecondaryState.STANDBY
     fence = host_dies(standby, late + SECOND)
-    assert fence.outrun_ns
+    assert ahead_ns(fence)
     tell(standby, ev.FenceDone(fence.attempt, NOT_FENCED, late + SECOND), ev.MessageReceived(1))
     tell(standby, final(2), committed(2))
     tell(standby, quiet(late + SECOND))
-    assert host_dies(standby, late + 2 * SECOND).outrun_ns == 0
+    assert isinstance(host_dies(standby, late + 2 * SECOND), ev.FencePeer)
 
 
 def test_a_guest_that_has_another_engine_is_left_to_it() -> None:
@@ -411,7 +415,7 @@ def test_a_guest_that_has_another_engine_is_left_to_it() -> None:
     tell(standby, silence(SECOND), ev.ProbeDone(1, another, SECOND))
     late = 5 * RESTART
     for now in range(2 * SECOND, late, SECOND):
-        assert tell(standby, silence(now)) == [ev.ProbePeer(standby.takeover.attempt)]
-        tell(standby, ev.ProbeDone(standby.takeover.attempt, another, now))
+        assert tell(standby, silence(now)) == [ev.ProbePeer(standby.failover.attempt)]
+        tell(standby, ev.ProbeDone(standby.failover.attempt, another, now))
         assert state(standby) is SecondaryState.ENGINE_LOST
-    assert host_dies(standby, late).outrun_ns > RESTART, "it has gone on: only an operator has it set back"
+    assert ahead_ns(host_dies(standby, late)) > RESTART, "it has gone on: only an operator has it set back"

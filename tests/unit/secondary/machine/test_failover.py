@@ -15,10 +15,9 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, S
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest.fencer import Fencer
-from checkpointd.secondary.guest.shutdown import at_end
-from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
+from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.states import MAX_UNREACHABLE_NS
+from checkpointd.secondary.machine.peer import MAX_UNREACHABLE_NS
 from tests.support.rigs.secondary_machine import (
     DEAD,
     ENGINE_GONE,
@@ -37,6 +36,7 @@ from tests.support.rigs.secondary_machine import (
     hello,
     machine,
     of_kind,
+    reason_code,
     refused,
     silence,
     standing_by,
@@ -158,7 +158,7 @@ def test_an_epoch_given_up_while_a_fence_is_under_way_is_not_acked_after_it() ->
 def test_a_failed_fence_says_why_and_is_tried_again_while_silence_lasts() -> None:
     standby = fencing()
     (alarm,) = tell(standby, ev.FenceDone(2, NOT_FENCED, 0))
-    assert alarm == ev.Alarm("not fenced, so not activated: it does not answer")
+    assert alarm == ev.Alarm(problems.not_fenced("it does not answer", deferred=False))
     assert state(standby) is SecondaryState.FAILED
     assert tell(standby, silence(RETRY_NS - 1)) == []
     assert tell(standby, ev.Tick(RETRY_NS, 0)) == []
@@ -182,7 +182,7 @@ def test_after_a_long_silence_only_an_operator_has_the_old_host_fenced() -> None
     assert tell(standby, ev.Tick(MAX_UNREACHABLE_NS, MAX_UNREACHABLE_NS)) == [ev.FencePeer(3)]
     tell(standby, ev.FenceDone(3, NOT_FENCED, MAX_UNREACHABLE_NS))
     later = MAX_UNREACHABLE_NS + 2 * SECOND
-    assert tell(standby, ev.Tick(later, later)) == [ev.FencePeer(4, MAX_UNREACHABLE_NS)]
+    assert tell(standby, ev.Tick(later, later)) == [ev.RequireOverride(4, MAX_UNREACHABLE_NS)]
     tell(standby, ev.FenceDone(4, NOT_FENCED, later), ev.MessageReceived(1))
     assert state(standby) is SecondaryState.STANDBY
 
@@ -212,25 +212,25 @@ def test_a_guest_that_is_fenced_and_runs_nowhere_is_owed_until_it_runs_here() ->
     lost.
     """
     standby = standing_by()
-    assert not standby.owes_guest
+    assert not standby.has_only_copy
     tell(standby, silence())
-    assert not standby.owes_guest, "its host may live"
+    assert not standby.has_only_copy, "its host may live"
     tell(standby, ev.ProbeDone(1, DEAD, 0))
-    assert standby.owes_guest, "it is being stopped"
+    assert standby.has_only_copy, "it is being stopped"
     tell(standby, ev.FenceDone(2, NOT_FENCED, 0))
-    assert standby.owes_guest, "nothing is heard of it, though nothing was proved"
-    assert "`checkpointd failover" in at_end(standby)
+    assert standby.has_only_copy, "nothing is heard of it, though nothing was proved"
+    assert "`checkpointd failover" in str(standby.exit_delay)
     tell(standby, ev.MessageReceived(1))
-    assert not standby.owes_guest, "it lives"
+    assert not standby.has_only_copy, "it lives"
     tell(standby, silence(), ev.ProbeDone(3, DEAD, 0), ev.FenceDone(4, FENCED, 0))
-    assert standby.owes_guest
+    assert standby.has_only_copy
     tell(standby, ev.TermFailed("disk full", 0))
-    assert (state(standby), standby.owes_guest) == (SecondaryState.FAILED, True)
+    assert (state(standby), standby.has_only_copy) == (SecondaryState.FAILED, True)
     tell(standby, ev.Tick(RETRY_NS, 0), ev.TermStored(2, Side.LOCAL))
     tell(standby, ev.StartFailed("no memory", RETRY_NS))
-    assert (state(standby), standby.owes_guest) == (SecondaryState.FAILED, True)
+    assert (state(standby), standby.has_only_copy) == (SecondaryState.FAILED, True)
     tell(standby, ev.Tick(2 * RETRY_NS, 0), ev.GuestStarted(7))
-    assert not standby.owes_guest
+    assert not standby.has_only_copy
 
 
 @pytest.mark.parametrize("make", [activating, active])
@@ -257,12 +257,12 @@ def test_an_active_guest_is_given_up_to_a_higher_term_only_and_only_if_it_is_not
 def test_an_active_guest_that_has_left_is_given_to_another_domain_of_its_in_a_later_term() -> None:
     standby = active()
     for term in (1, 2):
-        assert refused(tell(standby, hello(session=5, term=term, came_since=True))) == ["returned"]
-    here = hello(session=5, came_since=True, guest_here=True)
+        assert refused(tell(standby, hello(session=5, term=term, has_newer_data=True))) == ["returned"]
+    here = hello(session=5, has_newer_data=True, guest_here=True)
     assert refused(tell(standby, here)) == ["term"]
     assert refused(tell(standby, hello(session=5))) == ["term"], "the domain that was taken over"
     assert state(standby) is SecondaryState.ACTIVE
-    out = tell(standby, hello(session=6, term=3, came_since=True))
+    out = tell(standby, hello(session=6, term=3, has_newer_data=True))
     assert of_kind(ev.SendHelloAck, out) == [ev.SendHelloAck(6, 0, None)]
 
 
@@ -284,9 +284,9 @@ def test_a_guest_that_has_lived_on_in_a_higher_term_is_not_taken_back() -> None:
 def test_a_guest_whose_records_are_lost_is_not_taken_for_an_old_one() -> None:
     """The answer `term` would pause it, and it may be the only one there is."""
     standby = machine(Ownership(UUID, 3, next_epoch=20_001))
-    assert refused(tell(standby, hello(came_since=True))) == ["returned"]
-    assert refused(tell(standby, hello(came_since=False))) == ["term"], "its data is superseded"
-    assert refused(tell(standby, hello(came_since=True, resume=True))) == ["term"]
+    assert refused(tell(standby, hello(has_newer_data=True))) == ["returned"]
+    assert refused(tell(standby, hello(has_newer_data=False))) == ["term"], "its data is superseded"
+    assert refused(tell(standby, hello(has_newer_data=True, resume=True))) == ["term"]
 
 
 def test_a_higher_term_that_cannot_be_stored_puts_no_fence_off() -> None:
@@ -391,7 +391,7 @@ def test_a_guest_that_does_not_run_here_any_more_is_not_active() -> None:
     assert seen(standby, 104, here=False) is SecondaryState.ACTIVE
     assert seen(standby, 108, here=False) is SecondaryState.ACTIVE
     assert seen(standby, 109, here=False) is SecondaryState.ENDED
-    assert "runs here no more" in standby.reason
+    assert reason_code(standby) == "promoted-guest-gone"
     assert seen(standby, 500, here=True) is SecondaryState.ACTIVE
 
 
@@ -409,7 +409,7 @@ def test_an_end_here_changes_no_answer_to_the_old_side() -> None:
     assert refused(tell(standby, ev.MessageReceived(1))) == ["active"]
     assert refused(tell(standby, ev.EngineLostReceived(1, True, "", 0))) == ["active"]
     assert refused(tell(standby, hello(session=5, term=1))) == ["term"]
-    assert refused(tell(standby, hello(session=5, term=2, came_since=True))) == ["returned"]
+    assert refused(tell(standby, hello(session=5, term=2, has_newer_data=True))) == ["returned"]
     assert tell(standby, silence(100 * SECOND)) == []
     assert of_kind(ev.SendHelloAck, tell(standby, hello(session=6, term=3)))
     assert state(standby) is SecondaryState.SYNCING
@@ -425,23 +425,23 @@ def test_an_epoch_that_is_committed_late_does_not_hide_how_long_its_guest_went_o
     standby = standing_by()
     tell(standby, ev.Tick(SECOND, SECOND), ev.ProbeDone(1, ENGINE_GONE, SECOND), final(2))
     now = 2 * SECOND + 2 * RESTART
-    tell(standby, ev.Tick(now, now, others_ns=now))  # engines of other guests there are heard: it may go on
+    tell(standby, ev.Tick(now, now, neighbours_ns=now))  # engines of other guests there are heard: it may go on
     tell(standby, ev.Tick(now + RESTART, now + RESTART))
-    (fence,) = of_kind(ev.FencePeer, tell(standby, committed(2)))
-    assert isinstance(fence, ev.FencePeer)
-    assert fence.outrun_ns > RESTART, "only an operator may want that replica"
+    (fence,) = of_kind(ev.RequireOverride, tell(standby, committed(2)))
+    assert isinstance(fence, ev.RequireOverride)
+    assert fence.ahead_ns > RESTART, "only an operator may want that replica"
 
 
 def test_a_fence_that_waits_for_its_turn_does_not_hide_what_the_last_one_failed_by() -> None:
     """Turns change every few seconds: an alarm for each would be all that an operator sees."""
     standby = fencing()
-    waits = ev.FenceDone(2, FenceResult(False, "it is the turn of 192.0.2.1"), 0, waits=True)
-    (alarm,) = of_kind(ev.Alarm, tell(standby, waits))
+    deferred = ev.FenceDone(2, FenceResult(False, "it is the turn of 192.0.2.1"), 0, deferred=True)
+    (alarm,) = of_kind(ev.Alarm, tell(standby, deferred))
     assert "it is the turn of" in str(alarm)
     tell(standby, silence(RETRY_NS))
     (alarm,) = of_kind(ev.Alarm, tell(standby, ev.FenceDone(3, FenceResult(False, "no answer"), RETRY_NS)))
     assert "no answer" in str(alarm)
     tell(standby, silence(2 * RETRY_NS))
-    assert of_kind(ev.Alarm, tell(standby, replace(waits, attempt=4, now_ns=2 * RETRY_NS))) == []
+    assert of_kind(ev.Alarm, tell(standby, replace(deferred, attempt=4, now_ns=2 * RETRY_NS))) == []
     assert standby.state is SecondaryState.FAILED
-    assert "no answer" in standby.reason
+    assert "no answer" in str(standby.reason)

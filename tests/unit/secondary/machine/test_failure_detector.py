@@ -23,9 +23,9 @@ class Listener:
         for _ in range(ms // 50):
             self.now += TICK
             if heartbeats:
-                self.detector.heard(self.now)
+                self.detector.on_message(self.now)
                 if progress:
-                    self.detector.progressed(self.now, 1, self.now)
+                    self.detector.on_progress(self.now, 1, self.now)
             verdict = self.detector.tick(self.now)
         return verdict
 
@@ -53,15 +53,15 @@ def test_silence_is_told_once_it_is_beyond_the_limit(listener: Listener) -> None
 def test_who_speaks_seldom_is_not_silent_in_between(listener: Listener) -> None:
     """`primary --heartbeat 2s`, of which the secondary is not told."""
     for count, sent in enumerate((0, 2000, 4100, 4200, 6050, 8050)):  # one by a new connection
-        listener.detector.heard(listener.now)
-        listener.detector.beat(count, sent * MS)
+        listener.detector.on_message(listener.now)
+        listener.detector.on_heartbeat(count, sent * MS)
     assert listener.run(5500) == 0
     assert listener.run(100) > 0
 
 
 def test_a_word_ends_it(listener: Listener) -> None:
     listener.run(2000)
-    listener.detector.heard(listener.now)
+    listener.detector.on_message(listener.now)
     assert listener.run(1000) == 0
 
 
@@ -69,7 +69,7 @@ def test_our_own_stall_is_not_the_peers_silence(listener: Listener) -> None:
     listener.run(900)
     assert listener.stall(60_000) == 0
     assert listener.detector.stalls == 1
-    listener.detector.heard(listener.now)  # what was queued all the while
+    listener.detector.on_message(listener.now)  # what was queued all the while
     assert listener.run(1000) == 0
 
 
@@ -122,17 +122,17 @@ def test_a_silent_peer_is_not_called_stuck(listener: Listener) -> None:
 
 
 def test_words_that_were_queued_do_not_turn_time_back(listener: Listener) -> None:
-    listener.detector.heard(listener.now + 500 * MS)
-    listener.detector.heard(listener.now)
-    assert listener.detector.silent_for(listener.now + 600 * MS) == 100 * MS
+    listener.detector.on_message(listener.now + 500 * MS)
+    listener.detector.on_message(listener.now)
+    assert listener.detector.message_age(listener.now + 600 * MS) == 100 * MS
 
 
 def test_one_who_is_far_away_is_not_silent_for_a_packet_that_was_lost(listener: Listener) -> None:
-    assert not listener.detector.is_far(300 * MS)
-    assert listener.detector.is_far(700 * MS)
-    assert not listener.detector.is_far(700 * MS), "told once"
+    assert not listener.detector.extend_for_round_trip(300 * MS)
+    assert listener.detector.extend_for_round_trip(700 * MS)
+    assert not listener.detector.extend_for_round_trip(700 * MS), "told once"
     assert listener.run(2100) == 0
     assert listener.run(50) > 0
     for count in range(4):
-        listener.detector.beat(count, count * 50 * MS)
-    assert listener.detector.limit_ns == 2100 * MS, "its heartbeats are as frequent as others'"
+        listener.detector.on_heartbeat(count, count * 50 * MS)
+    assert listener.detector.timeout_ns == 2100 * MS, "its heartbeats are as frequent as others'"

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
-from checkpointd.secondary.guest.shutdown import at_end
-from checkpointd.secondary.machine import RESUME_RETRY_NS, SecondaryMachine, SecondaryState
+from checkpointd.secondary.machine import RESUME_RETRY_NS, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from tests.support.rigs.secondary_machine import POLICY, SECOND, UUID, state
 
@@ -31,7 +30,7 @@ def resuming(phase: FailoverPhase = FailoverPhase.SEALED) -> SecondaryMachine:
     assert state(standby) is SecondaryState.PROMOTING
     alarm, resume = standby.handle(ev.Tick(0, 0))
     assert isinstance(alarm, ev.Alarm)
-    assert f"activated epoch 8 in term 2 ({phase})" in alarm.text
+    assert f"promoting epoch 8 in term 2 ({phase})" in alarm.problem.message
     assert resume == ev.ResumeFailover()
     return standby
 
@@ -48,16 +47,16 @@ def test_an_activation_whose_term_is_ours_is_resumed_at_once(phase: FailoverPhas
 
 def test_an_end_does_not_wait_for_what_the_next_life_finds_too_and_says_so() -> None:
     standby = resuming()
-    assert not standby.owes_guest
-    assert "the next start of this secondary goes on with it" in at_end(standby)
+    assert not standby.has_only_copy
+    assert "Restart the secondary to complete the failover" in str(standby.exit_delay)
     standby.handle(ev.GuestStarted(4))
-    assert at_end(standby) == ""
+    assert standby.exit_delay is None
 
 
 def test_what_cannot_be_resumed_is_told_once_and_looked_at_again() -> None:
     standby = resuming()
     (alarm,) = standby.handle(ev.StartFailed("nothing is left", 0))
-    assert alarm == ev.Alarm("fenced, but the guest could not be started: nothing is left")
+    assert alarm == ev.Alarm(problems.promotion_failed("starting the guest", "nothing is left"))
     assert state(standby) is SecondaryState.FAILED
     assert standby.handle(ev.Tick(RESUME_RETRY_NS - 1, 0)) == []
     assert standby.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [ev.ResumeFailover()]
@@ -95,17 +94,18 @@ def test_a_primary_of_a_later_term_makes_it_history_but_not_while_it_is_resumed(
 @pytest.mark.parametrize(
     ("phase", "says"),
     [
-        (FailoverPhase.FENCING, "was being stopped; whether it is stopped is not known. Epoch 8"),
-        (FailoverPhase.FEEDING, "the old guest at 192.0.2.1 counts as stopped (). Epoch 8"),
+        (FailoverPhase.FENCING, "which may or may not be stopped. Epoch 8"),
+        (FailoverPhase.FEEDING, "The old guest at 192.0.2.1 counts as stopped (). Epoch 8"),
     ],
 )
 def test_a_fence_without_a_term_is_told_and_nothing_is_ever_started(phase: FailoverPhase, says: str) -> None:
     standby = life(BEFORE, note(phase))
     assert state(standby) is SecondaryState.FAILOVER_INTERRUPTED
-    assert says in standby.reason
-    assert "Start the guest on 192.0.2.1" in standby.reason
+    assert says in str(standby.reason)
+    assert "Start the guest on 192.0.2.1" in str(standby.reason)
     (alarm,) = standby.handle(ev.Tick(0, 0))
-    assert alarm == ev.Alarm(standby.reason)
+    assert isinstance(alarm, ev.Alarm)
+    assert alarm.problem == standby.reason
     for now in range(0, 100 * SECOND, SECOND):
         assert standby.handle(ev.Tick(now, 5 * SECOND)) == []
     assert state(standby) is SecondaryState.FAILOVER_INTERRUPTED

@@ -17,12 +17,14 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, S
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
+from checkpointd.util.problem import Problem
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SECOND = 1_000_000_000
 RESTART = 3 * SECOND
 POLICY = FailoverPolicy(RESTART, fence_timeout_ns=SECOND)
-JOBS = (ev.Commit, ev.ProbePeer, ev.FencePeer, ev.StoreTerm, ev.StartGuest, ev.ResumeFailover)
+JOBS = (ev.Commit, ev.ProbePeer, ev.FencePeer, ev.RequireOverride, ev.StoreTerm, ev.StartGuest, ev.ResumeFailover)
+DIVERGED = Problem("split-brain", "diverged")
 ON_REPLICA = (ev.Commit, ev.StartGuest, ev.ResumeFailover)
 
 
@@ -125,7 +127,7 @@ class World(RuleBasedStateMachine):
     def hello(self, resume: bool, delta: int, fresh: bool, another: bool = False, copy: bool = False) -> None:
         """`another` domain, be it that the guest has rebooted; `copy`: on another host, and it asks again."""
         life = self.life
-        heard = not (life.silent or life.machine.deaf or life.lost_since is not None)
+        heard = not (life.silent or life.machine.peer.host_reported_lost or life.lost_since is not None)
         served = heard and life.session is not None and not life.retired
         session = life.session
         if fresh or session is None:
@@ -152,7 +154,7 @@ class World(RuleBasedStateMachine):
         assert session is not None
         self.epoch += 1
         session -= int(stale)
-        if not stale and self.life.machine.taking:
+        if not stale and self.life.machine.accepts_epochs:
             self.life.whole.add((session, self.epoch, 0))
         elif not stale:
             return  # the driver takes no frame of it
@@ -162,8 +164,8 @@ class World(RuleBasedStateMachine):
     @rule()
     def heard(self) -> None:
         assert self.life.session is not None
-        self.life.silent = self.life.silent and self.life.machine.deaf
-        if not self.life.machine.deaf:
+        self.life.silent = self.life.silent and self.life.machine.peer.host_reported_lost
+        if not self.life.machine.peer.host_reported_lost:
             self.life.lost_since = None
             self.life.stranded = False
             self.life.engine_speaks(self.now)
@@ -175,7 +177,7 @@ class World(RuleBasedStateMachine):
         """The watcher is heard, and then the time passes."""
         life = self.life
         assert life.session is not None
-        if not stale and not life.machine.deaf:
+        if not stale and not life.machine.peer.host_reported_lost:
             life.silent = False
             if not life.fencing and life.lost_since is None:
                 life.engine_lives(self.now)  # until now
@@ -205,7 +207,7 @@ class World(RuleBasedStateMachine):
         life = self.life
         life.silent = True
         lost = life.machine.state in (SecondaryState.ENGINE_LOST, SecondaryState.FAILED) and not life.fenced
-        life.released = others and lost and not (life.stranded or life.machine.deaf)
+        life.released = others and lost and not (life.stranded or life.machine.peer.host_reported_lost)
         if life.released:
             life.went_on = life.lost_since = self.now
         self.tell(ev.Tick(self.now, self.now - life.spoke, self.now if others else None))
@@ -250,7 +252,7 @@ class World(RuleBasedStateMachine):
             case "crash":
                 self.crash(term_written=flag)
 
-    @precondition(lambda self: self.life.session is not None and not self.life.machine.deaf)
+    @precondition(lambda self: self.life.session is not None and not self.life.machine.peer.host_reported_lost)
     @rule(step=st.sampled_from([0, SECOND]))
     def a_retire_follows_a_fence_that_failed(self, step: int) -> None:
         assert self.life.session is not None
@@ -268,7 +270,7 @@ class World(RuleBasedStateMachine):
         if self.runs_here or (life.replica is not None and not life.fenced):
             self.next_session += 1
             session, term = self.next_session - 1, max(1, self.stored.term + delta)
-            out = life.machine.handle(ev.HelloReceived(session, term, False, self.runs_here, split_brain="diverged"))
+            out = life.machine.handle(ev.HelloReceived(session, term, False, self.runs_here, split_brain=DIVERGED))
             assert out == [ev.SendRefused(session, "split-brain", "diverged")], "it displaces a replica or a guest"
 
     @precondition(lambda self: self.life.machine.releasable and not self.runs_here)
@@ -324,10 +326,10 @@ class World(RuleBasedStateMachine):
                 if another and life.silent and attempt == life.probe:
                     life.went_on = life.lost_since = self.now
                 self.tell(ev.ProbeDone(attempt, HostStatus(*view, "seen", another_engine=another), self.now))
-            case ev.FencePeer(attempt, outrun_ns):
+            case ev.FencePeer(attempt) | ev.RequireOverride(attempt):
                 self.note = self.noted(FailoverPhase.FEEDING) if good else None
                 life.fencing = False
-                if not good and not outrun_ns:  # else nobody was touched
+                if not good and isinstance(job, ev.FencePeer):  # else nobody was touched
                     life.strikes_until = self.now + POLICY.fence_timeout_ns
                 life.fenced = life.owed = good and not life.retired
                 self.tell(ev.FenceDone(attempt, FenceResult(good, "so"), self.now))
@@ -443,9 +445,11 @@ class World(RuleBasedStateMachine):
             case ev.SendInvalidated():
                 life.retired = True
                 assert not life.fenced
-            case ev.FencePeer(_, outrun_ns):
+            case ev.FencePeer() | ev.RequireOverride():
                 outrun = life.went_on - life.kept_up > RESTART
-                assert outrun_ns or not outrun, "fenced for a replica that its guest has outrun"
+                assert isinstance(step, ev.RequireOverride) or not outrun, (
+                    "fenced for a replica that its guest has outrun"
+                )
                 waited = life.lost_since is not None and self.now - life.lost_since >= RESTART
                 assert life.silent or waited, "fenced a primary that is heard"
                 assert not life.released, "fenced the host of a guest that goes on"
@@ -472,8 +476,8 @@ class World(RuleBasedStateMachine):
     def a_silent_guest_is_owed_until_it_runs_here(self) -> None:
         if hasattr(self, "life"):
             life = self.life
-            unproved = life.machine.state is SecondaryState.FAILED and life.replica is not None and life.silent
-            assert life.machine.owes_guest == (life.owed or unproved)
+            awaits_fence = life.machine.state is SecondaryState.FAILED and life.replica is not None and life.silent
+            assert life.machine.has_only_copy == (life.owed or awaits_fence)
 
     @invariant()
     def reset_after_being_superseded(self) -> None:

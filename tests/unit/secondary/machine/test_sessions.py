@@ -9,6 +9,7 @@ from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
+from checkpointd.util.problem import Problem
 from tests.support.rigs.secondary_machine import (
     DEAD,
     FENCED,
@@ -22,6 +23,7 @@ from tests.support.rigs.secondary_machine import (
     hello,
     machine,
     of_kind,
+    reason_code,
     refused,
     silence,
     standing_by,
@@ -79,26 +81,26 @@ def test_an_epoch_that_is_acked_counts_as_a_replica_before_its_commit() -> None:
 
 def test_a_standby_ends_only_once_its_primary_has_let_the_replica_go() -> None:
     standby = machine()
-    assert not standby.owes_answer
+    assert not standby.needs_invalidation
     tell(standby, hello())
-    assert standby.owes_answer, "the guest's output may wait for this copy"
+    assert standby.needs_invalidation, "the guest's output may wait for this copy"
     tell(standby, silence())
-    assert not standby.owes_answer, "nobody is there, and nothing would be lost"
+    assert not standby.needs_invalidation, "nobody is there, and nothing would be lost"
     standby = standing_by()
-    assert standby.owes_answer
+    assert standby.needs_invalidation
     tell(standby, silence())
     assert state(standby) is SecondaryState.PROBING
-    assert standby.owes_answer, "a silent host may be lost: then this replica is all there is"
+    assert standby.needs_invalidation, "a silent host may be lost: then this replica is all there is"
     tell(standby, ev.MessageReceived(1), ev.InvalidateReceived(1, "the secondary is ending"))
-    assert not standby.owes_answer
+    assert not standby.needs_invalidation
 
 
 def test_a_replica_that_its_guest_has_outrun_keeps_no_standby_from_ending() -> None:
     standby = standing_by()
     tell(standby, ev.EngineLostReceived(1, released=True, detail="killed", now_ns=0))
-    assert standby.owes_answer, "a new engine may come, or the host be lost"
+    assert standby.needs_invalidation, "a new engine may come, or the host be lost"
     tell(standby, ev.EngineLostReceived(1, released=True, detail="killed", now_ns=2 * RESTART))
-    assert not standby.owes_answer
+    assert not standby.needs_invalidation
 
 
 def test_a_session_that_this_life_does_not_know_has_to_begin_anew() -> None:
@@ -106,7 +108,7 @@ def test_a_session_that_this_life_does_not_know_has_to_begin_anew() -> None:
     out = tell(standby, hello(resume=True))
     assert of_kind(ev.SendHelloAck, out) == [ev.SendHelloAck(1, 0, None)]
     assert not of_kind(ev.SendResyncRequest, out)  # the welcome says it; nothing was retired
-    assert not standby.taking
+    assert not standby.accepts_epochs
     assert not of_kind(ev.SendAck, tell(standby, final(50)))
     assert of_kind(ev.SendResyncRequest, tell(standby, ev.QueryReceived(1)))
     assert of_kind(ev.SendAck, tell(standby, hello(session=2), final(51, session=2)))
@@ -124,10 +126,10 @@ def test_a_copy_of_a_guest_takes_nothing_from_an_engine_that_is_heard() -> None:
     """Whatever its term, and though other copies ask at the same time."""
     standby = standing_by()
     for term in (1, 3):
-        copy = hello(session=5 + term, term=term, came_since=True, same_guest=False, protected_from="192.0.2.1")
+        copy = hello(session=5 + term, term=term, has_newer_data=True, same_guest=False, protected_from="192.0.2.1")
         other = replace(copy, session=9)
         assert tell(standby, copy, other, ev.Tick(0, 0), ev.MessageReceived(1)) == []
-        (refusal,) = tell(standby, replace(copy, again=True))
+        (refusal,) = tell(standby, replace(copy, repeated=True))
         assert isinstance(refusal, ev.SendRefused)
         assert (refusal.session, refusal.code) == (copy.session, "busy")
         assert "192.0.2.1" in refusal.text
@@ -138,7 +140,7 @@ def test_a_copy_of_a_guest_takes_nothing_from_an_engine_that_is_heard() -> None:
 def test_a_copy_that_was_never_replicated_is_not_told_to_forget_the_others_term() -> None:
     standby = machine(Ownership(UUID, 3))
     tell(standby, hello(term=3), final(1), committed(1))
-    copy = hello(session=5, protected_from="A", again=True)
+    copy = hello(session=5, protected_from="A", repeated=True)
     assert refused(tell(standby, ev.Tick(0, 0), ev.MessageReceived(1), copy)) == ["busy"]
 
 
@@ -153,25 +155,25 @@ def test_a_guest_that_rebooted_gets_in_at_once() -> None:
     """A host has only one guest of a UUID, so the new domain is the same guest. A fence might strike it if it had to
     wait.
     """
-    assert of_kind(ev.SendHelloAck, tell(standing_by(), hello(session=5, came_since=True, same_guest=False)))
+    assert of_kind(ev.SendHelloAck, tell(standing_by(), hello(session=5, has_newer_data=True, same_guest=False)))
 
 
 def test_a_guest_that_was_started_anew_gets_in_once_its_old_engine_is_known_to_be_over() -> None:
     """Be it that the old one said END, or that nothing was heard of it since the new one asked."""
-    anew = hello(session=5, came_since=True, same_guest=False, protected_from="A")
+    anew = hello(session=5, has_newer_data=True, same_guest=False, protected_from="A")
     ended = standing_by()
     assert of_kind(ev.SendHelloAck, tell(ended, ev.EndReceived(1, EndReason.POWEROFF), anew))
     killed = standing_by()
     late = ev.MessageReceived(1)  # it had come before the first word of the new one, by another connection
-    assert tell(killed, anew, late, replace(anew, again=True)) == []
-    assert tell(killed, ev.Tick(SECOND, 0), replace(anew, again=True)) == []
-    assert of_kind(ev.SendHelloAck, tell(killed, silence(), replace(anew, again=True)))
+    assert tell(killed, anew, late, replace(anew, repeated=True)) == []
+    assert tell(killed, ev.Tick(SECOND, 0), replace(anew, repeated=True)) == []
+    assert of_kind(ev.SendHelloAck, tell(killed, silence(), replace(anew, repeated=True)))
 
 
 def test_an_engine_whose_replica_was_retired_has_its_place_until_it_begins_anew() -> None:
     standby = standing_by(pending=True)
     tell(standby, committed(2, 77))
-    copy = hello(session=5, protected_from="A", again=True)
+    copy = hello(session=5, protected_from="A", repeated=True)
     assert refused(tell(standby, ev.Tick(0, 0), ev.MessageReceived(1), copy)) == ["busy"]
     assert of_kind(ev.SendHelloAck, tell(standby, hello(session=2)))
 
@@ -211,9 +213,10 @@ def test_a_failed_audit_retires_the_replica_and_wants_a_full_copy() -> None:
 
 
 def test_a_disk_that_loses_the_image_does_too_unless_that_is_all_there_is() -> None:
-    out = tell(standing_by(), ev.ImageLost("its disk"))
+    damage = Problem("image-write-failed", "I/O error")
+    out = tell(standing_by(), ev.ReplicaDamaged(damage))
     assert [type(step) for step in out] == [ev.DropReplica, ev.Alarm, ev.SendResyncRequest]
-    assert tell(fencing(), ev.ImageLost("its disk")) == [ev.Alarm("its disk")]
+    assert tell(fencing(), ev.ReplicaDamaged(damage)) == [ev.Alarm(damage)]
 
 
 def test_the_pages_of_a_retired_replica_stay_for_an_engine_that_begins_anew() -> None:
@@ -278,9 +281,9 @@ def test_a_hello_of_an_engine_that_another_has_followed_is_left_alone() -> None:
 def test_a_silence_in_the_first_copy_is_over_with_the_next_word() -> None:
     standby = machine()
     tell(standby, hello(), silence())
-    assert "silent" in standby.reason
+    assert reason_code(standby) == "sync-interrupted"
     tell(standby, ev.MessageReceived(1))
-    assert "silent" not in standby.reason
+    assert reason_code(standby) == "full-sync"
     assert of_kind(ev.Alarm, tell(standby, silence())), "another silence is news"
 
 

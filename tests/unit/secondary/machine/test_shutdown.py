@@ -11,7 +11,7 @@ from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.states import MAX_STAGED_EPOCHS
+from checkpointd.secondary.machine.machine import MAX_STAGED_EPOCHS
 from tests.support.rigs.secondary_machine import (
     DEAD,
     FENCE_TIMEOUT,
@@ -50,7 +50,7 @@ def test_a_destroyed_guest_is_our_doing_only_soon_after_a_fence_that_failed() ->
         for epoch in range(2, 2 + epochs):
             tell(standby, final(epoch), committed(epoch))
         out = tell(standby, ev.EndReceived(1, EndReason.DESTROYED))
-        assert standby.deaf is ours
+        assert standby.peer.host_reported_lost is ours
         assert bool(of_kind(ev.SendInvalidated, out)) is not ours
 
 
@@ -77,7 +77,7 @@ def test_a_guest_that_is_to_go_on_over_there_is_not_let_go_while_a_fence_may_end
 @pytest.mark.parametrize("word", [INVALIDATE, REBOOT])
 def test_a_fence_that_was_called_off_keeps_nobody_waiting(word: ev.SecondaryEvent) -> None:
     standby = fencing()
-    out = tell(standby, word, replace(ev.FenceDone(2, NOT_FENCED, 0), called_off=True))
+    out = tell(standby, word, replace(ev.FenceDone(2, NOT_FENCED, 0), cancelled=True))
     assert of_kind(ev.SendInvalidated, out)
     assert state(standby) is SecondaryState.INVALIDATED
 
@@ -109,7 +109,7 @@ def test_one_who_begins_anew_under_a_fence_that_is_under_way_is_answered_after_i
 
 
 def test_a_guest_that_has_rebooted_under_a_fence_runs_on_one_side() -> None:
-    rebooted = hello(session=2, same_guest=False, came_since=True)
+    rebooted = hello(session=2, same_guest=False, has_newer_data=True)
     standby = fencing()
     assert tell(standby, REBOOT, rebooted) == []
     assert refused(tell(standby, ev.FenceDone(2, FENCED, 0))) == ["active"]
@@ -125,7 +125,7 @@ def test_a_guest_that_has_rebooted_under_a_fence_runs_on_one_side() -> None:
 def test_an_engine_whose_host_is_lost_is_silent_from_there_on() -> None:
     standby = standing_by()
     assert tell(standby, ev.EndReceived(1, EndReason.HOST_LOST)) == []
-    assert standby.deaf
+    assert standby.peer.host_reported_lost
     assert tell(standby, silence()) == [ev.ProbePeer(1)]
     assert tell(standby, ev.MessageReceived(1)) == []
     assert tell(standby, ev.ProbeDone(1, DEAD, 0)) == [ev.FencePeer(2)]

@@ -14,7 +14,17 @@ from hypothesis import strategies as st
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.assembler import FRAME_OVERHEAD, MAX_DEFERRALS, PART_END_ONLY, EpochAssembler
 from checkpointd.secondary.receive.budget import Budget, Reservation
-from checkpointd.secondary.receive.content import AUDIT, COMPRESSED, CONTEXT, DEVICES, GONE, PAGES, WRITES, ZERO, Part
+from checkpointd.secondary.receive.content import (
+    AUDIT,
+    COMPRESSED,
+    CONTEXT,
+    DEVICES,
+    PAGES,
+    UNPOPULATED,
+    WRITES,
+    ZERO,
+    Part,
+)
 from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
@@ -118,7 +128,7 @@ def check(part: Part, frames: list[Frame]) -> None:
 
     assert part[PAGES] == of(Kind.PAGES)
     assert part[ZERO] == of(Kind.ZERO)
-    assert part[GONE] == of(Kind.UNPOPULATED)
+    assert part[UNPOPULATED] == of(Kind.UNPOPULATED)
     assert part[CONTEXT] == b"".join(of(Kind.CONTEXT))
     assert part[DEVICES] == (MODEL if part.final else b"")
     assert part[AUDIT] == b"".join(of(Kind.AUDIT))
@@ -393,10 +403,10 @@ def test_guests_that_copy_at_once_take_turns_and_do_not_fill_the_link_in_vain(gu
         for engine in unfinished:
             if engine.rest:
                 continue
-            if turn := engine.assembler.turn():
+            if turn := engine.assembler.tick():
                 engine.told(turn, now)
             elif now - engine.asked > 50:
-                engine.told(engine.assembler.query(*engine.assembler.under_way), now)
+                engine.told(engine.assembler.query(*engine.assembler.current), now)
         while committing and committing[0][0] <= now:
             committing.pop(0)[1].memory.release()
     for _, part in committing:
@@ -417,11 +427,11 @@ def test_a_guest_that_has_a_replica_goes_past_those_that_wait() -> None:
     assert large.feed(*a_part(kinds=8)) == [LATER]
     assert large.assembler.query(1, 0) == LATER  # and holds nothing meanwhile
     assert large.budget.used == held
-    assert large.assembler.turn() is None
+    assert large.assembler.tick() is None
     assert isinstance(urgent.feed(*a_part(kinds=5))[-1], Part)
     urgent.parts.pop().memory.release()
     large.others.release()
-    assert large.assembler.turn() == ALL_OF_8
+    assert large.assembler.tick() == ALL_OF_8
     assert isinstance(large.feed(*a_part(kinds=8))[-1], Part)
     large.close()
 
@@ -435,12 +445,12 @@ def test_a_guest_that_has_a_replica_does_not_wait_for_the_half_of_a_first_copy()
     assert large.feed(*frames[:4]) == []
     assert urgent.feed(*a_part(kinds=5)) == [LATER]
     assert large.feed(*frames[4:]) == [LATER]
-    assert large.assembler.turn() is None
-    assert isinstance(urgent.assembler.turn(), Missing), "not only once the other engine asks, half a second later"
+    assert large.assembler.tick() is None
+    assert isinstance(urgent.assembler.tick(), Missing), "not only once the other engine asks, half a second later"
     assert isinstance(urgent.feed(*a_part(kinds=5))[-1], Part)
     urgent.parts.pop().memory.release()
     large.others.release()
-    assert large.assembler.turn() == ALL_OF_8
+    assert large.assembler.tick() == ALL_OF_8
     large.close()
 
 
@@ -457,7 +467,7 @@ def test_what_lies_beside_a_replica_is_not_waited_for_for_ever() -> None:
         assert bench.assembler.query(1, 1) == Missing(1, 1, ())
     assert bench.assembler.is_stuck
     bench.others.release()
-    assert isinstance(bench.assembler.turn(), Missing)
+    assert isinstance(bench.assembler.tick(), Missing)
     assert not bench.assembler.is_stuck
     bench.close()
 
@@ -467,10 +477,10 @@ def test_how_much_a_part_takes_is_asked_for_where_its_end_was_lost() -> None:
     assert bench.others.resize(bench.budget.limit)
     assert bench.feed(*a_part()[:-1]) == [LATER]
     assert bench.assembler.query(1, 0) == Missing(1, 0, PART_END_ONLY)
-    assert bench.assembler.turn() is None
+    assert bench.assembler.tick() is None
     assert bench.feed(a_part()[-1]) == []
     bench.others.release()
-    assert isinstance(bench.assembler.turn(), Missing)
+    assert isinstance(bench.assembler.tick(), Missing)
     bench.close()
 
 
@@ -482,22 +492,22 @@ def test_what_a_silent_primary_has_sent_of_a_part_is_let_go_for_others() -> None
     other = Bench(beside=bench)
     bench.feed(*a_part()[:3])
     held = bench.budget.used
-    bench.assembler.leave()
+    bench.assembler.yield_memory()
     assert bench.budget.used == held > 0
     filled = bench.budget.limit - held
     assert bench.others.resize(filled)
     other.feed(a_part()[0])
-    bench.assembler.leave()
+    bench.assembler.yield_memory()
     assert bench.budget.used == filled
     bench.others.release()
     assert other.assembler.query(1, 0) == Missing(1, 0, PART_END_ONLY)
     other.feed(*a_part())
-    assert other.assembler.turn() is not None
+    assert other.assembler.tick() is not None
     other.feed(*a_part())
     other.parts.pop().memory.release()
     other.close()
     (whole,) = bench.feed(*a_part())
-    bench.assembler.leave()  # it is whole: its owner sees to it
+    bench.assembler.yield_memory()  # it is whole: its owner sees to it
     assert isinstance(whole, Part)
     assert bench.budget.used == whole.memory.size
     bench.close()
@@ -513,8 +523,8 @@ def test_a_silent_primary_whose_turn_it_is_holds_up_nobody() -> None:
     silent.others.release()
     other.feed(*a_part(kinds=8))
     assert other.assembler.query(1, 0) == LATER
-    silent.assembler.leave()
-    assert other.assembler.turn() == ALL_OF_8
+    silent.assembler.yield_memory()
+    assert other.assembler.tick() == ALL_OF_8
     (whole,) = other.feed(*a_part(kinds=8))
     assert isinstance(whole, Part)
     assert silent.budget.used == whole.memory.size

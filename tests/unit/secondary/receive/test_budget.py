@@ -52,17 +52,17 @@ class Secondary:
         self.state = SecondaryState.SYNCING
         self.committed: int | None = None
         self.pending: list[int] = []
-        self.taking = self.fencing = False
+        self.accepts_epochs = self.fencing = False
         self.held: list[ev.PartComplete] = []
 
-        anything: Any = SimpleNamespace(do=lambda work, then: self.jobs.append((work, then)))
+        anything: Any = SimpleNamespace(submit=lambda work, then: self.jobs.append((work, then)))
         nothing = lambda *_, **__: None  # noqa: E731
         restorer: Any = SimpleNamespace(
             set_guest=nothing, prepare=nothing, committed=nothing, discard=nothing, purge=nothing
         )
         machine: Any = self
         self.worker = ReplicaWorker(
-            self.budget, restorer, anything, INFO.uuid, no_disks(), no_record(), replica_dir=None, keeper=None
+            self.budget, restorer, anything, INFO.uuid, no_disks(), no_record(), replica_dir=None, exporter=None
         )
         admit, commit = self.worker.admit, self.worker.commit
         self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap
@@ -79,7 +79,7 @@ class Secondary:
         match event:
             case ev.PartComplete() if self.fencing:
                 self.held.append(event)
-            case ev.PartComplete(_, epoch, part, final) if self.taking:
+            case ev.PartComplete(_, epoch, part, final) if self.accepts_epochs:
                 self.intake.acked(epoch, part, final=final)
                 if final:
                     self.pending.append(epoch)
@@ -97,25 +97,25 @@ class Secondary:
     def drop(self, *, keep_pages: bool) -> None:
         self.pending.clear()
         self.committed, self.state = None, SecondaryState.SYNCING
-        self.taking &= keep_pages
+        self.accepts_epochs &= keep_pages
         self.intake.drop(keep_pages=keep_pages)
 
     def begin(self, session: int, first_epoch: int) -> None:
-        self.session.number, self.taking = session, True
+        self.session.number, self.accepts_epochs = session, True
         self.held.clear()
         hello = Hello(session, 1, INFO, 1, SEED, b"", first_epoch, resume=False)
-        self.intake.begin(hello)
-        self.jobs.append((lambda: self.worker.begin(hello, "192.0.2.1"), lambda _: None))
+        self.intake.start_session(hello)
+        self.jobs.append((lambda: self.worker.start_session(hello, "192.0.2.1"), lambda _: None))
 
     def suspend(self) -> None:
-        self.taking = False
+        self.accepts_epochs = False
         self.intake.suspend()
 
     def resume(self) -> None:
         """The engine has said HELLO in the same session, which is answered once no fence is under way."""
         if self.fencing:
             self.fence()
-        self.taking = self.intake.assembler is not None
+        self.accepts_epochs = self.intake.assembler is not None
 
     def fence(self) -> None:
         """Begin a fence, or let the one under way fail."""
@@ -135,7 +135,7 @@ class Secondary:
         """The jobs are waited for, and what came of them is heard afterwards."""
         done = [(then, work()) for work, then in self.jobs]
         self.worker.close()
-        self.intake.forget()
+        self.intake.reset()
         for then, result in done:
             then(result)
 
@@ -165,7 +165,7 @@ class Engine:
     def ship(self) -> None:
         """Send the next frame of the part that the secondary waits for."""
         assembler = self.secondary.intake.assembler
-        epoch, part = assembler.under_way if assembler else (self.epoch, 0)
+        epoch, part = assembler.current if assembler else (self.epoch, 0)
         if not self.frames or epoch > self.epoch:
             self.epoch = max(self.epoch, epoch)
             self.frames = [*self.part(self.epoch, part if epoch == self.epoch else 0)]
@@ -230,11 +230,11 @@ def test_no_way_of_a_part_leaks_its_memory_or_gives_it_back_twice(
         secondary.work: 40,
         lambda: secondary.intake.query(engine.epoch, dice.randrange(3)): 10,
         secondary.intake.tick: 5,
-        secondary.intake.heard: 5,
+        secondary.intake.on_primary_alive: 5,
         lambda: secondary.others.resize(dice.randrange(LIMIT)): 3,
         secondary.others.release: 3,
         secondary.fence: 2,
-        secondary.intake.leave: 1,
+        secondary.intake.yield_memory: 1,
         engine.give_up: 1,
         engine.begin: 1,
         secondary.suspend: 1,

@@ -17,7 +17,7 @@ class Jobs:
     def __init__(self) -> None:
         self.waiting: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
 
-    def do(self, work: Callable[[], Any], then: Callable[[Any], None]) -> None:
+    def submit(self, work: Callable[[], Any], then: Callable[[Any], None]) -> None:
         self.waiting.append((work, then))
 
     def one(self) -> None:
@@ -38,7 +38,7 @@ class Bench:
 
     def arrives(self, epoch: int, content: bytes) -> None:
         self.frames.append((epoch, content))
-        self.prefetch.go_on()
+        self.prefetch.fill()
 
 
 @pytest.fixture

@@ -40,16 +40,6 @@ def test_it_comes_back_as_it_was(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o077 == 0, "registers are the guest's own"
 
 
-def test_one_of_an_earlier_release_is_read(tmp_path: Path) -> None:
-    """Such a release knew no disks, or no device models."""
-    path = tmp_path / "kept"
-    KEPT.write(path)
-    fields = json.loads(path.read_text())
-    del fields["disks"], fields["devices"]
-    path.write_text(json.dumps(fields))
-    assert ImageManifest.read(path) == replace(KEPT, devices=b"")
-
-
 @pytest.mark.parametrize("spoil", [{"boot_id": "before"}, {"context": "!"}, {"epoch": None}])
 def test_of_another_boot_or_spoilt_it_is_none(tmp_path: Path, spoil: dict[str, Any]) -> None:
     path = tmp_path / "kept"
@@ -65,14 +55,14 @@ class Restorer:
     def __init__(self) -> None:
         self.started: list[tuple[DomainInfo, int | None, bytes, bytes, bytes, bool]] = []
 
-    def begin(self, info: DomainInfo, static_records: bytes) -> None:
+    def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         self.static = static_records
 
     def resume(self, left: FailoverRecord) -> int:
         raise NoCompleteCheckpointError("nothing is here")
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
-        assert replica.state is ReplicaState.WHOLE
+        assert replica.state is ReplicaState.COMPLETE
         page = b"".join(bytes(contents) for _, contents in replica.pages())
         self.started.append((info, replica.epoch, replica.context, replica.devices, page, paused))
         return replace(info, domid=9)
@@ -89,7 +79,7 @@ def worker(folder: Path, restorer: Restorer) -> ReplicaWorker:
         no_disks(),
         no_record(),
         replica_dir=folder,
-        keeper=None,
+        exporter=None,
     )
 
 

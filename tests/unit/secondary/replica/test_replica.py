@@ -20,7 +20,7 @@ from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, GONE, PAGES, ZERO, Part
+from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.secondary.replica import NoSpaceError, Replica, ReplicaState
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.stream.image import read_image
@@ -30,6 +30,7 @@ from checkpointd.stream.verify import verify
 from checkpointd.stream.writer import headers, record
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
 from tests.support.fakes.parts import part
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
@@ -69,7 +70,7 @@ def load(
     if zero:
         made[ZERO].append(words(zero))
     if gone:
-        made[GONE].append(words([XTAB | pfn for pfn in gone]))
+        made[UNPOPULATED].append(words([XTAB | pfn for pfn in gone]))
     return made
 
 
@@ -118,10 +119,10 @@ def commit(replica: Replica, part: Part) -> tuple[int, tuple[int, ...]]:
 def test_the_first_copy_goes_straight_into_the_image(replica: Replica, budget: Budget) -> None:
     replica.admit(load(1, 0, final=False, data={1: page(1), 699: page(2)}, zero=[3]))
     assert budget.used == 0
-    assert replica.state is ReplicaState.COPYING
+    assert replica.state is ReplicaState.SYNCING
     assert replica.populated
     commit(replica, load(1, 1, data={1: page(5)}, gone=[699]))
-    assert (replica.state, replica.epoch, replica.context) == (ReplicaState.WHOLE, 1, TAIL)
+    assert (replica.state, replica.epoch, replica.context) == (ReplicaState.COMPLETE, 1, TAIL)
     assert contents(replica) == {1: page(5), 3: bytes(4096)}
 
 
@@ -155,7 +156,7 @@ def test_an_epoch_is_never_mixed_with_parts_of_another(replica: Replica) -> None
     replica.admit(load(3, 0, final=False, data={4: page(4)}))
     with pytest.raises(StateError, match="mixed with parts of epoch 3"):
         replica.commit(late, KEY)
-    assert (replica.state, contents(replica)) == (ReplicaState.WHOLE, {1: page(1)})
+    assert (replica.state, contents(replica)) == (ReplicaState.COMPLETE, {1: page(1)})
 
 
 @settings(max_examples=40, deadline=None)
@@ -178,9 +179,9 @@ def test_any_epochs_leave_what_a_dict_says(seed: int) -> None:
             made = load(epoch, number, final=final, data=data, zero=zero, gone=gone)
             apply(making, data, zero, gone)
             replica.admit(made)
-            if replica.state is ReplicaState.WHOLE:
+            if replica.state is ReplicaState.COMPLETE:
                 assert replica.epoch == last
-        if dice.random() < 0.3 and replica.state is ReplicaState.WHOLE:
+        if dice.random() < 0.3 and replica.state is ReplicaState.COMPLETE:
             continue  # given up before its commit
         replica.commit(made, KEY)
         committed, last = making, epoch
@@ -226,9 +227,9 @@ def test_a_part_that_does_not_fit_beside_the_replica_is_refused_and_changes_noth
         replica.admit(big)
     assert budget.used == used
     assert contents(replica) == {1: page(1)}
-    replica.give_up_epoch()  # what the standby decides then
+    replica.invalidate_epoch()  # what the standby decides then
     assert budget.used == 0
-    assert replica.state is ReplicaState.COPYING
+    assert replica.state is ReplicaState.SYNCING
     replica.admit(big)
     commit(replica, load(2, 2, data={40: page(40)}))
     assert contents(replica) == {**{pfn: page(pfn) for pfn in range(20)}, 40: page(40)}
@@ -284,9 +285,9 @@ def test_what_the_commit_writes_is_reserved_before_the_ack(replica: Replica) -> 
 
 
 def test_an_image_that_cannot_be_had_is_told(tmp_path: Path) -> None:
-    with pytest.raises(NoSpaceError, match="no room for a replica"):
+    with pytest.raises(NoSpaceError, match="no space for a replica"):
         Replica(UUID, 1 << 40, Budget(1))
-    with pytest.raises(NoSpaceError, match="no room for a replica"):
+    with pytest.raises(NoSpaceError, match="no space for a replica"):
         Replica(UUID, NR_PFNS, Budget(1), directory=tmp_path / "missing")
 
 
@@ -296,7 +297,7 @@ def test_an_image_of_an_earlier_life_is_good_for_its_digests(tmp_path: Path, bud
     first.close()
 
     second = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
-    assert (second.state, second.epoch) == (ReplicaState.COPYING, None)  # good for its digests only
+    assert (second.state, second.epoch) == (ReplicaState.SYNCING, None)  # good for its digests only
     assert second.digests(KEY, 0, 64)[16:48] == KEY.digest(page(1)) + KEY.digest(page(2))
     part = load(9, data={2: page(3)}, gone=[pfn for pfn in range(NR_PFNS) if pfn not in (1, 2)])
     second.admit(part)
@@ -403,11 +404,11 @@ def test_only_a_whole_replica_is_started(replica: Replica) -> None:
 
 def test_a_kept_image_is_a_stream_that_verifies_and_holds_the_guest(replica: Replica, tmp_path: Path) -> None:
     directory = tmp_path / "keep"
-    assert ImageExporter(directory).keep(UUID, STATIC, replica) is None  # nothing is committed
+    assert ImageExporter(directory).export(UUID, STATIC, replica) is None  # nothing is committed
     pages = {pfn: page(pfn) for pfn in (0, 1, 2, 300, 699)}
     for epoch in (1, 2):
         commit(replica, load(epoch, data=pages))
-        path = ImageExporter(directory).keep(UUID, STATIC, replica)  # each in a life of its own
+        path = ImageExporter(directory).export(UUID, STATIC, replica)  # each in a life of its own
         assert path is not None
     assert sorted(entry.name for entry in (tmp_path / "keep").iterdir()) == [f"{UUID}.2.xen", f"{UUID}.latest"]
     assert (tmp_path / "keep" / f"{UUID}.latest").resolve() == path
@@ -424,18 +425,18 @@ def test_a_disk_that_loses_what_was_written_is_told(
     replica = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
     commit(replica, load(5, data={1: page(1)}))
 
-    def look() -> str:
+    def look() -> Problem | None:
         lost = replica.sync()
         replica._syncing.wait()
         return lost
 
-    assert look() == ""
+    assert look() is None
 
     monkeypatch.setattr(os, "fdatasync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
-    assert look() == ""
+    assert look() is None
     monkeypatch.undo()  # the kernel reports it once
     for _ in range(2):
-        assert look() == "its image could not be written to disk: No space left on device"
+        assert str(look()) == "The replica's image could not be written to disk: No space left on device."
     replica.close()
     assert list(tmp_path.iterdir()) == [], "nor does another life trust it"
 

@@ -66,10 +66,10 @@ class Bench:
         )
         nothing: Any = None
         self.worker = ReplicaWorker(
-            self.budget, restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, keeper=None
+            self.budget, restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, exporter=None
         )
         self.hello = Hello(7, 1, INFO, 1, SEED, b"", 1, resume=False)
-        self.worker.begin(self.hello, "192.0.2.1")
+        self.worker.start_session(self.hello, "192.0.2.1")
         self.parts: list[Part] = []
 
     def describe(self, info: DomainInfo, static_records: bytes) -> None:
@@ -117,7 +117,7 @@ def test_an_epoch_is_started_as_the_guest_was_when_it_was_taken(bench: Bench, wh
     """A disk was detached while it had no engine, say: the memory of before knows it yet."""
     committed(bench)
     changed = replace(INFO, config={"disks": "none"})
-    bench.worker.begin(replace(bench.hello, session=8, info=changed), "192.0.2.1")
+    bench.worker.start_session(replace(bench.hello, session=8, info=changed), "192.0.2.1")
     if whole:
         part = bench.part(2, 0, 0, 8, final=True, reduced=False)
         bench.worker.admit(part)
@@ -160,7 +160,7 @@ def test_a_part_that_is_not_what_was_staged_leaves_no_trace(bench: Bench) -> Non
     part = bench.part(2, 0, 0, 8, final=False, reduced=True)
     part[COMPRESSED].append(reduced_pages(page_data_of(3), digest=bytes([1] * 16)))
     before = bench.worker.digests(0, 64)
-    with pytest.raises(DeltaBaseError, match="differ from what the primary staged"):
+    with pytest.raises(DeltaBaseError, match="differ from the primary's"):
         bench.worker.admit(part)
     assert bench.worker.digests(0, 64) == before
 
@@ -205,13 +205,13 @@ def test_a_disk_without_room_for_what_a_failover_adds_says_so(tmp_path: Path, mo
     nothing: Any = None
     restorer: Any = SimpleNamespace(check_can_restore=lambda *_: None)
     disk = ReplicaWorker(
-        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=tmp_path / "images", keeper=None
+        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=tmp_path / "images", exporter=None
     )
-    assert "out of order" in disk.look(INFO)
+    assert "Cannot access the replica directory" in str(disk.check_can_restore(INFO))
     (tmp_path / "images").mkdir()
-    assert disk.look(INFO) == ""
+    assert disk.check_can_restore(INFO) is None
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=MIB))
-    assert "is full" in disk.look(INFO)
+    assert "is full" in str(disk.check_can_restore(INFO))
 
 
 def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -219,9 +219,11 @@ def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkey
     able: Any = SimpleNamespace(check_can_restore=lambda _: None)
     restorer = EmbeddedRestorer(able)
     nothing: Any = None
-    memory = ReplicaWorker(Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, keeper=None)
+    memory = ReplicaWorker(
+        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, exporter=None
+    )
     memory.nbytes = 3 * MIB  # of the guest's 8
     monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.available_memory", lambda: 5 * MIB)
-    assert memory.look(INFO) == ""
+    assert memory.check_can_restore(INFO) is None
     monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.available_memory", lambda: 4 * MIB)
-    assert "4 MiB of memory left, and the guest may need 5 MiB more" in memory.look(INFO)
+    assert "4 MiB of memory left, and the guest may need 5 MiB more" in str(memory.check_can_restore(INFO))

@@ -1,0 +1,195 @@
+"""The reasons and alarms of the secondary's state machine. The codes appear in `checkpointd status --json`."""
+
+from __future__ import annotations
+
+from checkpointd.util.problem import Problem
+
+_FORCE = "`checkpointd failover GUEST --force`"
+_FORCE_IF_LOST = f"If the primary's host is lost, make sure that it is powered off, then run {_FORCE}."
+_DISCARD = "To drop this copy, run `checkpointd discard GUEST`."
+_START_ENGINE = "Start `checkpointd primary` for the guest on that host."
+
+
+def sentence(text: object) -> str:
+    """Return an error text or a Problem with exactly one final full stop."""
+    return f"{str(text).rstrip('. ')}."
+
+
+# ---------------------------------------------------------------- replication
+
+NO_PRIMARY = Problem("no-primary", "No primary has connected yet.")
+FULL_SYNC = Problem("full-sync", "Receiving the initial full sync.")
+SYNC_INTERRUPTED = Problem(
+    "sync-interrupted",
+    "The primary became unreachable before an epoch was committed. Failover is not possible.",
+    "Check the primary's host and the replication link.",
+)
+SYNC_ABANDONED = Problem("sync-abandoned", "The initial full sync was interrupted, and the primary has not returned.")
+GUEST_RESTARTED = Problem("guest-restarted", "The guest has restarted as another domain or with another size.")
+UNKNOWN_SESSION = Problem("unknown-session", "The secondary does not have the earlier epochs of this session.")
+
+
+def protection_stopped(why: str) -> Problem:
+    return Problem("protection-stopped", f"The primary invalidated the replica: {sentence(why)}")
+
+
+def guest_ended(how: str) -> Problem:
+    return Problem("guest-ended", f"The guest has ended: {how}.")
+
+
+def released(why: str) -> Problem:
+    return Problem("released", f"The replica was released: {sentence(why)}")
+
+
+def superseded(term: int) -> Problem:
+    return Problem("superseded", f"The guest has run on another host in term {term}. The copy here is obsolete.")
+
+
+def audit_failed(epoch: int, audited: int, pfns: tuple[int, ...]) -> Problem:
+    first = ", ".join(f"{pfn:#x}" for pfn in pfns[:4]) + (", ..." if len(pfns) > 4 else "")
+    text = f"After epoch {epoch}, {len(pfns)} of {audited} audited pages differ from the primary's (pfn {first})."
+    return Problem("audit-failed", text, "Report this as a bug.")
+
+
+def commit_failed(epoch: int, error: str) -> Problem:
+    return Problem("commit-failed", f"The commit of epoch {epoch} failed: {sentence(error)}")
+
+
+def resync_required(cause: Problem) -> Problem:
+    return Problem(cause.code, f"{sentence(cause.message)} The replica is invalidated. A resync follows.", cause.hint)
+
+
+def disks_unusable(error: str) -> Problem:
+    return Problem("disks-unusable", error)
+
+
+def out_of_space(error: str) -> Problem:
+    return Problem("out-of-space", f"{sentence(error)} There is no replica until the current sync completes.")
+
+
+def session_suspended(error: str) -> Problem:
+    text = f"Received a malformed frame: {sentence(error)} The session is suspended until the primary reconnects."
+    return Problem("protocol-error", text)
+
+
+def term_not_stored(error: str) -> Problem:
+    return Problem("term-not-stored", f"Cannot store the primary's term: {sentence(error)} The primary is refused.")
+
+
+def invariant_violated(what: str) -> Problem:
+    return Problem("invariant-violated", f"Internal error in checkpointd: {what}.", "Report this as a bug.")
+
+
+# ---------------------------------------------------------------- loss of the engine or the host
+
+PEER_TIMEOUT = Problem("peer-timeout", "No heartbeat from the primary within --peer-timeout.")
+ENGINE_RESTART_TIMEOUT = Problem("engine-restart-timeout", "The engine was not restarted in time.")
+NEIGHBOURS_REACHABLE = Problem(
+    "engine-unreachable",
+    "The guest's engine is unreachable. Its host is not fenced, because engines of other guests there are reachable.",
+    f"Check whether the guest runs there. If it does not, run {_FORCE} here.",
+)
+FENCE_WITHHELD = Problem(
+    "fence-withheld",
+    "The guest has no engine and does not run. Its host is not fenced, because other protected guests run there.",
+    "Run `checkpointd recover GUEST --force` on that host, then start the guest's primary.",
+)
+
+
+def engine_lost(detail: str, *, has_replica: bool = True) -> Problem:
+    effect = "The guest is not protected." if has_replica else "No epoch is committed. Failover is not possible."
+    return Problem("engine-lost", f"The engine is lost, but its host is up: {sentence(detail)} {effect}", _START_ENGINE)
+
+
+def primary_lost(detail: str) -> Problem:
+    return Problem("primary-lost", f"The primary is considered lost: {sentence(detail)}")
+
+
+# ---------------------------------------------------------------- failover
+
+
+def fenced(proof: str) -> Problem:
+    return Problem("fenced", f"Fencing is complete: {sentence(proof)}")
+
+
+def fenced_after_end(reason: Problem | None, proof: str) -> Problem:
+    return Problem("fenced-after-end", f"{reason} A fence in progress still stopped the host: {sentence(proof)}")
+
+
+def not_fenced(error: str, *, deferred: bool) -> Problem:
+    text = f"The primary is not fenced: {sentence(error)} The guest is not started here."
+    return Problem("fence-deferred", text) if deferred else Problem("fence-failed", text)
+
+
+def replica_stale(epoch: int | None, ahead_ns: int) -> Problem:
+    return Problem(
+        "replica-stale",
+        f"The primary is unreachable, and the guest may have run there for {ahead_ns // 1_000_000_000} s or more after "
+        f"the replica's epoch {epoch}. Automatic failover is disabled.",
+        _FORCE_IF_LOST,
+    )
+
+
+def replica_suspect(epoch: int | None, cause: Problem) -> Problem:
+    text = f"{cause.message} The replica (epoch {epoch}) may be corrupt. Automatic failover is disabled."
+    return Problem("replica-suspect", text, _FORCE_IF_LOST)
+
+
+def promotion_failed(action: str, error: str) -> Problem:
+    return Problem("promotion-failed", f"The primary is fenced, but {action} failed: {sentence(error)}")
+
+
+def resuming_failover(epoch: int, term: int, phase: str) -> Problem:
+    text = f"An earlier process died while promoting epoch {epoch} in term {term} ({phase}). Resuming the failover."
+    return Problem("resuming-failover", text)
+
+
+def promoted(domid: int) -> Problem:
+    return Problem("promoted", f"The guest was started here as domain {domid}.")
+
+
+def promoted_earlier(term: int) -> Problem:
+    return Problem("promoted", f"The guest failed over to this host in term {term}.")
+
+
+def promoted_guest_gone(term: int) -> Problem:
+    return Problem(
+        "promoted-guest-gone",
+        f"The guest failed over to this host in term {term} and no longer runs here. It has powered off or crashed, or "
+        "was destroyed or migrated.",
+    )
+
+
+# ---------------------------------------------------------------- exit of the process
+
+EXIT_AWAITS_PRIMARY = Problem(
+    "exit-awaits-primary", "Exit is delayed until the primary invalidates the replica, or a failover completes."
+)
+
+
+def exit_leaves_failover(reason: Problem | None) -> Problem:
+    return Problem(
+        "exit-leaves-failover",
+        f"Exiting with an interrupted failover; the guest is not running. {reason}",
+        "Restart the secondary to complete the failover. Do not reboot this host first.",
+    )
+
+
+def exit_awaits_failover(step: str) -> Problem:
+    return Problem("exit-awaits-failover", f"Exit is delayed: {step}.", _DISCARD)
+
+
+def exit_awaits_fence(epoch: int | None, reason: Problem | None) -> Problem:
+    return Problem(
+        "exit-awaits-fence",
+        f"Exit is delayed: the primary is unreachable, so epoch {epoch} may be the only copy of the guest. {reason}",
+        f"Fix the fence, or make sure that the primary's host is powered off and run {_FORCE}. {_DISCARD}",
+    )
+
+
+def exit_awaits_start(epoch: int | None, reason: Problem | None) -> Problem:
+    return Problem(
+        "exit-awaits-start",
+        f"Exit is delayed: the old guest is stopped, and epoch {epoch} is the only copy. {reason}",
+        f"Fix the cause; the start is retried every second. {_DISCARD}",
+    )
