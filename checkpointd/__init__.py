@@ -1,6 +1,6 @@
-"""checkpointd keeps a running virtual machine alive through the loss of its host.
+"""checkpointd keeps a virtual machine running when its host fails, by continuous checkpointing to a second host.
 
-See docs/design/overview.md for the parts and the invariants they keep.
+See docs/design/overview.md for the components and their invariants.
 """
 
 from __future__ import annotations

@@ -18,7 +18,6 @@ from checkpointd.daemon import history
 from checkpointd.daemon.crash_report import CrashReport
 from checkpointd.ha import arbiter
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.fencing.windows import uptime_ns
 from checkpointd.ha.ownership import Lineage
 from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -38,6 +37,7 @@ from checkpointd.util.errors import CheckpointdError, FenceError, OwnershipError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.proc import identify
 from checkpointd.wire import messages
+from checkpointd.wire.contact import uptime_ns
 from checkpointd.wire.server import ReplicationServer
 
 if TYPE_CHECKING:

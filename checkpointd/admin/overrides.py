@@ -95,7 +95,7 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
     ]
     if not found:
         raise UsageError(
-            f"{state_dir} has no ownership record of {guest}: see `checkpointd status`, or give --state-dir"
+            f"{state_dir} has no ownership record of {guest}. See `checkpointd status`, or pass --state-dir."
         )
     found = [each for each in found if prefer(each)] or found
     if len(found) > 1:
@@ -103,7 +103,7 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
             each.record.uuid + (f" --namespace {each.records.namespace}" if each.records.namespace else "")
             for each in found
         )
-        raise UsageError(f"{guest} has {len(found)} records here, so nothing is changed. Name one of: {choices}")
+        raise UsageError(f"{guest} has {len(found)} records here, so nothing is changed. Name one of: {choices}.")
     return found[0]
 
 
@@ -123,7 +123,7 @@ def promote_disks(guest: StoredGuest) -> OverrideReport:
     paths = {disk: Path(path) for disk, path in record.replicas.items()}
     otherwise = (
         f"To start the guest from whatever the volumes contain, run `checkpointd discard {guest.quoted}`, then "
-        f"`checkpointd standalone {guest.quoted} --force`"
+        f"`checkpointd standalone {guest.quoted} --force`."
     )
     for probe in start_gate.probe_running(paths):
         if arbiter.is_changed(record, probe):
@@ -145,7 +145,7 @@ def promote_disks(guest: StoredGuest) -> OverrideReport:
             except DiskFailedError:
                 raise  # the replica may be intact
             except DiskError as error:
-                raise DiskError(f"{error}. {otherwise}") from error
+                raise DiskError(f"{error} {otherwise}") from error
             report.data = f"the disks of epoch {found.epoch.number}, {age(found.time)}. "
             if not found.epoch.number:  # a resync to this former owner was rolled back
                 report.data = "the disks as the guest left them when it last ran on this host. "
@@ -181,7 +181,7 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
     if record.replicas:
         raise OwnershipError(
             f"This host has the replica of {guest.quoted}, not its own disks, so nothing is changed. To start the "
-            f"guest from the replica, run `checkpointd failover {guest.quoted} --force`"
+            f"guest from the replica, run `checkpointd failover {guest.quoted} --force`."
         )
     running = guest.running(run_dir)
     with ExitStack() as stack:
@@ -250,7 +250,7 @@ def _require_same(current: Ownership, before: Ownership) -> None:
     if (current.term, current.generations, current.volumes) != (before.term, before.generations, before.volumes):
         raise OwnershipError(
             f"The ownership of {before.display_name} has just changed, so this command has changed nothing. Check "
-            "`checkpointd status`, and retry"
+            "`checkpointd status`, and retry."
         )
 
 
@@ -296,13 +296,13 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
     VolumeError if it is missing, in use or another guest's, and StateError.
     """
     if not (path.is_block_device() or path.is_file()):
-        raise VolumeError(f"{path} is neither a block device nor a raw file. Create it, as large as the guest's disk")
+        raise VolumeError(f"{path} is neither a block device nor a raw file. Create it, as large as the guest's disk.")
     probe = start_gate.probe("", path)
     for owner in start_gate.owners_of(records, probe.identity):
         if owner.uuid != uuid:
             raise VolumeError(
                 f"{path} belongs to the guest {owner.display_name}, so it is not assigned. If that guest no longer "
-                f"needs it, run `checkpointd disk unassign {owner.uuid} {shlex.quote(str(path))}`"
+                f"needs it, run `checkpointd disk unassign {owner.uuid} {shlex.quote(str(path))}`."
             )
         if (known := owner.volume(str(path))) and known.identity == probe.identity:
             return f"{path} is already assigned to {owner.display_name}."
@@ -326,7 +326,7 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
 def unassign(guest: StoredGuest, path: Path) -> None:
     """Remove a volume from a guest's record, and leave its content as it is. Raises VolumeError and StateError."""
     if guest.record.volume(str(path)) is None:
-        raise VolumeError(f"{path} is not assigned to {guest.quoted}: see `checkpointd disk list`")
+        raise VolumeError(f"{path} is not assigned to {guest.quoted}. See `checkpointd disk list`.")
     if path.exists():
         start_gate.require_unused(path)
 

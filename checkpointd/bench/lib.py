@@ -10,7 +10,7 @@ from checkpointd.util.errors import REINSTALL_HINT, NativeError
 try:
     from checkpointd._bench import ffi, lib
 except ImportError as error:
-    raise NativeError(f"The compiled benchmark module cannot be loaded ({error}): {REINSTALL_HINT}") from error
+    raise NativeError(f"The compiled benchmark module cannot be loaded ({error}). {REINSTALL_HINT}") from error
 
 __all__ = ["ffi", "lib"]
 

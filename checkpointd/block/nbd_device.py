@@ -62,7 +62,7 @@ class Nbd(NetlinkSocket):
 
     def _find_family(self) -> int:
         body = _MESSAGE.pack(_CTRL_CMD_GETFAMILY, _VERSION) + attribute(_CTRL_ATTR_FAMILY_NAME, b"nbd\0")
-        ((_, found),) = self.ask(_GENL_ID_CTRL, 0, body, _MESSAGE.size)
+        ((_, found),) = self.query(_GENL_ID_CTRL, 0, body, _MESSAGE.size)
         return int(struct.unpack("=H", found[_CTRL_ATTR_FAMILY_ID])[0])
 
     def connect(self, server: socket.socket, size: int, name: str) -> int:
@@ -78,7 +78,7 @@ class Nbd(NetlinkSocket):
             + attribute(_DEAD_CONN_TIMEOUT, struct.pack("=Q", DEAD_TIMEOUT))
             + _served_at(server, name)
         )
-        ((_, found),) = self.ask(self._family, 0, body, _MESSAGE.size)
+        ((_, found),) = self.query(self._family, 0, body, _MESSAGE.size)
         return int(struct.unpack("=I", found[_INDEX])[0])
 
     def reconnect(self, index: int, server: socket.socket, name: str) -> None:
@@ -86,17 +86,17 @@ class Nbd(NetlinkSocket):
         lets go of this socket at once, and says nothing.
         """
         body = _MESSAGE.pack(_NBD_CMD_RECONFIGURE, _VERSION) + attribute(_INDEX, struct.pack("=I", index))
-        self.order(self._family, 0, body + _served_at(server, name))
+        self.execute(self._family, 0, body + _served_at(server, name))
 
     def disconnect(self, index: int) -> None:
         """Free a device. Requests that are under way fail. Does nothing if it is free."""
         body = _MESSAGE.pack(_NBD_CMD_DISCONNECT, _VERSION) + attribute(_INDEX, struct.pack("=I", index))
-        self.order(self._family, 0, body)
+        self.execute(self._family, 0, body)
 
     def is_connected(self, index: int) -> bool:
         """Return whether a device is somebody's disk, though its server may be gone."""
         body = _MESSAGE.pack(_NBD_CMD_STATUS, _VERSION) + attribute(_INDEX, struct.pack("=I", index))
-        ((_, found),) = self.ask(self._family, 0, body, _MESSAGE.size)
+        ((_, found),) = self.query(self._family, 0, body, _MESSAGE.size)
         devices = read_attributes(found[_DEVICE_LIST])
         return bool(read_attributes(devices[_DEVICE_ITEM])[_DEVICE_CONNECTED][0]) if devices else False
 

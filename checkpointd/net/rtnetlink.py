@@ -69,27 +69,27 @@ class Netlink(NetlinkSocket):
 
     def master(self, index: int) -> int:
         """Return the index of the bridge or other interface that this one belongs to; 0: it belongs to none."""
-        ((_, attributes),) = self.ask(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
+        ((_, attributes),) = self.query(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
         return int(struct.unpack("=I", attributes.get(_IFLA_MASTER, bytes(4)))[0])
 
     def tx_dropped(self, index: int) -> int:
         """Return an interface's tx_dropped counter."""
-        ((_, attributes),) = self.ask(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
+        ((_, attributes),) = self.query(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
         return int(struct.unpack_from("=8Q", attributes[_IFLA_STATS64])[7])  # struct rtnl_link_stats64: tx_dropped
 
     def is_up(self, index: int) -> bool:
         """Return whether an interface is administratively up."""
-        ((head, _),) = self.ask(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
+        ((head, _),) = self.query(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
         return bool(_LINK.unpack(head)[3] & _IFF_UP)
 
     def has_xdp(self, index: int) -> bool:
         """Return whether an XDP program is attached to an interface, in any mode."""
-        ((_, attributes),) = self.ask(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
+        ((_, attributes),) = self.query(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
         return any(_nested(attributes, _IFLA_XDP).get(_IFLA_XDP_ATTACHED, b""))
 
     def filters_vlans(self, bridge: int) -> bool:
         """Return whether a Linux bridge is VLAN-aware."""
-        ((_, attributes),) = self.ask(_RTM_GETLINK, 0, _LINK.pack(0, 0, bridge, 0, 0), _LINK.size)
+        ((_, attributes),) = self.query(_RTM_GETLINK, 0, _LINK.pack(0, 0, bridge, 0, 0), _LINK.size)
         return any(_nested(attributes, _IFLA_LINKINFO, _IFLA_INFO_DATA).get(_IFLA_BR_VLAN_FILTERING, b""))
 
     def ports(self, bridge: int) -> dict[int, BridgePort]:
@@ -97,7 +97,7 @@ class Netlink(NetlinkSocket):
         request = _LINK.pack(socket.AF_BRIDGE, 0, 0, 0, 0)
         request += attribute(_IFLA_EXT_MASK, struct.pack("=I", _RTEXT_FILTER_BRVLAN))
         found = {}
-        for head, attributes in self.ask(_RTM_GETLINK, NLM_F_DUMP, request, _LINK.size):
+        for head, attributes in self.query(_RTM_GETLINK, NLM_F_DUMP, request, _LINK.size):
             state = _nested(attributes, _IFLA_PROTINFO).get(_IFLA_BRPORT_STATE)
             if state and attributes.get(_IFLA_MASTER) == struct.pack("=I", bridge):
                 entries = each_attribute(attributes.get(_IFLA_AF_SPEC, b""))
@@ -113,7 +113,7 @@ class Netlink(NetlinkSocket):
         """Bring an interface up, and set its queue length and its alias."""
         body = _LINK.pack(0, 0, index, _IFF_UP, _IFF_UP)
         body += attribute(_IFLA_TXQLEN, struct.pack("=I", queue)) + attribute(_IFLA_IFALIAS, alias.encode() + b"\0")
-        self.order(_RTM_NEWLINK, 0, body)
+        self.execute(_RTM_NEWLINK, 0, body)
 
     # ------------------------------------------------------------ qdiscs and filters
 
@@ -121,7 +121,7 @@ class Netlink(NetlinkSocket):
         """Return the kind of the qdisc that holds an interface's filters, "clsact" or the older "ingress". None: it has
         none.
         """
-        for head, attributes in self.ask(_RTM_GETQDISC, NLM_F_DUMP, _TC.pack(0, index, 0, 0, 0), _TC.size):
+        for head, attributes in self.query(_RTM_GETQDISC, NLM_F_DUMP, _TC.pack(0, index, 0, 0, 0), _TC.size):
             _, where, handle, _, _ = _TC.unpack(head)
             if (where, handle) == (index, _CLSACT_HANDLE):
                 return _text(attributes[_TCA_KIND])
@@ -129,16 +129,16 @@ class Netlink(NetlinkSocket):
 
     def add_clsact(self, index: int) -> None:
         """Add a `clsact` qdisc. Raises FileExistsError if the interface has one."""
-        self.order(_RTM_NEWQDISC, _NLM_F_CREATE | _NLM_F_EXCL, _clsact(index))
+        self.execute(_RTM_NEWQDISC, _NLM_F_CREATE | _NLM_F_EXCL, _clsact(index))
 
     def remove_clsact(self, index: int) -> None:
         """Remove the `clsact` qdisc with all its filters."""
-        self.order(_RTM_DELQDISC, 0, _clsact(index))
+        self.execute(_RTM_DELQDISC, 0, _clsact(index))
 
     def filters(self, index: int, parent: int) -> list[tuple[int, str, str]]:
         """Return pref, kind and name of each filter at INGRESS or EGRESS, in order. Only "bpf" filters have a name."""
         found = []
-        for head, attributes in self.ask(_RTM_GETTFILTER, NLM_F_DUMP, _TC.pack(0, index, 0, parent, 0), _TC.size):
+        for head, attributes in self.query(_RTM_GETTFILTER, NLM_F_DUMP, _TC.pack(0, index, 0, parent, 0), _TC.size):
             if _TCA_OPTIONS in attributes:  # else it is the head of a list of filters
                 kind = _text(attributes[_TCA_KIND])
                 name = read_attributes(attributes[_TCA_OPTIONS]).get(_TCA_BPF_NAME, b"") if kind == "bpf" else b""
@@ -148,7 +148,7 @@ class Netlink(NetlinkSocket):
     def policer_bursts(self, index: int) -> list[int]:
         """Return the burst of each policer at INGRESS, as the time (ns) that it lasts at the policer's rate."""
         policers = []
-        for _, attributes in self.ask(_RTM_GETTFILTER, NLM_F_DUMP, _TC.pack(0, index, 0, INGRESS, 0), _TC.size):
+        for _, attributes in self.query(_RTM_GETTFILTER, NLM_F_DUMP, _TC.pack(0, index, 0, INGRESS, 0), _TC.size):
             actions, older = _TCA_ACTIONS.get(_text(attributes[_TCA_KIND]), (0, 0))
             options = _nested(attributes, _TCA_OPTIONS)
             policers.append(_nested(options, older))
@@ -169,11 +169,11 @@ class Netlink(NetlinkSocket):
             + attribute(_TCA_BPF_FLAGS, struct.pack("=I", _TCA_BPF_FLAG_ACT_DIRECT))
         )
         body = _program(index, parent, pref) + attribute(_TCA_OPTIONS, options)
-        self.order(_RTM_NEWTFILTER, _NLM_F_CREATE | _NLM_F_REPLACE, body)
+        self.execute(_RTM_NEWTFILTER, _NLM_F_CREATE | _NLM_F_REPLACE, body)
 
     def remove_program(self, index: int, parent: int, pref: int) -> None:
         """Remove the filter that put_program() attached."""
-        self.order(_RTM_DELTFILTER, 0, _program(index, parent, pref))
+        self.execute(_RTM_DELTFILTER, 0, _program(index, parent, pref))
 
 
 def _nested(attributes: Attributes, *kinds: int) -> Attributes:

@@ -63,8 +63,8 @@ def _query(peer: str) -> tuple[dict[int, Interface], int]:
     address = socket.inet_pton(family, str(socket.getaddrinfo(peer, None, family)[0][4][0]).partition("%")[0])
     with NetlinkSocket(socket.NETLINK_ROUTE) as kernel:
         request = _ROUTE.pack(family, 8 * len(address)) + attribute(_RTA_DST, address)
-        ((_, route),) = kernel.ask(_RTM_GETROUTE, 0, request, _ROUTE.size)
-        links = kernel.ask(_RTM_GETLINK, NLM_F_DUMP, _LINK.pack(0, 0, 0, 0, 0), _LINK.size)
+        ((_, route),) = kernel.query(_RTM_GETROUTE, 0, request, _ROUTE.size)
+        links = kernel.query(_RTM_GETLINK, NLM_F_DUMP, _LINK.pack(0, 0, 0, 0, 0), _LINK.size)
     interfaces = {}
     for head, attributes in links:
         _, _, index, flags, _ = _LINK.unpack(head)

@@ -1,4 +1,4 @@
-"""Writes small files that are never half written, and that no crash loses once they are written."""
+"""Writes small files atomically and durably."""
 
 from __future__ import annotations
 
@@ -27,10 +27,9 @@ REAL: Final = cast("FileSystem", os)
 
 
 def put(directory: Path, name: str, data: bytes | Callable[[int], bytes], *, files: FileSystem = REAL) -> None:
-    """Write a file, which replaces the old one whole or not at all. Once this returns, no crash brings the old one
-    back. `data` may be a function of the new file's descriptor. Raises OSError.
+    """Replace a file atomically and durably. `data` may be a function of the new file's descriptor. Raises OSError.
 
-    The order of steps makes that sure: write a temporary file, fsync it, rename it over the file, fsync the directory.
+    The steps are: write a temporary file, fsync it, rename it over the file, fsync the directory.
     """
     path = str(directory / name)
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
@@ -47,15 +46,13 @@ def put(directory: Path, name: str, data: bytes | Callable[[int], bytes], *, fil
 
 
 def remove(directory: Path, name: str) -> None:
-    """Remove the file, if there is one, so that no crash brings it back. Raises OSError."""
+    """Durably remove the file, if it exists. Raises OSError."""
     (directory / name).unlink(missing_ok=True)
     fsync_directory(directory)
 
 
 def make_directory(directory: Path) -> None:
-    """Make the directory like `mkdir -p` with mode 0700, and put it on stable storage: a crash that took the directory
-    away would take its records, too.
-    """
+    """Create a directory like `mkdir -p` with mode 0700, and sync it, so that a crash cannot lose the files in it."""
     missing = []
     while not directory.is_dir():
         missing.append(directory)
@@ -66,7 +63,7 @@ def make_directory(directory: Path) -> None:
 
 
 def fsync_directory(path: Path | str, files: FileSystem = REAL) -> None:
-    """Put the names in a directory on stable storage. Raises OSError."""
+    """Flush the entries of a directory to stable storage. Raises OSError."""
     fd = files.open(str(path), os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECTORY)
     try:
         files.fsync(fd)

@@ -1,40 +1,38 @@
-"""Errors that are shown to a person, each with the exit code of the process that ends by it.
+"""The errors that are shown to the operator, each with its exit code.
 
-The docstring of a class says what it means; its message says what is wrong and what to do.
-Codes: 0 all well, 1 ended degraded (see the message), 2 wrong usage, 3-99 one each as below,
-128+n ended by signal n. `checkpointd --help` prints this table; a test keeps it unique.
+The first line of each docstring appears in `checkpointd --help`. A message gives what happened, the consequence and the
+command to run. Exit codes: 0 success, 1 degraded exit (see the message), 2 usage error, 3-99 as below, 128+n killed by
+signal n. A test keeps them unique.
 """
 
 from __future__ import annotations
 
 from typing import ClassVar, Final
 
-# What helps against a compiled half that is missing, or of another release than the rest.
-REINSTALL_HINT: Final = (
-    "install checkpointd again, as docs/guide/install.md says (for development in a checkout: deploy/setup)"
-)
+# The remedy for a native library that is missing or of another release.
+REINSTALL_HINT: Final = "Reinstall checkpointd (docs/guide/install.md). In a development checkout, run deploy/setup."
 
 
 class CheckpointdError(Exception):
-    """Something a person must know; str() is one sentence of what is wrong and what to do."""
+    """The command failed or ended degraded; see the message."""
 
     exit_code: ClassVar[int] = 1
 
 
 class UsageError(CheckpointdError):
-    """Wrong arguments or configuration; the message lists every fault at once."""
+    """The arguments or the configuration are invalid; the message lists all errors."""
 
     exit_code = 2
 
 
 class HypervisorError(CheckpointdError):
-    """The hypervisor is missing, unsuitable, or a call to it failed."""
+    """The hypervisor is missing or unsupported, or a call to it failed."""
 
     exit_code = 3
 
 
 class NoSuchDomainError(HypervisorError):
-    """No domain with that domid or UUID lives here."""
+    """No domain with that name, domid or UUID exists on this host."""
 
     exit_code = 4
 
@@ -52,67 +50,69 @@ class HostLostError(HypervisorError):
 
 
 class KeyFileError(CheckpointdError):
-    """A key is missing, malformed, or readable by others than its owner."""
+    """A key is missing, malformed, or accessible to other users."""
 
     exit_code = 7
 
 
 class WireError(CheckpointdError):
-    """The peer broke the protocol, or cannot be reached."""
+    """The peer is unreachable, or violated the protocol."""
 
     exit_code = 8
 
 
 class RefusedError(CheckpointdError):
-    """The secondary refused: another term runs this guest, or another engine protects it."""
+    """The secondary refused the guest: it has failed over, or another primary protects it."""
 
     exit_code = 9
 
 
 class StreamError(CheckpointdError):
-    """A stream is malformed; the message says where."""
+    """A migration stream is malformed; the message gives the position."""
 
     exit_code = 10
 
 
 class NativeError(CheckpointdError):
-    """The compiled hot path is missing, stale, fails its self-test, or a kernel was demanded that this CPU lacks."""
+    """The native library is missing, stale or faulty, or this CPU does not support the requested SIMD
+    implementation.
+    """
 
     exit_code = 11
 
 
 class StateError(CheckpointdError):
-    """What was written to stable storage cannot be read back, or not be written."""
+    """State on stable storage cannot be read or written."""
 
     exit_code = 12
 
 
 class FenceError(CheckpointdError):
-    """The other side could not be fenced, so nothing was activated."""
+    """The peer could not be fenced, so there was no failover."""
 
     exit_code = 13
 
 
 class ProtectionLostError(CheckpointdError):
-    """Protection was given up; the guest goes on running unprotected or held, as the message says."""
+    """Protection was aborted. The guest continues unprotected, possibly with its output blocked; see the message."""
 
     exit_code = 14
 
 
 class UnsupportedGuestError(HypervisorError):
-    """The guest cannot be protected as it is: its type, its devices or its configuration would have to change."""
+    """The guest's type, devices or configuration are not supported."""
 
     exit_code = 15
 
 
 class DirtyLogLostError(HypervisorError):
-    """The engine does not see any more which of the guest's pages change; another one, begun anew, does."""
+    """Dirty page logging for the guest has stopped. A restarted primary enables it again."""
 
     exit_code = 16
 
 
 class DaemonError(CheckpointdError):
-    """A daemon of this machine does not answer, or this user may not ask it."""
+    """A local daemon does not respond, or this user may not access it."""
 
     exit_code = 17
 
@@ -133,7 +133,7 @@ class VolumeSizeError(HypervisorError):
         """Return the error for the volume `path` of `size` bytes, whose `disk` has `needed` bytes."""
         return cls(
             f"{path} on the secondary has {size} bytes, but the guest's disk {disk} needs {needed}. Grow it there: "
-            f"`lvextend --size {needed}b {path}`, or for a raw file `fallocate --length {needed} {path}`"
+            f"`lvextend --size {needed}b {path}`, or for a raw file `fallocate --length {needed} {path}`."
         )
 
 
@@ -150,6 +150,6 @@ class SplitBrainError(CheckpointdError):
 
 
 class EngineStalledError(CheckpointdError):
-    """The engine was stuck and ended itself, so that its guest runs on; the guest's output stays held."""
+    """The primary stalled and exited so that the guest can resume. The guest's output remains blocked."""
 
     exit_code = 70  # EX_SOFTWARE of sysexits(3): the engine itself is at fault

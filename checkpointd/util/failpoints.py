@@ -1,18 +1,19 @@
-"""Fault injection for the tests: named points in the code at which a process can be made to die, stop or fail.
+"""Fault injection for tests: named points in the code at which a process can be killed, stopped or made to fail.
 
-Armed only by the environment variable CHECKPOINTD_FAULTS; unarmed, a point costs one test of a module global.
-Syntax: rules separated by commas, each ``[POINT[@N]>]POINT[@N]=ACTION[+ACTION...]``: the N-th passage (from 1, default
-1) of POINT performs the actions in order. Where another point stands before it, passages count only once that one has
-been passed as often: ``secondary.after-commit@3>secondary.frame`` is the first frame after the third commit.
+Only the environment variable CHECKPOINTD_FAULTS arms them. An unarmed point costs one test of a module global.
+
+Syntax: rules separated by commas, each ``[POINT[@N]>]POINT[@N]=ACTION[+ACTION...]``. The N-th hit of POINT (from 1,
+default 1) performs the actions in order. With a preceding point, hits count only after that point's N-th hit:
+``secondary.after-commit@3>secondary.frame`` is the first frame after the third commit.
 
     kill        SIGKILL this process
     kill-NAME   SIGKILL the process registered under NAME (``register_target``), e.g. kill-host
     stop        SIGSTOP this process
     fail        raise InjectedFault (in C: return -EIO)
-    again       do not count: the rule acts at every passage from the N-th on
+    again       also act on every hit after the N-th
 
 Points of the hypervisor table are named ``hv.<function>`` (hv.suspend, hv.harvest, ...) and are served by the
-embedded adapter; all others are calls of point() in Python.
+embedded backend; all others are calls of point() in Python.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import os
 import re
 import signal
 import threading
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from checkpointd.util.errors import CheckpointdError, UsageError
 
@@ -29,33 +30,33 @@ ENVIRONMENT = "CHECKPOINTD_FAULTS"
 
 
 def strict() -> bool:
-    """Return whether a broken invariant has to end the process, as tests want it. Outside tests the process deals with
-    it.
+    """Return whether a violated invariant must abort the process, as it does in tests. Otherwise the process
+    recovers.
     """
     return "CHECKPOINTD_STRICT" in os.environ
 
 
-class InjectedFault(CheckpointdError):  # noqa: N818 - it is a fault, injected
-    """A test asked for this failure through CHECKPOINTD_FAULTS."""
+class InjectedFault(CheckpointdError):  # noqa: N818 - the established term
+    """A failure that a test requested through CHECKPOINTD_FAULTS."""
 
 
 @dataclass(slots=True)
 class Rule:
     point: str
-    at: int  # acts at this passage, counted from 1
+    at: int  # the hit that triggers the actions, counted from 1
     actions: tuple[str, ...]
-    after: Rule | None = None  # passages count only once this rule's passage has come; it has no actions
-    passed: int = field(default=0)
+    after: Rule | None = None  # hits count only once this rule, which has no actions, has triggered
+    hits: int = 0
 
-    def passes(self, name: str) -> bool:
-        """Count that the point `name` is passed, and return whether the rule acts now."""
-        if self.after is not None and self.after.passed < self.after.at:
-            self.after.passes(name)
+    def hit(self, name: str) -> bool:
+        """Count a hit of the point `name`, and return whether the rule triggers."""
+        if self.after is not None and self.after.hits < self.after.at:
+            self.after.hit(name)
             return False
         if name != self.point:
             return False
-        self.passed += 1
-        return self.passed == self.at or (self.passed > self.at and "again" in self.actions)
+        self.hits += 1
+        return self.hits == self.at or (self.hits > self.at and "again" in self.actions)
 
 
 _POINTS = re.compile(r"([^@>]+(@[0-9]+)?>)*[^@>]+(@[0-9]+)?")
@@ -96,16 +97,16 @@ def armed() -> list[Rule]:
 
 
 def register_target(name: str, pid: int) -> None:
-    """Let the action kill-NAME strike process `pid`."""
+    """Register process `pid` as the target of the action kill-NAME."""
     _targets[name] = pid
 
 
 def point(name: str) -> None:
-    """Mark a place in the code at which the rules for `name` act. Raises InjectedFault if a rule says `fail`."""
+    """Perform the actions of the rules for `name` that trigger. Raises InjectedFault for the action `fail`."""
     if not _rules:
         return
     with _lock:
-        due = [rule for rule in _rules if rule.passes(name)]
+        due = [rule for rule in _rules if rule.hit(name)]
     for rule in due:
         for action in rule.actions:
             perform(action, name)
@@ -115,7 +116,7 @@ def perform(action: str, name: str) -> None:
     if action == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
     elif action == "stop":
-        # To this thread. Another thread would take a signal to the process, and this one be past the point by then.
+        # Signal this thread. If another thread took the signal, this one could run past the point.
         signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
     elif action == "fail":
         raise InjectedFault(f"injected at {name}")

@@ -1,4 +1,4 @@
-"""Asks the Linux kernel questions and gives it orders by netlink(7). What they are about is up to the subclasses."""
+"""A minimal netlink(7) client. Subclasses implement the protocol families."""
 
 from __future__ import annotations
 
@@ -14,47 +14,45 @@ if TYPE_CHECKING:
 
 _NLM_F_REQUEST, _NLM_F_ACK, NLM_F_DUMP = 0x1, 0x4, 0x300
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
-_NLA_TYPE_MASK = 0x3FFF  # the two bits above it say how the attribute is encoded
+_NLA_TYPE_MASK = 0x3FFF  # the two higher bits are encoding flags
 
 _HEADER = struct.Struct("=IHHII")  # struct nlmsghdr: length, type, flags, sequence, port
 _ATTRIBUTE = struct.Struct("=HH")  # struct nlattr: length, type
-_ANSWER = 1 << 16  # bytes; the kernel sends 32 KiB at a time at most
+_RECEIVE_SIZE = 1 << 16  # bytes; the kernel sends 32 KiB at a time at most
 
 Attributes = dict[int, bytes]
 
 
 class NetlinkSocket(Closing):
-    """A connection to one part of the kernel. Close it, or use it as a context manager."""
+    """A socket of one netlink protocol family."""
 
     def __init__(self, protocol: int) -> None:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
 
     def close(self) -> None:
-        """Close the connection. Idempotent."""
+        """Close the socket. Idempotent."""
         self._socket.close()
 
-    def order(self, kind: int, flags: int, body: bytes) -> None:
-        """Have the kernel do something, and wait until it has. Raises OSError with the kernel's reason."""
+    def execute(self, kind: int, flags: int, body: bytes) -> None:
+        """Send a request, and wait for its acknowledgement. Raises OSError with the kernel's error."""
         self._send(kind, flags | _NLM_F_ACK, body)
-        for _ in self._answers():
+        for _ in self._replies():
             pass
 
-    def ask(self, kind: int, flags: int, body: bytes, size: int) -> list[tuple[bytes, Attributes]]:
-        """Return the kernel's answers to a question: the struct of `size` bytes that each begins with, and its
-        attributes. Raises OSError with the kernel's reason.
+    def query(self, kind: int, flags: int, body: bytes, size: int) -> list[tuple[bytes, Attributes]]:
+        """Send a request, and return each reply as its leading struct of `size` bytes and its attributes. Raises
+        OSError with the kernel's error.
         """
         self._send(kind, flags | (0 if flags & NLM_F_DUMP else _NLM_F_ACK), body)
-        return [(answer[:size], read_attributes(answer[size:])) for answer in self._answers()]
+        return [(reply[:size], read_attributes(reply[size:])) for reply in self._replies()]
 
     def _send(self, kind: int, flags: int, body: bytes) -> None:
         self._socket.send(_HEADER.pack(_HEADER.size + len(body), kind, flags | _NLM_F_REQUEST, 0, 0) + body)
 
-    def _answers(self) -> Iterator[bytes]:
-        """Yield the bodies of the messages up to the one that ends the kernel's answer. Raises OSError if that is an
-        error.
-        """
+    def _replies(self) -> Iterator[bytes]:
+        """Yield the body of each reply, up to NLMSG_DONE or NLMSG_ERROR. Raises OSError if that carries an error."""
         while True:
-            data = self._socket.recv(_ANSWER)
+            data = self._socket.recv(_RECEIVE_SIZE)
             while data:
                 length, kind, _, _, _ = _HEADER.unpack_from(data)
                 body, data = data[_HEADER.size : length], data[_aligned(length) :]
@@ -67,7 +65,7 @@ class NetlinkSocket(Closing):
 
 
 def attribute(kind: int, value: bytes) -> bytes:
-    """Return an attribute of a message, with the padding that the next one needs."""
+    """Encode an attribute, including its trailing padding."""
     length = _ATTRIBUTE.size + len(value)
     return (_ATTRIBUTE.pack(length, kind) + value).ljust(_aligned(length), b"\0")
 
@@ -86,5 +84,5 @@ def each_attribute(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _aligned(length: int) -> int:
-    """Return where what follows `length` bytes begins: at a multiple of four."""
+    """Round `length` up to a multiple of four."""
     return length + 3 & ~3

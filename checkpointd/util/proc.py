@@ -1,4 +1,4 @@
-"""Tells processes apart even if a pid is used again, watches whether they are gone, and kills them."""
+"""Identifies, monitors and kills processes, without being misled by reused pids."""
 
 from __future__ import annotations
 
@@ -20,18 +20,16 @@ PF_EXITING, PF_SIGNALED = 0x4, 0x400
 
 
 def machine_boot() -> str:
-    """Return the id of this computer's present boot, the same in all containers: proc(5),
-    /proc/sys/kernel/random/boot_id.
-    """
+    """Return the kernel's boot ID, which is the same in all containers. See proc(5)."""
     return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
 
 
 def boot_id() -> str:
-    """Return an id of this boot and this container. Processes with the same id can compare pids and start times.
+    """Return an ID of this boot and this container. Processes with the same ID can compare pids and start times.
 
-    Outside containers that is machine_boot(). In a container the PID namespace is added, because pids mean nothing
-    beyond it, and a time namespace, because start times differ there. A process with another boot_id() is out of sight,
-    which does not mean that it is gone.
+    Outside containers it is machine_boot(). In a container the PID namespace is appended, because pids are local to it,
+    and so is a time namespace, because it shifts start times. A process with another boot_id() is not visible, which
+    does not mean that it has exited.
     """
     boot = machine_boot()
     pids = Path("/proc/self/ns/pid").stat().st_ino
@@ -45,21 +43,21 @@ def boot_id() -> str:
 
 
 def is_this_boot(boot: str) -> bool:
-    """Return whether `boot`, from some boot_id(), is this computer's present boot, in whatever container."""
+    """Return whether `boot`, a boot_id() from any container, belongs to this machine's current boot."""
     return boot.partition("/")[0] == machine_boot()
 
 
 @cache
 def proc_shows_own_namespace() -> bool:
     """Return whether /proc shows the processes of this PID namespace. If not, /proc was mounted outside, as after
-    `unshare --pid` alone, and shows other processes under the pids of ours.
+    `unshare --pid` alone, and its pids refer to other processes.
     """
     status = Path("/proc/self/status").read_text(encoding="utf-8", errors="replace")
     return all(len(line.split()) == 2 for line in status.splitlines() if line.startswith("NSpid:"))
 
 
 def start_time(pid: int) -> int | None:
-    """Return the clock ticks from boot to the start of process `pid`; None: it has ended, or cannot be seen."""
+    """Return the clock ticks from boot to the start of process `pid`; None: it has exited, or is not visible."""
     if pid != os.getpid() and not proc_shows_own_namespace():
         return None
     try:
@@ -82,15 +80,13 @@ def is_trusted(process: Path) -> bool:
 
 
 def cpu_time(pid: int) -> float:
-    """Return the seconds of processor time that process `pid` has used, also after its end until somebody waits for it.
-    Raises ProcessLookupError if there is no such process.
-    """
+    """Return the CPU seconds that process `pid` has used, even if it is a zombie. Raises ProcessLookupError."""
     fields = _stat(pid)
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def is_exiting(pid: int) -> bool:
-    """Return whether process `pid` has ended or is ending. Its end may take the kernel seconds, if much was mapped."""
+    """Return whether process `pid` has exited or is exiting. With large mappings an exit may take seconds."""
     try:
         return bool(int(_stat(pid)[6]) & (PF_EXITING | PF_SIGNALED))
     except ProcessLookupError:
@@ -98,8 +94,8 @@ def is_exiting(pid: int) -> bool:
 
 
 def all_threads_exited(pid: int) -> bool:
-    """Return whether every thread of process `pid` has ended. Its memory and its files may still be there, for seconds
-    if much was mapped. False also for a process that cannot be seen.
+    """Return whether every thread of process `pid` has exited. With large mappings, its memory and its files may remain
+    for seconds. False also for a process that is not visible.
     """
     before = _threads(pid)
     for thread in before:
@@ -108,7 +104,7 @@ def all_threads_exited(pid: int) -> bool:
                 return False
         except ProcessLookupError:
             pass  # the thread has ended
-    return bool(before) and _threads(pid) <= before  # else a thread had started another one before it ended
+    return bool(before) and _threads(pid) <= before  # otherwise a thread started another one before it exited
 
 
 def _threads(pid: int) -> set[int]:
@@ -140,7 +136,7 @@ def identify(pid: int | None = None, control: str = "") -> HostIdentity:
 
 
 def kill(identity: HostIdentity) -> None:
-    """Send SIGKILL to the process that `identity` names, if it still lives. Spare any later one with its pid."""
+    """Send SIGKILL to the process that `identity` names, if it exists. A later process with its pid is not affected."""
     pidfd = open_pidfd(identity) if identity.boot_id == boot_id() and proc_shows_own_namespace() else None
     if pidfd is None:
         return
@@ -156,8 +152,8 @@ def open_pidfd(identity: HostIdentity) -> int | None:
     """Return a pidfd of the process that `identity` names; None: it is gone, even if a later process has its pid. The
     process must be of this boot_id().
 
-    A process whose start time cannot be seen (another user's, if /proc is mounted with hidepid, or if /proc is from
-    outside) does not count as gone. Its pidfd becomes readable once it has ended.
+    A process whose start time is not visible (another user's with hidepid, or if /proc is from another namespace) does
+    not count as gone. Its pidfd becomes readable once it has exited.
     """
     try:
         pidfd = os.pidfd_open(identity.pid)
@@ -166,7 +162,10 @@ def open_pidfd(identity: HostIdentity) -> int | None:
         if identity.pid > 0 and error.errno in (errno.ESRCH, errno.EINVAL, errno.ENOENT):
             return None
         raise
-    if start_time(identity.pid) in (None, identity.start_time):  # after the open, so that both are of one process
+    if start_time(identity.pid) in (
+        None,
+        identity.start_time,
+    ):  # after the open, so that both refer to the same process
         return pidfd
     os.close(pidfd)
     return None
@@ -180,8 +179,8 @@ class ProcessWatch:
         self._pidfd = None if self._elsewhere else open_pidfd(identity)
 
     def gone(self, timeout: float) -> bool | None:
-        """Wait `timeout` seconds at most for the end of the process. Return whether it has ended; None: it cannot be
-        seen from here, because it is on another host or in another container.
+        """Wait at most `timeout` seconds for the process to exit, and return whether it has. None: it is not visible,
+        because it is on another host or in another container.
         """
         if self._elsewhere:
             return None
@@ -195,4 +194,4 @@ class ProcessWatch:
         if self._pidfd is not None:
             os.close(self._pidfd)
             self._pidfd = None
-            self._elsewhere = True  # gone() gives None from now on
+            self._elsewhere = True  # gone() returns None from now on

@@ -1,4 +1,4 @@
-"""Says how modules of checkpointd are run as processes of their own, and how `ps` shows them."""
+"""Starts checkpointd's modules as separate processes, and sets the title and memory policy of a process."""
 
 from __future__ import annotations
 
@@ -19,37 +19,37 @@ log = logging.getLogger(__name__)
 def module_command(name: str, *arguments: str) -> tuple[str, ...]:
     """Return the command line that runs module `name`. The module imports nothing from the current directory (-P).
 
-    A daemon is started wherever its operator stands, often as root. A `json.py` in that directory is a stranger's code,
-    and a source tree of checkpointd there is another release than the one installed.
+    A daemon may be started in any directory, often as root. A `json.py` there is untrusted code, and a checkpointd
+    source tree there may be another release than the installed one.
     """
     return (sys.executable, "-P", "-m", name, *arguments)
 
 
-def wait_until_ready(process: subprocess.Popen[bytes], word: bytes, timeout: float) -> int | None:
-    """Wait until a process that was just started says `word` on its standard output, a pipe without a buffer, and close
-    that. None: it has said so. Otherwise, and after `timeout` seconds, kill the process and return its exit code.
+def wait_until_ready(process: subprocess.Popen[bytes], token: bytes, timeout: float) -> int | None:
+    """Wait until a new process writes `token` to its standard output, an unbuffered pipe, and close that. Returns None
+    on success. On other output or after `timeout` seconds, kills the process and returns its exit code.
     """
     assert process.stdout is not None, "it is a pipe"
     with process.stdout:
         poll = select.poll()
         poll.register(process.stdout, select.POLLIN)
-        if poll.poll(timeout * 1000) and process.stdout.read(len(word)) == word:
+        if poll.poll(timeout * 1000) and process.stdout.read(len(token)) == token:
             return None
     process.kill()
     return process.wait()
 
 
 def set_process_title(*words: str) -> None:
-    """Let `ps`, `pgrep` and `pkill -f` show these words for this process, in place of how it was started.
+    """Replace the command line that `ps`, `pgrep` and `pkill -f` see for this process.
 
-    The kernel shows the memory that the arguments were passed in (proc(5), /proc/PID/cmdline), so they are written
-    over, and what finds no room there is cut off. Without /proc nothing happens.
+    This overwrites the original arguments (proc(5), /proc/PID/cmdline), so a longer title is truncated. It does nothing
+    without /proc.
     """
     try:
         stat = Path("/proc/self/stat").read_bytes()
     except OSError:
         return
-    # arg_start and arg_end, fields 48 and 49; the command's name (field 2) may hold anything but its end.
+    # arg_start and arg_end, fields 48 and 49. The command name (field 2) may contain anything, so count from its end.
     start, end = (int(field) for field in stat.rpartition(b")")[2].split()[45:47])
     if start and end > start:
         shown = "\0".join(words).encode()[: end - start - 1]
@@ -61,13 +61,13 @@ _MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
 
 
 def lock_memory() -> None:
-    """Keep this process's memory from being swapped out, and let the kernel kill others first when memory runs out."""
+    """Lock this process's memory against swapping, and make it a last choice for the OOM killer."""
     libc = ctypes.CDLL(None, use_errno=True)
     for flags in (_MCL_CURRENT, _MCL_FUTURE | _MCL_ONFAULT):
         if libc.mlockall(flags):
-            log.warning("memory is not locked: %s", os.strerror(ctypes.get_errno()))
+            log.warning("Cannot lock memory: %s. This process may be swapped out.", os.strerror(ctypes.get_errno()))
             break
     try:
         Path("/proc/self/oom_score_adj").write_text("-900", encoding="ascii")
     except OSError as error:
-        log.warning("this process is not spared when memory runs out: %s", error.strerror)
+        log.warning("Cannot set oom_score_adj: %s. The OOM killer may choose this process.", error.strerror)

@@ -1,1 +1,1 @@
-"""Our protocol between primary and secondary, on ZeroMQ and TCP, specified in docs/reference/wire-protocol.md."""
+"""The replication protocol between primary and secondary, on ZeroMQ and TCP (docs/reference/wire-protocol.md)."""

@@ -1,7 +1,6 @@
 """Encodes and decodes the payload of a COMPRESSED frame, which carries the pages of a PAGES frame in fewer bytes.
 
-docs/reference/wire-protocol.md specifies it in section 6. Pure. FrameError is the only exception, whatever the peer
-sent.
+See docs/reference/wire-protocol.md, section 6. Pure. The only exception is FrameError, whatever the peer sent.
 """
 
 from __future__ import annotations
@@ -18,23 +17,23 @@ if TYPE_CHECKING:
     from checkpointd.wire.frames import BytesLike
 
 _HEAD: Final = struct.Struct("<16sIIII")
-DELTA: Final = 1  # flag: for some pages the body has only what changed since the secondary got them
+DELTA: Final = 1  # flag: some pages are encoded as differences from the secondary's copy
 ZSTD: Final = 2  # flag: the body is a Zstandard frame
 _NAME: Final = "COMPRESSED"
 
-# Measured on pages of shared libraries and of a key-value store, 1 MiB at a time: level 1 gives nearly all that 3
-# gives, in half the time; the levels below 0 are not much faster, and give a quarter less.
+# Measured on pages of shared libraries and of a key-value store, 1 MiB at a time: level 1 compresses nearly as well as
+# 3 in half the time. Negative levels are not much faster, and save a quarter less.
 LEVEL: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
 class CompressedPayload:
-    """The payload of a COMPRESSED frame: a body from which the secondary makes the payload of a PAGES frame."""
+    """The payload of a COMPRESSED frame: a body from which the secondary reconstructs the payload of a PAGES frame."""
 
     digest: bytes  # of the PAGES payload, 16 bytes
     length: int  # bytes of the PAGES payload
     body_length: int  # bytes of the body, before compression
-    flags: int  # CHANGES, ZSTD, or both
+    flags: int  # DELTA, ZSTD, or both
     body: BytesLike
 
     @property
@@ -43,7 +42,7 @@ class CompressedPayload:
         return _HEAD.size + len(self.body)
 
     @property
-    def changes(self) -> bool:
+    def is_delta(self) -> bool:
         return bool(self.flags & DELTA)
 
     def pack(self) -> bytes:
@@ -52,32 +51,32 @@ class CompressedPayload:
 
 
 def unpack(payload: BytesLike) -> CompressedPayload:
-    """Decode the payload of a COMPRESSED frame, except its body, which Codec.body() decompresses.
+    """Decode the payload of a COMPRESSED frame, except its body, which ZstdCodec.body() decompresses.
 
     Raises FrameError unless the flags are valid and every length is within its bounds.
     """
     view = memoryview(payload)
     if view.nbytes <= _HEAD.size:
-        raise FrameError(_NAME, f"has {view.nbytes} octets: too few")
+        raise FrameError(_NAME, f"has only {view.nbytes} bytes")
     digest, length, body_length, flags, reserved = _HEAD.unpack_from(view)
     body = view[_HEAD.size :]
     if digest == NO_DIGEST:
-        raise FrameError(_NAME, "has no digest of what it stands for")
+        raise FrameError(_NAME, "has no digest of the uncompressed payload")
     if reserved or flags & ~(DELTA | ZSTD) or not flags:
         raise FrameError(_NAME, f"has the flags {flags:#x} and {reserved:#x}")
     if length % 8 or not 0 < length <= BULK_PAYLOAD_MAX:
-        raise FrameError(_NAME, f"stands for {length} octets")
+        raise FrameError(_NAME, f"has an uncompressed length of {length} bytes")
     if not flags & DELTA and body_length != length:
-        raise FrameError(_NAME, f"has a body of {body_length} octets in place of {length}")
+        raise FrameError(_NAME, f"has a body of {body_length} bytes instead of {length}")
     if not 0 < body_length <= BULK_PAYLOAD_MAX:
-        raise FrameError(_NAME, f"has a body of {body_length} octets")
+        raise FrameError(_NAME, f"has a body of {body_length} bytes")
     if not flags & ZSTD and body.nbytes != body_length:
-        raise FrameError(_NAME, f"says that its body has {body_length} octets, and has {body.nbytes}")
+        raise FrameError(_NAME, f"declares a body of {body_length} bytes, but has {body.nbytes}")
     return CompressedPayload(digest, length, body_length, flags, body)
 
 
 class ZstdCodec:
-    """Compresses and decompresses by Zstandard, for one thread: the bodies of COMPRESSED frames, and DEVICES."""
+    """Zstandard compression for the bodies of COMPRESSED frames and for DEVICES. Not thread-safe."""
 
     def __init__(self) -> None:
         self._pack = zstandard.ZstdCompressor(level=LEVEL, write_checksum=False)
@@ -86,27 +85,25 @@ class ZstdCodec:
     def compress(self, body: BytesLike) -> bytes:
         return self._pack.compress(body)
 
-    def body(self, reduced: CompressedPayload) -> BytesLike:
+    def body(self, payload: CompressedPayload) -> BytesLike:
         """Return the body, decompressed if it was compressed. Raises FrameError if it cannot be decompressed.
 
         This takes no more memory than `body_length`, which unpack() has checked.
         """
-        if not reduced.flags & ZSTD:
-            return reduced.body
-        body = self.decompress(reduced.body, _NAME, reduced.body_length)
-        if len(body) != reduced.body_length:
-            raise FrameError(_NAME, f"holds {len(body)} octets, not {reduced.body_length}")
+        if not payload.flags & ZSTD:
+            return payload.body
+        body = self.decompress(payload.body, _NAME, payload.body_length)
+        if len(body) != payload.body_length:
+            raise FrameError(_NAME, f"decompresses to {len(body)} bytes, not {payload.body_length}")
         return body
 
-    def decompress(self, data: BytesLike, name: str, most: int = BULK_PAYLOAD_MAX) -> bytes:
-        """Undo compress(). The result has `most` bytes at most. Raises FrameError, with the frame's `name`, if that is
-        not possible.
-        """
+    def decompress(self, data: BytesLike, name: str, limit: int = BULK_PAYLOAD_MAX) -> bytes:
+        """Decompress to at most `limit` bytes. Raises FrameError, with the frame's `name`, if that is not possible."""
         try:
             # decompress() would allocate whatever length the sender has written into the Zstandard frame.
-            said = zstandard.get_frame_parameters(data).content_size
-            if said > most:
-                raise FrameError(name, f"holds {said} octets, not {most} at most")
+            declared = zstandard.get_frame_parameters(data).content_size
+            if declared > limit:
+                raise FrameError(name, f"decompresses to {declared} bytes, and the limit is {limit}")
             return self._unpack.decompress(data)
         except zstandard.ZstdError as error:
             raise FrameError(name, f"cannot be decompressed: {error}") from None

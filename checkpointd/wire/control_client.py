@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from checkpointd.ha.fencing.windows import LastContact, uptime_ns
 from checkpointd.util.errors import WireError
 from checkpointd.util.wake import Wake
 from checkpointd.wire import connect_errors
+from checkpointd.wire.contact import LastContact, uptime_ns
 from checkpointd.wire.frames import FrameError
 from checkpointd.wire.messages import Hello, encode
 from checkpointd.wire.session import ControlSession, LoopProgress

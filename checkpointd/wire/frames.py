@@ -1,7 +1,6 @@
-"""The header that begins each message, and what each kind of message may carry (docs/reference/wire-protocol.md, 2 and
-3).
+"""The frame header, and the limits of each kind of message (docs/reference/wire-protocol.md, sections 2 and 3).
 
-Pure: bytes in, values out. Whatever the bytes, the only exception is FrameError, and it names the field.
+Pure. The only exception is FrameError, whatever the input, and it names the field.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ BytesLike: TypeAlias = bytes | bytearray | memoryview
 MAGIC: Final = 0x314B4843  # "CHK1" as bytes
 VERSION: Final = 15
 HEADER_BYTES: Final = 64
-FLAG: Final = 1  # the only flag that there is; section 3 of the specification says what it means for each kind
+FLAG: Final = 1  # the only flag; section 3 of the specification defines its meaning for each kind
 NO_DIGEST: Final = bytes(16)
 
-# Bytes of payload. Control: the largest JSON document. Bulk: one PAGE_DATA record of 256 pages (1 050 640), and room
-# for a context of 1 MiB with the headers of its records.
+# Bytes of payload. Control: the largest JSON document. Bulk: one PAGE_DATA record of 256 pages (1 050 640), or a
+# context of 1 MiB with the headers of its records.
 CONTROL_PAYLOAD_MAX: Final = 256 << 10
 BULK_PAYLOAD_MAX: Final = (1 << 20) + (64 << 10)
 
@@ -37,14 +36,14 @@ _HEADER: Final = struct.Struct("<IHHIIQQQII16s")
 _PART_END: Final = struct.Struct("<IIQ")
 AUDIT_ENTRY: Final = struct.Struct("<Q16s")  # pfn, digest of its page under the session's key
 UNCHANGED_ENTRY: Final = struct.Struct("<II16s")  # disk, region, digest of the region under the session's key
-REGIONS_MAX: Final = 64  # of a disk, in one question for their digests: the answer takes a second on a slow disk
+REGIONS_MAX: Final = 64  # in one REGIONS_REQUEST; reading this many takes a second on a slow disk
 
 
 class FrameError(WireError):
-    """The peer sent something malformed, so its session ends. Both daemons must be of the same version."""
+    """The peer sent a malformed message, which ends its session. Both daemons must have the same version."""
 
     def __init__(self, field: str, problem: str) -> None:
-        super().__init__(f"malformed message: {field} {problem}")
+        super().__init__(f"Malformed message: {field} {problem}.")
         self.field = field
         self.problem = problem
 
@@ -124,7 +123,7 @@ class Header:
 
 @dataclass(frozen=True, slots=True)
 class _Shape:
-    """What one kind of message may have: header fields, and a payload of `low` to `high` bytes.
+    """The header fields and the payload length (`low` to `high` bytes) that one kind of message may have.
 
     The payload's length is `offset` plus a multiple of `unit`.
     """
@@ -188,7 +187,7 @@ _SHAPES: Final = {
 
 
 def pack(header: Header) -> bytes:
-    """Encode the header. Raises FrameError if unpack() would not take it."""
+    """Encode the header. Raises FrameError if unpack() would reject it."""
     _check(header)
     return _HEADER.pack(
         MAGIC,
@@ -206,15 +205,15 @@ def pack(header: Header) -> bytes:
 
 
 def unpack(data: BytesLike) -> Header:
-    """Decode a header. Raises FrameError if these bytes are no valid one."""
+    """Decode a header. Raises FrameError if it is invalid."""
     size = memoryview(data).nbytes
     if size != HEADER_BYTES:
-        raise FrameError("header", f"has {size} octets, not {HEADER_BYTES}")
+        raise FrameError("header", f"has {size} bytes, not {HEADER_BYTES}")
     magic, version, kind, flags, part, session, term, epoch, sequence, length, digest = _HEADER.unpack(data)
     if magic != MAGIC:
-        raise FrameError("magic", f"is {magic:#010x}, not {MAGIC:#010x}: not checkpointd's")
+        raise FrameError("magic", f"is {magic:#010x}, not {MAGIC:#010x}: this is not checkpointd's protocol")
     if version != VERSION:
-        raise FrameError("version", f"is {version}, this side speaks {VERSION}: run one release on both sides")
+        raise FrameError("version", f"is {version}, but this host uses {VERSION}. Run the same release on both hosts")
     try:
         kind = Kind(kind)
     except ValueError:
@@ -232,38 +231,38 @@ def _check(header: Header) -> None:
         ("part", header.part, U32_MAX),
         ("session", header.session, U64_MAX),
         ("term", header.term, U64_MAX),
-        ("epoch", header.epoch, I64_MAX),  # as JSON has it in other messages
+        ("epoch", header.epoch, I64_MAX),  # the limit of epochs in JSON payloads
         ("sequence", header.sequence, U32_MAX),
     ):
         if not 0 <= value <= limit:
-            raise FrameError(field, f"is {value}, above {limit} or below 0")
+            raise FrameError(field, f"is {value}, not in 0..{limit}")
         if value and field not in shape.uses and field not in ("session", "term"):
-            raise FrameError(field, f"is {value}, but {name} has none: it must be 0")
+            raise FrameError(field, f"is {value}, but must be 0 in {name}")
     if header.session == 0:
         raise FrameError("session", "is 0")
     if not shape.low <= header.length <= shape.high:
-        raise FrameError("length", f"is {header.length}, but {name} has {shape.low} to {shape.high} octets")
+        raise FrameError("length", f"is {header.length}, but {name} has {shape.low} to {shape.high} bytes")
     if (header.length - shape.offset) % shape.unit:
-        raise FrameError("length", f"is {header.length}: {name} has {shape.offset} and n times {shape.unit} octets")
+        raise FrameError("length", f"is {header.length}, but {name} has {shape.offset} + n * {shape.unit} bytes")
     if len(header.digest) != len(NO_DIGEST):
-        raise FrameError("digest", f"has {len(header.digest)} octets, not {len(NO_DIGEST)}")
+        raise FrameError("digest", f"has {len(header.digest)} bytes, not {len(NO_DIGEST)}")
     if header.digest != NO_DIGEST and "digest" not in shape.uses:
         raise FrameError("digest", f"is not 0, but {name} has none")
 
 
 def pack_message(header: Header, payload: BytesLike) -> list[BytesLike]:
-    """Make the ZeroMQ parts of a message: the header, and the payload if there is one. Raises FrameError if the header
-    is invalid or does not fit the payload.
+    """Return the ZeroMQ parts of a message: the header, and the payload if there is one. Raises FrameError if the
+    header is invalid or does not match the payload.
     """
     size = memoryview(payload).nbytes
     if size != header.length:
-        raise FrameError("length", f"is {header.length}, but the payload has {size} octets")
+        raise FrameError("length", f"is {header.length}, but the payload has {size} bytes")
     return [pack(header), payload] if size else [pack(header)]
 
 
 def unpack_message(parts: Sequence[BytesLike], channel: Channel) -> tuple[Header, memoryview]:
-    """Return the header and the payload of a message that came by `channel`. Raises FrameError if the header is
-    invalid, or the payload has another size than it says. The payload's content is not checked.
+    """Return the header and the payload of a message received on `channel`. Raises FrameError if the header is invalid
+    or does not match the payload's length. The payload's content is not checked.
     """
     if not 1 <= len(parts) <= 2:
         raise FrameError("message", f"has {len(parts)} parts, not 1 or 2")
@@ -272,14 +271,14 @@ def unpack_message(parts: Sequence[BytesLike], channel: Channel) -> tuple[Header
         raise FrameError("kind", f"{header.kind.name} does not belong on {channel.name}")
     payload = memoryview(parts[1] if len(parts) == 2 else b"")
     if payload.nbytes != header.length:
-        raise FrameError("length", f"is {header.length}, but {payload.nbytes} octets came")
+        raise FrameError("length", f"is {header.length}, but {payload.nbytes} bytes were received")
     if len(parts) == 2 and not payload.nbytes:
         raise FrameError("message", "has an empty second part")
     return header, payload
 
 
 class Digester(Protocol):
-    """A session's digest key (section 5), which makes a digest of 16 bytes from data of any length."""
+    """A session's digest key (section 5), which computes a 16-byte digest of data of any length."""
 
     def digest(self, data: BytesLike, /) -> bytes: ...
 
@@ -291,11 +290,11 @@ def seal(header: Header, payload: BytesLike, key: Digester) -> Header:
 
 
 def check_digest(header: Header, payload: BytesLike, key: Digester) -> None:
-    """Raise FrameError if the payload does not fit the digest that seal() has put into the header."""
+    """Raise FrameError if the payload does not match the digest that seal() has put into the header."""
     if header.length and key.digest(payload) != header.digest:
         raise FrameError(
             "digest",
-            f"does not fit the payload ({header.kind.name}, epoch {header.epoch},"
+            f"does not match the payload ({header.kind.name}, epoch {header.epoch},"
             f" part {header.part}, sequence {header.sequence}): the sender's memory changed"
             " while it was sent",
         )
@@ -303,11 +302,11 @@ def check_digest(header: Header, payload: BytesLike, key: Digester) -> None:
 
 @dataclass(frozen=True, slots=True)
 class PartEnd:
-    """The payload of PART_END, which says how much the part has, so that the secondary can tell whether all came."""
+    """The payload of PART_END, by which the secondary checks that the part is complete."""
 
     frames: int  # how many frames the part has before PART_END
     final: bool  # this part ends the epoch
-    nbytes: int  # bytes of those frames' payloads; a COMPRESSED one counts as the PAGES payload that it stands for
+    nbytes: int  # total payload of those frames; a COMPRESSED one counts with its uncompressed length
 
     def pack(self) -> bytes:
         return _PART_END.pack(self.frames, FLAG if self.final else 0, self.nbytes)

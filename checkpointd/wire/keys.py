@@ -1,13 +1,12 @@
-"""CURVE keys as files: a role's own pair, and the public keys of the peers that it trusts.
+"""Stores CURVE keys in files: a role's own key pair, and the public keys of its trusted peers.
 
 A key directory, mode 0700:
 
-    own.key             this role's pair, mode 0600, made on first use
+    own.key             this role's pair, mode 0600, created on first use
     trusted/NAME.key    one peer's public key, mode 0600
 
-A key file is text: a first line that says what it is, then `public KEY` and, in own.key only,
-`secret KEY`, both in the 40 characters of Z85 (ZeroMQ RFC 32). Files appear whole or not at all and
-are on stable storage before they are used.
+A key file is text: a title line, then `public KEY` and, in own.key only, `secret KEY`. Each key has 40 characters of
+Z85 (ZeroMQ RFC 32). Files are created atomically, and are on stable storage before they are used.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ LOOPBACK: Final = "loopback"  # the name under which the two roles of one machin
 _TITLE: Final = "checkpointd key file 1"
 _FILE_MAX: Final = 4096  # bytes; a pair has under 200
 _Z85: Final = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
-_NAME: Final = re.compile(r"[A-Za-z0-9:][A-Za-z0-9.:_-]{0,63}")  # addresses, too
+_NAME: Final = re.compile(r"[A-Za-z0-9:][A-Za-z0-9.:_-]{0,63}")  # also allows IP addresses
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,39 +53,38 @@ def parse_public(text: str) -> bytes:
     text = text.strip()
     if not _Z85.fullmatch(text):
         raise KeyFileError(
-            "a public key has 40 characters of Z85; copy it from `checkpointd keys show` of the"
-            " other side, and put it in single quotes"
+            "A public key has 40 characters of Z85. Copy it from `checkpointd keys show` on the other host, and put it "
+            "in single quotes."
         )
     try:
         z85.decode(text)
     except (ValueError, struct.error) as error:
-        raise KeyFileError(f"{text!r} is no Z85 key: {error}") from None
+        raise KeyFileError(f"{text!r} is not a Z85 key: {error}.") from None
     return text.encode("ascii")
 
 
 def read_public(path: Path) -> bytes:
-    """Read a peer's public key from a file: a key file, or a text that is only the key. Raises KeyFileError."""
+    """Read a peer's public key from a file: a key file, or a file that contains only the key. Raises KeyFileError."""
     try:
         with path.open("rb") as file:
             lines = file.read(_FILE_MAX).decode("ascii").split("\n")
     except (OSError, UnicodeDecodeError) as error:
-        raise KeyFileError(f"cannot read a public key from {path}: {error}") from error
+        raise KeyFileError(f"Cannot read a public key from {path}: {error}.") from error
     words = [line.removeprefix("public ") for line in lines if line.strip()]
     if any(line.startswith("secret ") for line in lines):
         raise KeyFileError(
-            f"{path} has a secret key: that must never leave its host. Make a new pair there (remove"
-            " the file), and bring what `checkpointd keys show` prints"
+            f"{path} contains a secret key, which must never leave its host. Remove that key file on its host to "
+            "generate a new pair, and copy the output of `checkpointd keys show` instead."
         )
     if words[:1] == [_TITLE]:
         del words[0]
     if len(words) != 1:
-        raise KeyFileError(f"{path} is no public key: it has {len(words)} lines, not one")
+        raise KeyFileError(f"{path} is not a public key: it has {len(words)} lines instead of one.")
     return parse_public(words[0])
 
 
 def _new_pair() -> KeyPair:
-    # A key that begins with "-" would read as an option on the command line, and one with "#" as a
-    # comment.
+    # On a command line, a key that starts with "-" would be read as an option, and one with "#" as a comment.
     while True:
         public, secret = zmq.curve_keypair()
         if public[:1] not in b"-#":
@@ -96,7 +94,7 @@ def _new_pair() -> KeyPair:
 class KeyStore:
     """The keys of one role, primary or secondary, in `directory`.
 
-    Every fault is a KeyFileError that names the file, and says what to do.
+    Every error is a KeyFileError that names the file and the remedy.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -105,31 +103,29 @@ class KeyStore:
         self._trusted = directory / "trusted"
 
     def own(self) -> KeyPair:
-        """Read the role's own pair, and make it first if there is none. If two processes make it at once, both get the
-        same.
-        """
+        """Return the role's own pair, and generate it if there is none. Concurrent callers get the same pair."""
         if not self._own.exists():
             pair = _new_pair()
             _write_new(self._own, pair.public, pair.secret)
         public, secret = _read(self._own)
         if secret is None:
-            raise KeyFileError(f"{self._own} has no secret key; restore it or remove it")
+            raise KeyFileError(f"{self._own} has no secret key. Restore it or remove it.")
         try:
             matches = zmq.curve_public(secret) == public
         except zmq.ZMQError:
             matches = False
         if not matches:
-            raise KeyFileError(f"{self._own}: the two keys are no pair; restore it or remove it")
+            raise KeyFileError(f"The public and secret keys in {self._own} do not match. Restore it or remove it.")
         return KeyPair(public, secret)
 
     def trusted(self, on_fault: Callable[[KeyFileError], object] | None = None) -> dict[str, bytes]:
-        """Return the public keys of the trusted peers by the peers' names. Raises KeyFileError if a file is faulty.
-        With `on_fault`, call that with the error instead, and leave out only this peer.
+        """Return the public keys of the trusted peers by name. Raises KeyFileError if a file is invalid. With
+        `on_fault`, pass the error to it instead, and skip that peer.
         """
         try:
             files = sorted(self._trusted.glob("*.key"))
         except OSError as error:
-            raise KeyFileError(f"cannot list {self._trusted}: {error.strerror}") from error
+            raise KeyFileError(f"Cannot list {self._trusted}: {error.strerror}.") from error
         found = {}
         for path in files:
             if not _NAME.fullmatch(path.stem):
@@ -143,28 +139,26 @@ class KeyStore:
         return found
 
     def trust(self, name: str, public: bytes) -> None:
-        """Trust a peer with this public key. Raises KeyFileError if the name is trusted with another key already: an
-        operator has to remove that one first.
-        """
+        """Trust a peer with this public key. Raises KeyFileError if the name already has another key."""
         path = self._path(name)
         public = parse_public(public.decode("ascii", "replace"))
         if not _write_new(path, public) and _read(path)[0] != public:
             raise KeyFileError(
-                f"{name!r} is trusted with another key; `checkpointd keys remove --role {self.directory.name} {name}` "
-                "first"
+                f"{name!r} is already trusted with another key. Run `checkpointd keys remove --role "
+                f"{self.directory.name} {name}` first."
             )
 
     def remove(self, name: str) -> None:
-        """Trust this peer no longer, from its next handshake on."""
+        """Stop trusting this peer, from its next handshake on."""
         path = self._path(name)
         try:
             path.unlink()
             fsync_directory(path.parent)
         except FileNotFoundError:
-            known = ", ".join(self.trusted()) or "nobody"
-            raise KeyFileError(f"no peer {name!r} is trusted; trusted: {known}") from None
+            known = ", ".join(self.trusted()) or "none"
+            raise KeyFileError(f"No peer {name!r} is trusted. Trusted peers: {known}.") from None
         except OSError as error:
-            raise KeyFileError(f"cannot remove {path}: {error.strerror}") from error
+            raise KeyFileError(f"Cannot remove {path}: {error.strerror}.") from error
 
     def stamp(self) -> frozenset[tuple[str, int, int]]:
         """Return a value that changes whenever a trusted peer is added, removed or changed. Cheap enough for each
@@ -176,34 +170,36 @@ class KeyStore:
         except FileNotFoundError:
             return frozenset()
         except OSError as error:
-            raise KeyFileError(f"cannot read {self._trusted}: {error.strerror}") from error
+            raise KeyFileError(f"Cannot read {self._trusted}: {error.strerror}.") from error
         return frozenset((name, status.st_ino, status.st_mtime_ns) for name, status in found)
 
     def _path(self, name: str) -> Path:
         if not _NAME.fullmatch(name):
-            raise KeyFileError(f"{name!r} is no name for a peer: letters, digits, '.', ':', '_' and '-', 64 at most")
+            raise KeyFileError(
+                f"{name!r} is not a valid peer name. Use up to 64 letters, digits, '.', ':', '_' or '-'."
+            )
         return self._trusted / f"{name}.key"
 
 
 def loopback_pair(directory: Path) -> tuple[KeyStore, KeyStore]:
     """Return the key stores of a primary and a secondary on one machine, which trust each other as "loopback".
 
-    This is for two daemons of one user that talk over a loopback address. It may be called any number of times.
+    This is for two daemons of one user that connect over a loopback address. Idempotent.
     """
     primary, secondary = KeyStore(directory / "primary"), KeyStore(directory / "secondary")
     for store, peer in ((primary, secondary), (secondary, primary)):
         public = peer.own().public
         trusted = store.trusted().get(LOOPBACK)
         if trusted == public:
-            continue  # nothing is written, so that a full disk keeps no daemon from starting again
+            continue  # nothing is written, so that a daemon can restart with a full disk
         if trusted is not None:
-            store.remove(LOOPBACK)  # the peer's pair was made anew
+            store.remove(LOOPBACK)  # the peer's pair was regenerated
         store.trust(LOOPBACK, public)
     return primary, secondary
 
 
 def _write_new(path: Path, public: bytes, secret: bytes | None = None) -> bool:
-    """Make a key file, whole and on stable storage. Returns False if the file exists already, and leaves it alone."""
+    """Create a key file atomically and durably. Returns False, and changes nothing, if it exists."""
     text = f"{_TITLE}\npublic {public.decode('ascii')}\n"
     if secret is not None:
         text += f"secret {secret.decode('ascii')}\n"
@@ -216,14 +212,14 @@ def _write_new(path: Path, public: bytes, secret: bytes | None = None) -> bool:
                 file.write(text.encode("ascii"))
                 file.flush()
                 os.fsync(fd)
-            os.link(temporary, path)  # unlike rename it never replaces what another has made
+            os.link(temporary, path)  # unlike rename, this never replaces an existing file
         except FileExistsError:
             return False
         finally:
             os.unlink(temporary)
         fsync_directory(path.parent)
     except OSError as error:
-        raise KeyFileError(f"cannot write {path}: {error.strerror}") from error
+        raise KeyFileError(f"Cannot write {path}: {error.strerror}.") from error
     return True
 
 
@@ -231,7 +227,7 @@ def _make_directory(directory: Path) -> None:
     make_private_directory(directory)
     mode = directory.stat().st_mode
     if mode & (stat.S_IWGRP | stat.S_IWOTH):
-        raise KeyFileError(f"others may write to {directory}: `chmod 700 {directory}`")
+        raise KeyFileError(f"Other users can write to {directory}. Run `chmod 700 {directory}`.")
 
 
 def _read(path: Path) -> tuple[bytes, bytes | None]:
@@ -241,17 +237,17 @@ def _read(path: Path) -> tuple[bytes, bytes | None]:
     key in it.
     """
     try:
-        # O_NONBLOCK: a fifo put here by mistake would hold us up for ever
+        # O_NONBLOCK: opening a FIFO would otherwise block indefinitely.
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         with open(fd, "rb") as file:
             status = os.fstat(fd)
             if not stat.S_ISREG(status.st_mode):
-                raise KeyFileError(f"{path} is no regular file; remove it")
+                raise KeyFileError(f"{path} is not a regular file. Remove it.")
             data = file.read(_FILE_MAX + 1)
     except OSError as error:
-        raise KeyFileError(f"cannot read {path}: {error.strerror}") from error
+        raise KeyFileError(f"Cannot read {path}: {error.strerror}.") from error
     if status.st_uid != os.geteuid():
-        raise KeyFileError(f"{path} belongs to user {status.st_uid}; run as that user or chown it")
+        raise KeyFileError(f"{path} belongs to user {status.st_uid}. Run as that user, or change its owner with chown.")
     keys: dict[str, bytes] = {}
     with contextlib.suppress(UnicodeDecodeError):
         title, *lines = data.decode("ascii").splitlines() or [""]
@@ -264,12 +260,12 @@ def _read(path: Path) -> tuple[bytes, bytes | None]:
                     keys.clear()
                     break
     if "public" not in keys:
-        raise KeyFileError(f"{path} is no key file of checkpointd; restore it or remove it")
+        raise KeyFileError(f"{path} is not a checkpointd key file. Restore it or remove it.")
     if "secret" in keys and status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise KeyFileError(
-            f"others can read the secret key in {path}: make a new pair (remove the file), or, if"
-            f" nobody has read it, `chmod 600 {path}`"
+            f"Other users can read the secret key in {path}. Remove the file to generate a new pair. If the key cannot "
+            f"have been read, run `chmod 600 {path}` instead."
         )
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        raise KeyFileError(f"others may write to {path}: `chmod 600 {path}`")
+        raise KeyFileError(f"Other users can write to {path}. Run `chmod 600 {path}`.")
     return keys["public"], keys.get("secret")

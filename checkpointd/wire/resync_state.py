@@ -1,7 +1,7 @@
-"""Describes how far a resync of a guest's disks has come, so that another session can continue it. Pure.
+"""Describes the progress of a disk resync, so that another session can resume it. Pure.
 
-The primary sends a *resume point* with each part that has data of the disks (PROGRESS). It describes the secondary's
-volumes once all earlier parts are on them. It stays true whichever of the later writes reach them, because the recorder
+The primary sends a *resume point* (PROGRESS) with each part that has disk data. It describes the secondary's volumes
+once all earlier parts are on them. It stays true whichever of the later writes reach them, because the write log
 assigns a later epoch to every region that those writes touch. The secondary stores the point with the data and returns
 it in HELLO_ACK.
 """
@@ -24,13 +24,13 @@ class Span(NamedTuple):
     """Consecutive regions, from the end of the previous span. Regions are numbered across all disks of the guest."""
 
     end: int  # the first region after the span
-    closed: int  # the secondary has all writes to the span up to this epoch of the recorder; 0: its content is unknown
+    closed: int  # the secondary has all writes to the span up to this epoch of the write log; 0: its content is unknown
 
 
 class ResumePoint(NamedTuple):
     """What the secondary's volumes contain during a resync."""
 
-    session: int  # random and not 0; only the recorder that has stored this number can interpret the epochs
+    session: int  # random and not 0; only the write log that has stored this number can interpret the epochs
     spans: tuple[Span, ...]  # they cover all regions, and their epochs do not increase
 
     @property
@@ -39,7 +39,7 @@ class ResumePoint(NamedTuple):
         return max((span.end for span in self.spans if span.closed), default=0)
 
     def advanced(self, end: int, closed: int) -> ResumePoint:
-        """Return the point at which all regions before `end` have all writes up to the recorder's epoch `closed`."""
+        """Return the point at which all regions before `end` have all writes up to the write log's epoch `closed`."""
         if not end:
             return self
         rest = [span for span in self.spans if span.end > end]

@@ -1,4 +1,4 @@
-"""The secondary's ports: one thread serves the connections of all primaries, control before bulk."""
+"""The secondary's control and bulk ports. One thread serves all primaries, and gives priority to control."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from collections import Counter, deque
 from contextlib import ExitStack
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 import zmq
@@ -30,44 +30,39 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-# -------------------------------------------------------------------- peers
-# Two types for the secondary's connections: Peer names one of them, Sent says what became of a message on it.
-
-
 class SendResult(Enum):
-    """What became of a message that was given to Acceptor.send() or send_bulk()."""
+    """The result of ReplicationServer.send() and send_bulk()."""
 
-    QUEUED = "queued for the peer's connection"
-    FULL = "the peer does not read: try again on a later tick"
-    DISCONNECTED = "the connection is no more: the peer will say HELLO on another"
+    QUEUED = auto()
+    FULL = auto()  # the peer is not reading; retry on a later tick
+    DISCONNECTED = auto()  # the peer will send HELLO on a new connection
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """One connection of an allowed peer. The same peer has another route on each of its connections."""
+    """One connection of an authenticated peer. Each connection has a different route."""
 
-    key: bytes  # the public key that the peer has proved to have, 40 characters of Z85
-    route: bytes  # names the connection to its ROUTER socket
+    key: bytes  # the peer's authenticated public key, 40 characters of Z85
+    route: bytes  # identifies the connection to its ROUTER socket
     address: str = ""  # the peer's IP address, as TCP reports it
 
     def __str__(self) -> str:
         return f"peer {self.key.decode('ascii')} ({self.route.hex()})"
 
 
-# Messages that are received in one turn. Control: enough for the waiting heartbeats of many guests, but bounded, so
-# that bulk gets its turn. Bulk: 4 MiB are a few milliseconds of work, and a heartbeat that comes meanwhile waits no
-# longer.
-_CONTROL_TURN: Final = 256
-_BULK_TURN: Final = 4
+# Messages that are received per loop iteration. Control: enough for the pending heartbeats of many guests, but bounded
+# so that bulk is not starved. Bulk: 4 MiB take a few milliseconds, which bounds the delay of a heartbeat.
+_CONTROL_BATCH: Final = 256
+_BULK_BATCH: Final = 4
 
 
 class ReplicationServer:
     """The secondary's control port and bulk port. Serves all primaries on the thread that calls run().
 
-    All callbacks come on that thread, and only there may send() and send_bulk() be called. Each turn drains control
-    before it takes a few bulk frames, so heartbeats never queue behind pages. libzmq takes the frames of all primaries
-    in turns. A malformed message is dropped, counted (`bad_frames`), logged once for a connection, and told to
-    `on_error`, which ends the peer's session. An exception out of a callback ends run().
+    All callbacks run on that thread, and only it may call send() and send_bulk(). Each iteration drains control before
+    it receives a few bulk frames, so heartbeats never queue behind pages. libzmq queues the primaries fairly. A
+    malformed message is dropped, counted in `bad_frames`, logged once per connection, and passed to `on_error`, which
+    ends the peer's session. An exception from a callback ends run().
 
     The constructor starts the authenticator and binds both ports. It raises WireError if a port cannot be bound.
     """
@@ -94,16 +89,16 @@ class ReplicationServer:
         self._posted: deque[Callable[[], object]] = deque()
         self._stopping = False
         self._failure: BaseException | None = None  # what ended the authenticator's thread
-        # The newest BULK_ACK of each connection that had no room for it, by route. It confirms all frames before it,
-        # too.
+        # By route, the newest BULK_ACK that did not fit the send queue. Confirmations are cumulative.
         self._unsent: dict[bytes, tuple[Peer, Header]] = {}
-        self._blamed: dict[bytes, bytes] = {}  # by the peer's key: the route of its connection that was logged last
+        self._logged_routes: dict[
+            bytes, bytes
+        ] = {}  # by the peer's key: the route of its connection that was logged last
         self.bad_frames: Counter[bytes] = Counter()  # by the peer's key
         pair = keys.own()
         self._wake = Wake()
         self.authenticator = Authenticator(context, keys, on_fatal=self._failed)
-        # Both sockets are made here, so that the constructor can say that a port is in use. From run() on they belong
-        # to its thread.
+        # Bind here, so that the constructor reports a port that is in use. From run() on, its thread owns the sockets.
         with ExitStack() as undo:
             undo.callback(self._wake.close)
             undo.callback(self.authenticator.close)
@@ -115,26 +110,24 @@ class ReplicationServer:
         self.bulk_port = bound_port(self._bulk)
 
     def run(self) -> None:
-        """Serve until stop() is called, or until a callback raises an exception, which is passed on. Closes the sockets
-        in the end.
-        """
+        """Serve until stop() is called or a callback raises. Then close the sockets."""
         try:
             self._serve()
         finally:
             self.close()
 
     def post(self, call: Callable[[], object]) -> None:
-        """Have the acceptor's thread call `call` soon; from any thread."""
+        """Schedule `call` on the server thread. Thread-safe."""
         self._posted.append(call)
         self._wake.set()
 
     def stop(self) -> None:
-        """End run() after the current turn; from any thread."""
+        """End run() after the current iteration. Thread-safe."""
         self._stopping = True
         self._wake.set()
 
     def close(self) -> None:
-        """Free everything. Only for when run() has ended, or was never called. Idempotent."""
+        """Release all resources. Must not be called while run() is running. Idempotent."""
         self._control.close()
         self._bulk.close()
         self.authenticator.close()
@@ -147,9 +140,7 @@ class ReplicationServer:
         return _send(self._control, [peer.route, *encode(message, session=session, term=term)])
 
     def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> SendResult:
-        """Send a bulk frame to a peer that `on_bulk` was called with. Raises FrameError if header and payload make no
-        valid frame.
-        """
+        """Send a bulk frame to a peer that `on_bulk` was called with. Raises FrameError if the frame is invalid."""
         return _send(self._bulk, [peer.route, *pack_message(header, payload)])
 
     @property
@@ -166,28 +157,28 @@ class ReplicationServer:
             now = time.monotonic()
             if now >= tick_at:
                 self._on_tick()
-                for peer, taken in list(self._unsent.values()):
-                    self._send_taken(peer, taken)
+                for peer, ack in list(self._unsent.values()):
+                    self._send_ack(peer, ack)
                 tick_at = now + self._tick_s
             ready = dict(poller.poll(math.ceil(max(0.0, tick_at - now) * 1000)))
-            # Control comes first: a posted call may believe that a peer is silent, which has spoken meanwhile.
+            # Control first: otherwise a posted call could time out a peer whose heartbeat is already queued.
             if self._control in ready:
-                self._receive(self._control, Channel.CONTROL_TO_SECONDARY, _CONTROL_TURN)
+                self._receive(self._control, Channel.CONTROL_TO_SECONDARY, _CONTROL_BATCH)
             if self._wake.fd in ready:
                 self._wake.clear()
                 self._run_posted()
             if self._bulk in ready:
-                self._receive(self._bulk, Channel.BULK_TO_SECONDARY, _BULK_TURN)
+                self._receive(self._bulk, Channel.BULK_TO_SECONDARY, _BULK_BATCH)
 
     def _run_posted(self) -> None:
         if self._failure is not None:
             raise self._failure
-        for _ in range(len(self._posted)):  # without the calls that these calls post
+        for _ in range(len(self._posted)):  # calls that these calls post wait for the next iteration
             self._posted.popleft()()
 
-    def _receive(self, socket: Socket, channel: Channel, most: int) -> None:
-        """Receive up to `most` messages that have come on one port, and hand each to its callback."""
-        for _ in range(most):
+    def _receive(self, socket: Socket, channel: Channel, limit: int) -> None:
+        """Receive up to `limit` pending messages on one port, and pass each to its callback."""
+        for _ in range(limit):
             try:
                 route, *parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
@@ -201,30 +192,34 @@ class ReplicationServer:
                     self._confirm(peer, header)
                     self._on_bulk(peer, header, payload)
             except FrameError as error:
-                if self._blame(peer, error) and error.field == "version" and channel is Channel.CONTROL_TO_SECONDARY:
-                    # A primary of another version cannot decode this answer, but its log then names both versions, too.
+                if (
+                    self._report_malformed(peer, error)
+                    and error.field == "version"
+                    and channel is Channel.CONTROL_TO_SECONDARY
+                ):
+                    # A primary of another version cannot decode this reply, but then logs both versions too.
                     self.send(peer, Refused(1, 0, "version", str(error)), session=1, term=0)
 
     def _confirm(self, peer: Peer, header: Header) -> None:
-        """Tell the primary that this frame has arrived, if it asks for that. It may then send more, whatever the
-        secondary does with the frame.
+        """Send BULK_ACK if the frame requests it. This only returns credit, and does not mean that the frame is
+        valid.
         """
         if header.flags:
-            place = (header.epoch, header.part, header.sequence)
-            self._send_taken(peer, Header(Kind.BULK_ACK, header.session, header.term, *place))
+            position = (header.epoch, header.part, header.sequence)
+            self._send_ack(peer, Header(Kind.BULK_ACK, header.session, header.term, *position))
 
-    def _send_taken(self, peer: Peer, taken: Header) -> None:
-        if self.send_bulk(peer, taken) is SendResult.FULL:
-            self._unsent[peer.route] = peer, taken  # sent at a later tick
+    def _send_ack(self, peer: Peer, ack: Header) -> None:
+        if self.send_bulk(peer, ack) is SendResult.FULL:
+            self._unsent[peer.route] = peer, ack  # sent at a later tick
         else:
             self._unsent.pop(peer.route, None)
 
-    def _blame(self, peer: Peer, error: FrameError) -> bool:
-        """Count a malformed message, and tell `on_error`. Log and return True if it is the connection's first one."""
+    def _report_malformed(self, peer: Peer, error: FrameError) -> bool:
+        """Count a malformed message, and call `on_error`. Log it and return True if it is the connection's first."""
         self.bad_frames[peer.key] += 1
-        if first := self._blamed.get(peer.key) != peer.route:
-            self._blamed[peer.key] = peer.route
-            log.warning("%s: %s; its session ends", peer, error)
+        if first := self._logged_routes.get(peer.key) != peer.route:
+            self._logged_routes[peer.key] = peer.route
+            log.warning("%s: %s Its session is closed.", peer, error)
         self._on_error(peer, error)
         return first
 

@@ -1,7 +1,6 @@
-"""The ZeroMQ sockets of both connections, with every option set on purpose (docs/reference/wire-protocol.md, section
-1).
+"""Creates the ZeroMQ sockets of both connections (docs/reference/wire-protocol.md, section 1).
 
-libzmq's defaults queue without bound, linger for ever and let anyone in. Nothing here is left to them.
+Every option is set explicitly, because libzmq's defaults queue without bound, linger indefinitely and accept any peer.
 """
 
 from __future__ import annotations
@@ -34,23 +33,22 @@ CONTROL_PORT: Final = 10946
 BULK_PORT: Final = 10947
 ZAP_DOMAIN: Final = b"checkpointd"
 
-# Bytes. CURVE wraps each ZeroMQ part in 33 (RFC 26: name 8, nonce 8, box 16, flags 1), and libzmq's limit is on the
-# wrapped part; 64 leaves some room.
+# Bytes. CURVE adds 33 to each ZeroMQ part (RFC 26: name 8, nonce 8, box 16, flags 1), and libzmq's size limit includes
+# them; 64 leaves a margin.
 CURVE_OVERHEAD: Final = 64
 
-# Times in ms. A handshake takes the secondary 3 round trips and one question to its authenticator. By way of a
-# satellite, or beside pages that queue on the link, each may take 1 s. And 5 s bound how long a stranger holds a
-# descriptor.
+# Times in ms. On the secondary a handshake takes 3 round trips and one ZAP request. Over a satellite link, or behind
+# queued pages, each may take 1 s. This also bounds how long an unauthenticated peer holds a descriptor.
 HANDSHAKE_MS: Final = 5000
-# The primary needs 4 round trips. It waits so long that the secondary has certainly ended a handshake that fails.
+# The primary needs 4 round trips. It waits longer than the secondary, which therefore ends a failing handshake.
 CLIENT_HANDSHAKE_MS: Final = 2 * HANDSHAKE_MS
-CONNECT_MS: Final = 2000  # by default the kernel tries for two minutes, and notices late that a peer is back
+CONNECT_MS: Final = 2000  # by default the kernel retries for two minutes, and detects a returning peer late
 RECONNECT_MS: Final = 100  # before the first retry; libzmq doubles it up to the next
 RECONNECT_MAX_MS: Final = 1000
 
-BACKLOG: Final = 256  # connections that the kernel may hold for us while the I/O thread is busy
+BACKLOG: Final = 256  # connections that the kernel queues while the I/O thread is busy
 
-_monitors: Final = itertools.count()  # each monitor needs an address of its own in its context
+_monitors: Final = itertools.count()  # each monitor needs a unique address in its context
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +56,10 @@ class Traffic:
     """The options in which the sockets of the two connections differ."""
 
     io_thread: int  # the context's I/O thread that serves them, as a bit of ZMQ_AFFINITY
-    waiting: int  # messages that may wait in one direction, at each end
-    payload_max: int  # bytes of the largest message: the most memory that a stranger can make libzmq take
-    # Two times in s. Once nothing has come for the first, the kernel sends a probe each second. It ends the connection
-    # if no probe is answered for the second, or if data stay unacknowledged for both together.
+    waiting: int  # the high-water mark in messages, per direction and end
+    payload_max: int  # bytes of the largest message, which bounds what a hostile peer can make libzmq allocate
+    # Two times in s. After an idle period of the first, the kernel sends a probe each second. It closes the connection
+    # if no probe is answered for the second, or if data stays unacknowledged for their sum.
     keepalive: tuple[int, int]
     tos: int = 0  # the TOS byte (IPv6: traffic class) of its packets
 
@@ -71,9 +69,9 @@ class Traffic:
 # from the low-delay bit alone: TC_PRIO_INTERACTIVE, the first band of pfifo_fast and prio.
 CONTROL_TOS: Final = 0xC0 | 0x10
 
-# Each kind has an I/O thread of its own, because encrypting pages takes one up, and heartbeats must not wait for that.
-# Control: more messages than are ever open at once; heartbeats are due far more often than the probes. Bulk: 16
-# messages of 1 MiB, as many as a primary may send before they are confirmed (bulk.CREDIT).
+# Each has a dedicated I/O thread, because encrypting pages saturates one and must not delay heartbeats. Control: more
+# messages than are ever outstanding; heartbeats are far more frequent than the probes. Bulk: 16 messages of 1 MiB, as
+# many as a primary may have in flight (bulk_client.CREDIT).
 CONTROL: Final = Traffic(io_thread=1, waiting=64, payload_max=CONTROL_PAYLOAD_MAX, keepalive=(1, 2), tos=CONTROL_TOS)
 BULK: Final = Traffic(io_thread=2, waiting=16, payload_max=BULK_PAYLOAD_MAX, keepalive=(5, 5))
 
@@ -104,20 +102,20 @@ def is_loopback(host: str) -> bool:
 
 
 def new_context() -> Context:
-    """Make the ZeroMQ context of this process, with an I/O thread for each kind of traffic. Its term() waits until all
-    sockets are closed. Raises WireError if this libzmq cannot encrypt.
+    """Create the ZeroMQ context of this process, with an I/O thread for each kind of traffic. Its term() waits until
+    all sockets are closed. Raises WireError if this libzmq cannot encrypt.
     """
     if not zmq.has("curve"):
-        raise WireError("this libzmq has no CURVE encryption: install one with libsodium")
+        raise WireError("This libzmq has no CURVE encryption. Install a build with libsodium.")
     context: Context = zmq.Context(io_threads=2)
-    context.set(zmq.MAX_SOCKETS, 64)  # sockets of ours, not connections; a leak then shows early
-    context.set(zmq.BLOCKY, 0)  # sockets made by libraries on this context linger for 0, too
+    context.set(zmq.MAX_SOCKETS, 64)  # ZeroMQ sockets, not connections; a low limit reveals leaks early
+    context.set(zmq.BLOCKY, 0)  # sockets that libraries create on this context do not linger either
     return context
 
 
 def raise_file_limit() -> int:
-    """Let this process have as many descriptors as the system allows, and return how many these are. Each stranger who
-    connects takes one for up to HANDSHAKE_MS.
+    """Raise the descriptor limit to the hard limit, and return it. Each unauthenticated connection holds a descriptor
+    for up to HANDSHAKE_MS.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
@@ -126,7 +124,7 @@ def raise_file_limit() -> int:
 
 
 def dealer(context: Context, endpoint: Endpoint, keys: KeyPair, traffic: Traffic = CONTROL) -> Socket:
-    """Make a primary's socket, which connects at once. Only the calling thread may use it."""
+    """Create a primary's socket, and start to connect. Only the calling thread may use it."""
     socket = context.socket(zmq.DEALER)
     _connect(socket, endpoint, keys, traffic)
     return socket
@@ -136,10 +134,10 @@ def dealer(context: Context, endpoint: Endpoint, keys: KeyPair, traffic: Traffic
 def monitored_dealer(
     context: Context, endpoint: Endpoint, keys: KeyPair, events: int, traffic: Traffic = CONTROL
 ) -> Iterator[tuple[Socket, Socket]]:
-    """Make a primary's socket and its monitor, from which next_event() reads `events`. Both are closed at the end.
+    """Create a primary's socket and its monitor, from which next_event() reads `events`. Closes both on exit.
 
-    The monitor is made before the socket connects. A monitor that was made later could miss, on a busy machine, that
-    the secondary had accepted the connection. The link then waited for that event until it dialled anew.
+    The monitor is attached before the socket connects. Otherwise it could miss the end of the handshake on a busy
+    machine, and the link would wait for that event until it reconnects.
     """
     with ExitStack() as stack:
         socket = context.socket(zmq.DEALER)
@@ -152,11 +150,11 @@ def monitored_dealer(
 
 
 def _connect(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic) -> None:
-    """Set a primary's socket up, and let it begin to connect. If that fails, close the socket and raise WireError."""
+    """Configure a primary's socket, and start to connect. On failure, close the socket and raise WireError."""
     try:
         _common(socket, endpoint.host, keys, traffic, CLIENT_HANDSHAKE_MS)
-        socket.setsockopt(zmq.CURVE_SERVERKEY, endpoint.key)  # pinned: nobody else can answer
-        # Queue only for a connection whose handshake is done: what waits for a dead peer is lost anyway.
+        socket.setsockopt(zmq.CURVE_SERVERKEY, endpoint.key)  # pins the secondary's key
+        # Queue only on an established connection: messages for a dead peer would be lost anyway.
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
@@ -164,21 +162,19 @@ def _connect(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic
         socket.connect(f"tcp://{endpoint.address(traffic)}")
     except zmq.ZMQError as error:
         socket.close()
-        raise WireError(f"cannot connect to {endpoint}: {error.strerror}") from error
+        raise WireError(f"Cannot connect to {endpoint}: {error.strerror}.") from error
 
 
 def router(context: Context, address: str, port: int, keys: KeyPair, traffic: Traffic) -> Socket:
-    """Make a secondary's socket, which listens at once. The authenticator must run already. Raises WireError if the
-    socket cannot listen.
-    """
+    """Create a secondary's listening socket. The authenticator must be running. Raises WireError."""
     socket = context.socket(zmq.ROUTER)
     try:
         _common(socket, address, keys, traffic, HANDSHAKE_MS)
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # no authenticator, no connection: fail closed
-        socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # say EHOSTUNREACH instead of dropping unseen
-        socket.setsockopt(zmq.ROUTER_HANDOVER, 0)  # nobody takes over another's route
+        socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # fail with EHOSTUNREACH instead of dropping the message
+        socket.setsockopt(zmq.ROUTER_HANDOVER, 0)  # a new connection cannot take over an existing route
         socket.setsockopt(zmq.USE_FD, _listen(address, port))
         socket.bind(f"tcp://{_bracketed(address)}:{port}")
     except (zmq.ZMQError, OSError) as error:
@@ -191,8 +187,9 @@ def router(context: Context, address: str, port: int, keys: KeyPair, traffic: Tr
 def _listen(address: str, port: int) -> int:
     """Return the descriptor of a listening TCP socket, for libzmq to own. Raises OSError.
 
-    A listener of libzmq's own would have the TOS byte set. Accepted connections inherit that byte but not the queueing
-    priority, and Linux derives the priority only when the byte changes: the secondary's replies would have none.
+    A listener created by libzmq would have the TOS byte set. Accepted connections inherit that byte but not the
+    queueing priority, and Linux derives the priority only when the byte changes: the secondary's replies would have
+    none.
     """
     family = net.AF_INET6 if ":" in address else net.AF_INET
     where = net.getaddrinfo(None if address == "*" else address, port, family, net.SOCK_STREAM, flags=net.AI_PASSIVE)
@@ -204,24 +201,24 @@ def _listen(address: str, port: int) -> int:
 def _cannot_listen(address: str, port: int, code: int | None) -> WireError:
     match code:
         case errno.EADDRINUSE:
-            why = "the port is in use. Is another secondary running? Stop it, or choose other ports"
+            why = "the port is in use. Stop the other secondary, or choose other ports"
         case errno.EADDRNOTAVAIL:
-            why = "this machine has no such address. `ip address` lists those that it has"
+            why = "this host has no such address. Run `ip address` to list its addresses"
         case errno.EACCES:
             why = "only root may use this port. Choose one above 1023"
         case _:
             why = os.strerror(code or 0)
-    return WireError(f"cannot listen on {_bracketed(address)}:{port}: {why}")
+    return WireError(f"Cannot listen on {_bracketed(address)}:{port}: {why}.")
 
 
 def bound_port(socket: Socket) -> int:
-    """Return the port that a router listens on. If it was made with port 0, the kernel has chosen the port."""
+    """Return the port that a router listens on. If it was created with port 0, the kernel has chosen the port."""
     return int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
 
 
 def next_event(monitor: Socket) -> zmq.Event:
-    """Read the next event from a socket's monitor, see zmq_socket_monitor(3). (pyzmq's own function for this loads
-    asyncio, which is a sixth of a daemon's start.)
+    """Read the next event from a socket's monitor, see zmq_socket_monitor(3). pyzmq's function for this imports
+    asyncio, which takes a sixth of a daemon's startup time.
     """
     head, _ = monitor.recv_multipart()
     return zmq.Event(int.from_bytes(head[:2], sys.byteorder))
@@ -232,13 +229,13 @@ def _common(socket: Socket, host: str, keys: KeyPair, traffic: Traffic, handshak
     socket.setsockopt(zmq.TOS, traffic.tos)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
-    socket.setsockopt(zmq.LINGER, 0)  # closing frees what waits now, not when the peer reads
+    socket.setsockopt(zmq.LINGER, 0)  # close() discards pending messages
     socket.setsockopt(zmq.SNDHWM, traffic.waiting)
     socket.setsockopt(zmq.RCVHWM, traffic.waiting)
     socket.setsockopt(zmq.MAXMSGSIZE, traffic.payload_max + CURVE_OVERHEAD)
     socket.setsockopt(zmq.HANDSHAKE_IVL, handshake_ms)
-    # No heartbeats of ZMTP's own. Up to 4.3.5 their timer aborts the process (libzmq #3937: assertion !_io_error) when
-    # a connection ends whose input was held back by RCVHWM: a primary that dies would take the secondary along.
+    # Disable ZMTP heartbeats. Up to 4.3.5 their timer aborts the process (libzmq #3937: assertion !_io_error) when a
+    # connection that is throttled by RCVHWM ends, so a dying primary would crash the secondary.
     socket.setsockopt(zmq.HEARTBEAT_IVL, 0)
     idle, probes = traffic.keepalive
     socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
@@ -246,7 +243,7 @@ def _common(socket: Socket, host: str, keys: KeyPair, traffic: Traffic, handshak
     socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, 1)
     socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, probes)
     socket.setsockopt(zmq.TCP_MAXRT, (idle + probes) * 1000)
-    # Only for literals: with it libzmq resolves `localhost` to ::1, where nobody may listen.
+    # Only for IPv6 literals: with this option libzmq resolves `localhost` to ::1, which may have no listener.
     socket.setsockopt(zmq.IPV6, ":" in host)
 
 

@@ -1,4 +1,4 @@
-"""The authenticator says who may finish a handshake (ZeroMQ RFC 27, ZAP)."""
+"""Authenticates the peer of each handshake (ZeroMQ RFC 27, ZAP)."""
 
 from __future__ import annotations
 
@@ -23,19 +23,18 @@ log = logging.getLogger(__name__)
 
 _ADDRESS: Final = "inproc://zeromq.zap.01"  # fixed by RFC 27
 _VERSION: Final = b"1.0"
-_NAMED_MAX: Final = 64  # denied keys that are logged; a flood of made-up keys then only counts
+_LOGGED_KEYS_MAX: Final = 64  # distinct denied keys that are logged; further ones are only counted
 
 
 class Authenticator:
-    """Answers libzmq's question for each handshake on `context`: is the peer's key a trusted one? (invariant 7)
+    """Accepts a handshake on `context` only if the peer's key is trusted (invariant 7).
 
-    In doubt the answer is no. If the directory of trusted keys cannot be read, everybody is denied. A faulty key file
-    denies only its own peer: if it denied all peers, their guests would be fenced after a cut of the network. While no
-    authenticator runs, libzmq denies everybody (ZAP_ENFORCE_DOMAIN). The keys are read again when they have changed, so
-    `checkpointd keys` needs no restart.
+    It fails closed. If the directory of trusted keys cannot be read, all peers are denied. An invalid key file denies
+    only its own peer: otherwise all guests would be fenced after a network interruption. While no authenticator runs,
+    libzmq denies all peers (ZAP_ENFORCE_DOMAIN). Changed keys are reloaded, so `checkpointd keys` needs no restart.
 
-    The constructor starts a thread that does nothing else, so that strangers who try to connect delay no message. Make
-    the authenticator before the routers bind.
+    The constructor starts a dedicated thread, so that connection attempts delay no message. Create the authenticator
+    before the routers bind.
     """
 
     def __init__(self, context: Context, keys: KeyStore, *, on_fatal: Callable[[BaseException], None]) -> None:
@@ -43,7 +42,7 @@ class Authenticator:
         self._on_fatal = on_fatal
         self._stamp: object = None  # KeyStore.stamp() of the keys in `_trusted`; None: the keys have to be read
         self._trusted: dict[bytes, str] = {}
-        self._named: set[bytes] = set()
+        self._logged_keys: set[bytes] = set()
         self.accepted = 0  # handshakes since the start
         self.denied = 0
         self._stopping = False
@@ -53,7 +52,7 @@ class Authenticator:
         self._thread.start()
 
     def close(self) -> None:
-        """End the thread. From then on libzmq denies everybody."""
+        """Stop the thread. libzmq then denies all peers."""
         self._stopping = True
         self._wake.set()
         self._thread.join()
@@ -66,19 +65,21 @@ class Authenticator:
             poller.register(self._socket, zmq.POLLIN)
             while not self._stopping:
                 if self._socket in dict(poller.poll()):
-                    self._answer()
-        except Exception as error:  # noqa: BLE001 - the thread's boundary: handed on, never lost
+                    self._handle_request()
+        except Exception as error:  # noqa: BLE001 - the thread's boundary, which forwards every error
             self._on_fatal(error)
         finally:
-            self._socket.unbind(_ADDRESS)  # close() leaves that to a thread of libzmq, and the next one could not bind
+            self._socket.unbind(
+                _ADDRESS
+            )  # close() unbinds asynchronously, so the next authenticator could fail to bind
             self._socket.close()
 
-    def _answer(self) -> None:
+    def _handle_request(self) -> None:
         request = self._socket.recv_multipart()
-        code, text, user = self._judge(request[2:])
+        code, text, user = self._authenticate(request[2:])
         self._socket.send_multipart([_VERSION, request[1], code, text, user, b""])
 
-    def _judge(self, request: Sequence[bytes]) -> tuple[bytes, bytes, bytes]:
+    def _authenticate(self, request: Sequence[bytes]) -> tuple[bytes, bytes, bytes]:
         """Return status code, text and User-Id for a request's domain, address, identity, mechanism and key."""
         if len(request) != 5 or request[0] != ZAP_DOMAIN or request[3] != b"CURVE":
             self.denied += 1
@@ -87,17 +88,17 @@ class Authenticator:
         try:
             self._refresh()
         except KeyFileError as error:
-            log.error("nobody can connect: %s", error)
+            log.error("All connections are denied. %s", error)
             self._trusted, self._stamp = {}, None
         if key in self._trusted:
             self.accepted += 1
-            return b"200", b"welcome", key  # the router finds the sender's key as User-Id
+            return b"200", b"OK", key  # the router receives the key as the User-Id of each message
         self.denied += 1
-        if key not in self._named and len(self._named) < _NAMED_MAX:
-            self._named.add(key)
+        if key not in self._logged_keys and len(self._logged_keys) < _LOGGED_KEYS_MAX:
+            self._logged_keys.add(key)
             log.warning(
-                "denied a connection from %s with the key %s; if it is yours, allow it with"
-                " `checkpointd keys trust --role secondary`",
+                "Denied a connection from %s: the key %s is not trusted. To allow it, run "
+                "`checkpointd keys trust --role secondary`.",
                 request[1].decode("ascii", "replace"),
                 key.decode("ascii"),
             )
@@ -106,7 +107,7 @@ class Authenticator:
     def _refresh(self) -> None:
         stamp = self._keys.stamp()
         if stamp != self._stamp:
-            trusted = self._keys.trusted(lambda fault: log.error("a peer cannot connect: %s", fault))
+            trusted = self._keys.trusted(lambda fault: log.error("A peer cannot connect. %s", fault))
             self._trusted = {key: name for name, key in trusted.items()}
             self._stamp = stamp
 
@@ -114,13 +115,13 @@ class Authenticator:
 def _reply_socket(context: Context) -> Socket:
     socket = context.socket(zmq.REP)
     socket.setsockopt(zmq.LINGER, 0)
-    # No limit here, because open connections are limited: each has at most one question waiting, of some 300 bytes. And
-    # strangers who know our public key must not crowd out an honest peer.
+    # No limit: open connections are limited, and each has at most one pending request of about 300 bytes. With a limit,
+    # attackers who have this host's public key could crowd out a trusted peer.
     socket.setsockopt(zmq.RCVHWM, 0)
     socket.setsockopt(zmq.SNDHWM, 0)
     try:
         socket.bind(_ADDRESS)
     except zmq.ZMQError:
-        socket.close()  # a socket left open would keep the context from ending
+        socket.close()  # an open socket would block the termination of the context
         raise
     return socket

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from checkpointd.ha.fencing.windows import FenceWindows, LastContact
+    from checkpointd.ha.fencing.windows import FenceWindows
+    from checkpointd.wire.contact import LastContact
 
 # ns; an engine whose loop has not turned for so long was stalled: its process was stopped, or its host slept or is
 # starved. While the loop waits for a standby, a look at the standby's process takes 1 s, and nothing else takes longer.

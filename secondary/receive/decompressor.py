@@ -49,7 +49,7 @@ class Decompressor:
         except FrameError as error:
             raise DeltaBaseError(str(error)) from error
         record: BytesLike
-        if payload.changes:
+        if payload.is_delta:
             record = bytearray(payload.length)
             fault = native.decode_delta(body, record, nr_pfns, image, overlay)
         else:

@@ -203,7 +203,7 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
         guest.consume("writer 1 set key value")
         failpoints.arm("ship.end=fail")
     engine.acked_beyond(2)
-    assert failpoints.armed()[0].passed >= 1, "no send was aborted"
+    assert failpoints.armed()[0].hits >= 1, "no send was aborted"
     if planted and audit_pages:
         until(lambda: standby.alarm(guest), "the secondary's alarm")
         assert_detected(standby.alarm(guest), planted)

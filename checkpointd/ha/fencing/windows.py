@@ -1,4 +1,4 @@
-"""Decides when each of two disconnected hosts may fence the other. Pure, except for uptime_ns().
+"""Decides when each of two disconnected hosts may fence the other. Pure.
 
 If the primary also has a fence command (--peer-fence-command), a broken link could make both hosts power each other off
 at the same time. So they fence in alternating windows, and the secondary has the first:
@@ -13,9 +13,11 @@ Later windows are longer, because a side with an imprecise time of last contact 
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from checkpointd.wire.contact import LastContact
 
 # ns at the end of each window in which no command runs. A request sent just before its command was killed may still
 # take effect, and power switches respond within a second.
@@ -27,18 +29,6 @@ LATE_NS: Final = 1_000_000_000
 # ns; the limit of that doubling. With more, a repaired command would wait too long for its window. With less, a side
 # might have no window after a host that replied late before it died.
 LATEST_NS: Final = 16_000_000_000
-
-
-@dataclass(frozen=True, slots=True)
-class LastContact:
-    """Bounds the time at which the secondary sent the last HELLO_ACK or HEARTBEAT_ACK that the primary has received.
-
-    Each side derives the bounds (ns) on its own clock: the primary from its request and the reply, the secondary from
-    the timestamps that heartbeats repeat.
-    """
-
-    earliest_ns: int
-    latest_ns: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,8 +72,3 @@ class FenceWindows:
             if since_ns < until_ns + command_ns:
                 return False, until_ns
             begin_ns, timeout_ns, late_ns = until_ns + command_ns, 0, min(2 * late_ns, LATEST_NS)
-
-
-def uptime_ns() -> int:
-    """Return the time since this host booted, including time in suspend, which the monotonic clock omits."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)

@@ -13,7 +13,7 @@ from checkpointd.util.errors import REINSTALL_HINT, HypervisorError, NativeError
 try:
     from checkpointd._embedded import ffi, lib
 except ImportError as error:
-    raise NativeError(f"the compiled embedded hypervisor cannot be loaded ({error}): {REINSTALL_HINT}") from error
+    raise NativeError(f"the compiled embedded hypervisor cannot be loaded ({error}). {REINSTALL_HINT}") from error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -11,7 +11,7 @@ import pytest
 from checkpointd.util.errors import WireError
 from checkpointd.wire.bulk_client import CREDIT, BulkLink
 from checkpointd.wire.frames import HEADER_BYTES, FrameError, Header, Kind
-from checkpointd.wire.server import _BULK_TURN, Peer, SendResult
+from checkpointd.wire.server import _BULK_BATCH, Peer, SendResult
 from checkpointd.wire.sockets import Endpoint
 from tests.support.processes import until
 from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, pages, wire_rig
@@ -240,4 +240,4 @@ def test_a_heartbeat_waits_for_no_more_than_one_turn_of_bulk(rig: Rig) -> None:
     link.hello(HELLO)
     until(lambda: len(secondary.bulk) == 15, "all frames")
     assert "control" in secondary.order
-    assert secondary.order.index("control") <= _BULK_TURN
+    assert secondary.order.index("control") <= _BULK_BATCH

@@ -208,7 +208,7 @@ def attach_program(interface: str, hook: str) -> None:
         if hook == "xdp":  # RTM_SETLINK with IFLA_XDP: IFLA_XDP_FD, IFLA_XDP_FLAGS = XDP_FLAGS_SKB_MODE
             options = attribute(1, struct.pack("=i", program)) + attribute(3, struct.pack("=I", 2))
             with NetlinkSocket(socket.NETLINK_ROUTE) as kernel:
-                kernel.order(19, 0, struct.pack("=4xi8x", index) + attribute(43 | 0x8000, options))
+                kernel.execute(19, 0, struct.pack("=4xi8x", index) + attribute(43 | 0x8000, options))
         elif libc.syscall(sys_bpf, prog_attach, struct.pack("=III20x", index, program, tcx_ingress), 32):
             pytest.skip(f"needs Linux 6.6 or later ({os.strerror(ctypes.get_errno())})")
     finally:

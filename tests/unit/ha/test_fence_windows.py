@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from checkpointd.ha.fencing.windows import SETTLE_NS, FenceWindows, LastContact
+from checkpointd.ha.fencing.windows import SETTLE_NS, FenceWindows
+from checkpointd.wire.contact import LastContact
 
 MS = 1_000_000
 S = 1000 * MS

@@ -12,10 +12,10 @@ from typing import Any, cast
 import pytest
 
 from checkpointd.daemon.config import PrimaryOptions
-from checkpointd.ha.fencing.windows import LastContact, uptime_ns
 from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import events as e
 from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.wire.contact import LastContact, uptime_ns
 from checkpointd.wire.messages import HelloAck
 from tests.support.processes import until
 

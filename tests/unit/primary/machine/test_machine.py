@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.ha.fencing.windows import FenceWindows, LastContact
+from checkpointd.ha.fencing.windows import FenceWindows
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
@@ -15,6 +15,7 @@ from checkpointd.primary.machine.peer_fencing import FenceSchedule
 from checkpointd.primary.machine.scheduler import AddedLatency, OnDemand, Trigger
 from checkpointd.primary.machine.states import FACTS
 from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError
+from checkpointd.wire.contact import LastContact
 from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES, kinds, protected, ship_next, welcomed
 
 

@@ -15,12 +15,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from checkpointd.ha.fencing.windows import FenceWindows, LastContact
+from checkpointd.ha.fencing.windows import FenceWindows
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.next_epoch import CapturePhase
 from checkpointd.primary.machine.peer_fencing import FenceSchedule
 from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.wire.contact import LastContact
 from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES
 
 BLOCKS = 4  # of the guest's disk

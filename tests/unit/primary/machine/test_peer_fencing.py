@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from checkpointd.ha.fencing.windows import FenceWindows, LastContact
+from checkpointd.ha.fencing.windows import FenceWindows
 from checkpointd.primary.machine.peer_fencing import FenceSchedule, PeerFenceTimer
+from checkpointd.wire.contact import LastContact
 
 MS = 1_000_000
 S = 1000 * MS
