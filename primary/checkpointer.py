@@ -1,4 +1,4 @@
-"""Copies the guest into arenas, in a pause or while it runs, and tells the state machine what came of it."""
+"""Captures a guest's memory and disk writes into arenas, and reports the results as state machine events."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.native import TOO_MANY
 from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine import problems
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, DirtyLogLostError, HypervisorError, NativeError, StateError
 
@@ -28,99 +29,85 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# A guest whose output is held has at most this share of --max-output-delay to stop for an epoch: 2 s by default. Its
-# users wait meanwhile. If it waits for an answer from the network itself, it does not stop before its output opens.
-STOP_SHARE = 0.4
-
 
 class Checkpointer:
-    """Carries out the state machine's instructions to copy the guest, and to keep or drop what was copied: it holds the
-    memory and the disks together. Only the epoch loop's thread may use it.
-    """
+    """Executes the state machine's capture instructions on memory and disks together. Epoch loop thread only."""
 
     def __init__(
         self,
         domain: Domain,
-        taker: MemoryCapture,
+        memory: MemoryCapture,
         disks: DiskCapture | None,
-        figures: PrimaryStats,
+        stats: PrimaryStats,
         metrics: PrimaryMetrics,
         reserve: Callable[[int], None],
-        *,
-        max_output_delay_ns: int,
     ) -> None:
-        """`disks`: None, if the guest has none that are part of its epochs. `reserve` notes an epoch's number on stable
-        storage, so that no later engine uses it again. `max_output_delay_ns`: --max-output-delay; 0: none.
+        """`disks`: None if no disks are replicated. `reserve` stores an epoch number durably, so that no later engine
+        reuses it.
         """
         self._domain = domain
-        self._memory = taker
+        self._memory = memory
         self._disks = disks
-        self._stats = figures
+        self._stats = stats
         self._metrics = metrics
         self._reserve = reserve
-        self._held_stop_ns = round(max_output_delay_ns * STOP_SHARE) or None  # None: as long as any other guest
-        self._log_on = False  # the dirty log is on
-        self.pauses = 0  # how many have begun; the watchdog counts each as progress
-        self.pausing = False  # the guest is being stopped, or stands still
+        self._dirty_log_enabled = False
+        self.pauses = 0  # checkpoints started; the watchdog counts each as progress
+        self.pausing = False  # the guest is suspending or suspended
 
-    def mark_all(self, there: SyncedDisks | None, *, bare: bool) -> None:
-        """Make every page pending, for a full copy. `bare`: the secondary has no page of this guest. `there`: which
-        epoch its disks are there; None: no whole one.
-        """
+    def start_full_sync(self, peer_disks: SyncedDisks | None, *, peer_empty: bool) -> None:
+        """Mark every page as pending. `peer_disks`: the state of the secondary's disks; None: they are inconsistent."""
         if self._disks:
-            self._disks.meet(there)
-        if not self._log_on:
+            self._disks.start_session(peer_disks)
+        if not self._dirty_log_enabled:
             self._domain.enable_dirty_log()
-            self._log_on = True
+            self._dirty_log_enabled = True
         self._memory.dirty.mark_all()
         self._memory.known = None
-        if bare:
+        if peer_empty:
             self._memory.mappings.set_replica_pages(None)
         else:
             self._memory.mappings.reset_replica_pages()
         self._stats.copied = 0
 
-    def learn(self, known: ReplicaDigests) -> None:
-        """Note which pages the secondary has, so that the first copy leaves them out. If the secondary has not told
-        their digests in time, every page is copied.
-        """
+    def set_replica_digests(self, known: ReplicaDigests) -> None:
+        """Let the full sync skip the pages that the secondary already has."""
         self._memory.known = known.digests
         if known.digests is not None:
             self._memory.mappings.set_replica_pages(known.digests)
 
-    def pause(self, step: e.Checkpoint) -> e.PrimaryEvent:
-        """Stop the guest, take an epoch, and let the guest run on. Returns the event that tells how it went."""
-        if refusal := self._number(step.epoch):
+    def checkpoint(self, step: e.Checkpoint) -> e.PrimaryEvent:
+        """Suspend the guest, capture the epoch's final part, and resume the guest."""
+        if refusal := self._reserve_epoch(step.epoch):
             return refusal
         failpoints.point("primary.before-pause")
         output = self._domain.output
         disks = [self._disks.table] if self._disks else []
         tables = [output.table] if step.close_output and output.table is not None else []
-        begins = bool(tables) and not step.held  # nothing was held so far
-        # Also if `step.held`: that may be only an assumption (HeldOutput.distrust()), and the note on disk not say so.
+        starts_buffering = bool(tables) and not step.buffering
+        # Even if `step.buffering`: it may be an assumption (assume_replicated()) that the state file does not reflect.
         if tables:
             try:
                 output.plug()
             except CheckpointdError as error:
-                return e.StageFailed(f"the guest's output cannot be held: {error}")
+                return e.StageFailed(f"cannot buffer the guest's output: {error}")
         self.pauses += 1
         self.pausing = True
-        timeout_ns = self._held_stop_ns if begins or step.held else None
-        outcome = self._memory.take(step.arena, disks + tables, timeout_ns=timeout_ns)
+        outcome = self._memory.take(step.arena, disks + tables, timeout_ns=step.timeout_ns)
         self.pausing = False
         self._stats.paused(outcome)
         if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
-            # The death of this process makes the host resume the guest, with its output shut: invariant 5.
-            raise HypervisorError(f"ending, since the guest could not be resumed: {outcome.problem}")
+            # When this process exits, the guest is resumed with its output blocked (invariant 5).
+            raise HypervisorError(f"cannot resume the guest, exiting: {outcome.problem}")
         closed = next(iter(outcome.closed[len(disks) :]), None)
         if outcome.status:
-            failure = self._failed(outcome, shut=closed is not None)
-            if begins and closed is None and not isinstance(failure, e.GuestEnded):
-                output.unplug()  # as before: no epoch was taken from which a standby could run the guest
+            failure = self._failed(outcome, output_closed=closed is not None)
+            if starts_buffering and closed is None and not isinstance(failure, e.GuestEnded):
+                output.unplug()  # no epoch was captured, so no replica can exist
             return failure
         writes = self._take_writes(step.arena, outcome.closed[0] if disks else None, step.epoch)
         if isinstance(writes, e.PrimaryEvent):
-            if begins:
+            if starts_buffering:
                 output.unplug()
             return writes
         failpoints.point("primary.after-pause")
@@ -130,45 +117,43 @@ class Checkpointer:
         pages = outcome.pages + outcome.zeros + outcome.gone
         return e.Staged(step.arena, pages, outcome.remaining, closed, outcome.downtime_ns, writes=writes)
 
-    def live_round(self, step: e.Precopy) -> e.PrimaryEvent:
-        """Copy dirty pages into an arena while the guest runs. Returns the event that tells how it went."""
-        if refusal := self._number(step.epoch):
+    def precopy(self, step: e.Precopy) -> e.PrimaryEvent:
+        """Capture dirty pages and disk writes while the guest runs."""
+        if refusal := self._reserve_epoch(step.epoch):
             return refusal
-        failpoints.point("primary.before-round")
-        outcome = self._memory.live_round(step.arena)
+        failpoints.point("primary.before-precopy")
+        outcome = self._memory.precopy(step.arena)
         if outcome.status:
             return self._failed(outcome)
         writes = self._take_writes(step.arena)
         if isinstance(writes, e.PrimaryEvent):
             return writes
-        self._stats.live_round(outcome)
+        self._stats.precopied(outcome)
         pages = outcome.pages + outcome.zeros + outcome.gone
         return e.Staged(step.arena, pages, outcome.remaining, gone=outcome.gone, writes=writes)
 
-    def disk_round(self, step: e.CaptureDisks) -> e.PrimaryEvent:
-        """Make a part of what the guest has written to its disks. Returns the event that tells how it went."""
+    def capture_disks(self, step: e.CaptureDisks) -> e.PrimaryEvent:
+        """Capture a part that contains only disk writes."""
         assert self._disks is not None, "the policy has no disks"
-        if refusal := self._number(step.epoch):
+        if refusal := self._reserve_epoch(step.epoch):
             return refusal
-        failpoints.point("primary.before-round")
+        failpoints.point("primary.before-precopy")
         self._memory.clear_frames(step.arena)
-        if step.copy:
+        if step.start_resync:
             try:
-                self._disks.copy()
+                self._disks.start_resync()
             except CheckpointdError as error:
                 self._metrics.failed()
-                return e.StageFailed(f"the guest's disks cannot be copied: {error}")
-        self._disks.pace(hurry=step.hurry)
+                return e.StageFailed(f"cannot start the disk resync: {error}")
+        self._disks.throttle(unthrottled=step.unthrottled)
         writes = self._take_writes(step.arena)
-        return (
-            writes
-            if isinstance(writes, e.PrimaryEvent)
-            else e.Staged(step.arena, 0, writes=writes, to_copy=self.to_copy)
-        )
+        if isinstance(writes, e.PrimaryEvent):
+            return writes
+        return e.Staged(step.arena, 0, writes=writes, to_copy=self.to_copy)
 
     def _take_writes(self, arena: int, closed: int | None = None, epoch: int | None = None) -> int | e.PrimaryEvent:
-        """Add what the guest has written to its disks to the part in `arena`, and return its bytes. `closed`, `epoch`:
-        see DiskCapture.take(). If that fails, return the event that tells why: the part is undone.
+        """Add the guest's disk writes to the part in `arena`, and return their size in bytes. On failure, undo the part
+        and return the event. `closed`, `epoch`: see DiskCapture.take().
         """
         if self._disks is None:
             return 0
@@ -181,88 +166,78 @@ class Checkpointer:
         self._stats.wrote(writes)
         return writes
 
-    # ------------------------------------------------------------ what was copied
+    # ------------------------------------------------------------ staged parts
 
     @property
     def to_copy(self) -> int:
-        """How many bytes of the guest's disks are still to be copied."""
+        """Bytes that the disk resync has left."""
         return self._disks.to_copy if self._disks else 0
 
     def frames(self, arena: int) -> list[Frame]:
         """Return the frames of the part in `arena`, in the order of their sequence numbers."""
         return self._memory.frames(arena) + (self._disks.frames(arena) if self._disks else [])
 
-    def keep(self, arena: int) -> None:
-        """Free an arena whose live part the secondary has. Its pages are remembered until the epoch is acked."""
-        self._memory.dirty.keep(arena)
+    def retain(self, arena: int) -> None:
+        """Free the arena of an acked pre-copy part. Its dirty bits are kept until the epoch is acked."""
+        self._memory.dirty.retain(arena)
         if self._disks:
-            self._disks.settle(arena)
+            self._disks.release(arena)
 
-    def settle(self, arena: int) -> None:
-        """Free the arena of an epoch's last part, because the epoch is acked."""
-        self._memory.dirty.settle(arena)
+    def complete_epoch(self, arena: int) -> None:
+        """Free the arena of an acked epoch's final part."""
+        self._memory.dirty.complete_epoch(arena)
         if self._disks:
-            self._disks.settle(arena)
+            self._disks.release(arena)
 
     def requeue_all(self) -> None:
-        """Free all arenas, because none of their parts will be acked. The shipper must not read them any more."""
+        """Free all arenas, because their parts will never be acked. The sender must have stopped reading them."""
         self._memory.dirty.requeue_all()
         if self._disks:
-            self._disks.drop()
+            self._disks.discard()
 
     def synced(self, epoch: int) -> None:
-        """Note that the secondary has all epochs up to this one on its disks' stable storage."""
+        """Record that the secondary has all disk writes up to `epoch` on stable storage."""
         if self._disks:
             self._disks.synced(epoch)
 
-    # ------------------------------------------------------------ between two epochs
+    # ------------------------------------------------------------ between checkpoints
 
     def maintain(self) -> e.PrimaryEvent | None:
-        """Do what the guest needs between two epochs (MemoryCapture.maintain). Returns CameToRest if the guest has
-        obeyed a suspend request late.
-        """
+        """Run MemoryCapture.maintain(). Return LateSuspend if the guest has suspended late."""
         try:
-            came = self._memory.maintain()
+            suspended_late = self._memory.maintain()
         except DirtyLogLostError:
             raise
         except HypervisorError as error:
-            # Nothing is lost: a mapping that could not be checked counts as changed, and one that could not be unmapped
-            # is not used.
+            # Harmless: a mapping that could not be checked counts as changed, and one that was not unmapped is unused.
             self._metrics.failed()
-            log.warning("tried again soon: %s", error)
+            log.warning("Cannot update the guest's memory mappings: %s. Retrying.", error)
             return None
-        return e.LateSuspend() if came else None
+        return e.LateSuspend() if suspended_late else None
 
     def scrub(self) -> e.DisksDiffer | None:
-        """Go on comparing the guest's disks with the standby's. Call this again and again while the guest is protected.
-        Returns DisksDiffer if the standby has to get something again.
-        """
+        """Advance the disk scrub. Call this periodically while the guest is protected."""
         if self._disks is None:
             return None
-        differing, again = self._disks.scrub(time.monotonic())
+        differing, repeated = self._disks.scrub(time.monotonic())
         self._stats.scrubbed(self._disks.scrubbed)
         if not differing:
             return None
         disk, region = differing[0]
-        place = f"first: MiB {region} of {[*self._domain.info.disks][disk]}"
-        text = f"{len(differing)} MiB of the secondary's disks differ from the guest's ({place}), and are sent again"
-        if again:
-            text += f"; {again} MiB of that were before, too: look for errors of disks in both kernels' logs"
-        log.warning("%s", text)
-        return e.DisksDiffer(text, again=again > 0)
+        problem = problems.disks_differ(len(differing), [*self._domain.info.disks][disk], region, repeated)
+        log.warning("%s", problem)
+        return e.DisksDiffer(problem, repeated=repeated > 0)
 
-    def _number(self, epoch: int) -> e.PrimaryEvent | None:
-        """Reserve an epoch's number. If that fails, return the event that ends protection, because the number might be
-        used twice.
-        """
+    def _reserve_epoch(self, epoch: int) -> e.Unprotectable | None:
+        """Reserve an epoch number. A failure ends protection, because the number could be reused."""
         try:
             self._reserve(epoch)
         except StateError as error:
-            return e.Unprotectable(str(error))
+            return e.Unprotectable(problems.epoch_not_reserved(str(error)))
         return None
 
-    def _failed(self, outcome: CaptureResult, *, shut: bool = False) -> e.PrimaryEvent:
-        """Return the event that tells why nothing was staged. `shut`: the output was closed nevertheless."""
+    def _failed(self, outcome: CaptureResult, *, output_closed: bool = False) -> e.PrimaryEvent:
+        """Return the event for a failed capture."""
         if outcome.status == TOO_MANY:
             return e.ArenaOverflow(outcome.dirty)
         ended = self._domain.ended()
@@ -272,18 +247,18 @@ class Checkpointer:
             return e.GuestEnded(ended)
         if outcome.status == -errno.ENOTRECOVERABLE:
             raise DirtyLogLostError(
-                "ending: the dirty log or the memory map can no longer be trusted; a new engine will send a full copy "
-                f"({outcome.problem})"
+                "the dirty log or the memory map is no longer reliable "
+                f"({outcome.problem}). Exiting. The next primary starts with a full sync"
             )
         self._metrics.failed()
-        waits = outcome.suspend_pending_ns > 0 and self._holds_output()
+        waiting = outcome.suspend_pending_ns > 0 and self._output_waiting()
         return e.StageFailed(
-            str(outcome.problem), outcome.downtime_ns, outcome.suspend_pending_ns, shut=shut, waits=waits
+            str(outcome.problem), outcome.downtime_ns, outcome.suspend_pending_ns, output_closed, waiting
         )
 
-    def _holds_output(self) -> bool:
+    def _output_waiting(self) -> bool:
         try:
             return self._domain.output.stats().buffered_packets > 0
         except CheckpointdError as error:
-            log.debug("output buffer not read: %s", error)
+            log.debug("Cannot read the output buffer: %s", error)
             return False

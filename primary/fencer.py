@@ -1,4 +1,4 @@
-"""Has the standby's host switched off by the operator's command (--peer-fence-command)."""
+"""Fences the secondary's host with --peer-fence-command."""
 
 from __future__ import annotations
 
@@ -21,20 +21,19 @@ if TYPE_CHECKING:
     from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.primary.peer import SecondaryPeer
+    from checkpointd.util.problem import Problem
     from checkpointd.wire.control_client import ControlLink
 
 log = logging.getLogger(__name__)
 
 OPTION = "--peer-fence-command"
-# ns; a new connection has to be tried in vain for so long. The old one may be dead alone (a firewall has forgotten it),
-# and then a standby that lives answers on the next one within some round trips.
+# ns; reconnecting must fail for this long before fencing. Only the old connection may be dead, for example if a
+# firewall has dropped its state. A running secondary then replies on a new one within a few round trips.
 RECONNECT_NS = 1_000_000_000
 
 
 class SecondaryFencer:
-    """Runs the command for one engine, on a thread of its own, because it takes seconds. Only the engine's loop calls
-    the methods.
-    """
+    """Runs the fence command on a background thread, because it takes seconds. Epoch loop thread only."""
 
     def __init__(
         self,
@@ -43,71 +42,65 @@ class SecondaryFencer:
         term: int,
         peer: SecondaryPeer,
         control: ControlLink,
-        tell: Callable[[e.PrimaryEvent], None],
+        report: Callable[[e.PrimaryEvent], None],
     ) -> None:
-        """`term`: the term in which the guest lives here. `tell` takes the command's result, from its thread."""
+        """`term`: the guest's term on this host. `report` is called with the result, on the background thread."""
         self._command = options.peer_fence_command
-        # ns; the standby takes no shorter silence for a loss, because the link is slow. It has the same rule
-        # (`Detector.is_far`).
-        self._far_ns = 0
+        # Lower bound of the secondary's heartbeat timeout on a slow link. Its failure detector uses the same rule.
+        self._min_timeout_ns = 0
         self._info = info
         self._term = term
         self._peer = peer
         self._control = control
-        self._tell = tell
-        self._call = BackgroundCall("standby-fence")
+        self._report = report
+        self._call = BackgroundCall("peer-fence")
 
-    def trouble(self) -> str:
-        """Return why the command cannot be run; "" if it can, or if there is none."""
-        return str(check_executable(OPTION, self._command) or "") if self._command is not None else ""
+    def check_command(self) -> Problem | None:
+        """Check that the fence command, if there is one, is executable."""
+        return check_executable(OPTION, self._command) if self._command is not None else None
 
-    def standoff(self) -> FenceSchedule | None:
-        """Return what is known of two hosts that do not hear each other; call this at each tick. None: the standby's
-        host is not to be switched off, because there is no command, the command runs already, or no new connection was
-        tried for long enough.
+    def schedule(self) -> FenceSchedule | None:
+        """Return the fencing windows; call this at each tick. None: there is no command, it is already running, or
+        reconnecting has not failed for long enough.
         """
-        contact, welcome, lost_ns = self._control.contact, self._peer.welcome, self._control.lost_ns
-        self._far_ns = max(self._far_ns, ROUND_TRIPS_LOST * self._control.round_trip_ns)
-        if self._command is None or welcome is None or contact is None:
+        contact, ack, lost_ns = self._control.contact, self._peer.hello_ack, self._control.lost_ns
+        self._min_timeout_ns = max(self._min_timeout_ns, ROUND_TRIPS_LOST * self._control.round_trip_ns)
+        if self._command is None or ack is None or contact is None:
             return None
         if lost_ns is None or time.monotonic_ns() - lost_ns < RECONNECT_NS or self._call.running:
             return None
-        return FenceSchedule(
-            contact, FenceWindows(max(welcome.peer_timeout_ns, self._far_ns), welcome.fence_ns), uptime_ns()
-        )
+        windows = FenceWindows(max(ack.peer_timeout_ns, self._min_timeout_ns), ack.fence_ns)
+        return FenceSchedule(contact, windows, uptime_ns())
 
-    def begin(self) -> None:
-        """Run the command. StandbyOff follows if it succeeds, otherwise StandbyStays."""
-        last_contact_ns, standoff = self._control.last_received_ns, self.standoff()
-        if standoff is None:
-            self._tell(e.FenceFailed(""))
-        elif not self._call.start(lambda: self._tell(self._fence(standoff, last_contact_ns))):
-            self._tell(e.FenceFailed("no thread could be started for it"))
+    def start(self) -> None:
+        """Start the command. Its result is reported as PeerFenced or FenceFailed."""
+        last_contact_ns, schedule = self._control.last_received_ns, self.schedule()
+        if schedule is None:
+            self._report(e.FenceFailed())
+        elif not self._call.start(lambda: self._report(self._fence(schedule, last_contact_ns))):
+            self._report(e.FenceFailed("cannot start a thread for the command"))
 
-    def _fence(self, standoff: FenceSchedule, last_contact_ns: int | None) -> e.PeerFenced | e.FenceFailed:
-        """Run the command, unless the standby was heard after `last_contact_ns` or this side's turn is over. Called on
-        the command's thread.
+    def _fence(self, schedule: FenceSchedule, last_contact_ns: int | None) -> e.PeerFenced | e.FenceFailed:
+        """Run the command, unless the secondary has responded since `last_contact_ns` or this host's window has closed.
 
-        Break the command off if the standby is heard meanwhile. Its replica is good then, and its own turn has begun:
-        should the link break again, it may have this host switched off.
+        The command is cancelled if the secondary responds meanwhile. Its replica is then valid, and its own fencing
+        window has begun: if the link breaks again, it may fence this host.
         """
-        control, welcome = self._control, self._peer.welcome
-        assert self._command is not None, "it is due"
-        assert welcome is not None, "its times are known"
+        control, ack = self._control, self._peer.hello_ack
+        assert self._command is not None, "checked by schedule()"
+        assert ack is not None, "checked by schedule()"
 
-        def heard() -> bool:
+        def responded() -> bool:
             return control.last_received_ns != last_contact_ns
 
-        if heard() or not standoff.turns.primary_may_fence(standoff.contact, uptime_ns()):
-            return e.FenceFailed("")
-        log.warning("the secondary at %s is silent: having its host switched off", control.peer_address)
-        whose = fence_environment(
-            self._info.uuid, self._info.name, None, control.peer_address, welcome.secondary.boot_id
-        )
-        result = CommandFence(self._command, whose, option=OPTION, unwanted=heard).fence(welcome.fence_ns / 1e9)
+        if responded() or not schedule.windows.primary_may_fence(schedule.contact, uptime_ns()):
+            return e.FenceFailed()
+        log.warning("The secondary at %s is unreachable. Fencing its host.", control.peer_address)
+        target = fence_environment(self._info.uuid, self._info.name, None, control.peer_address, ack.secondary.boot_id)
+        result = CommandFence(self._command, target, option=OPTION, unwanted=responded).fence(ack.fence_ns / 1e9)
         if result.fenced:
             return e.PeerFenced(self._term + OVERRIDE_TERM_STEP, control.last_received_ns or 0, result.detail)
-        if heard():
-            log.warning("the secondary at %s is heard again: its host is left on", control.peer_address)
-            return e.FenceFailed("")
+        if responded():
+            log.warning("The secondary at %s is reachable again. Fencing was cancelled.", control.peer_address)
+            return e.FenceFailed()
         return e.FenceFailed(result.detail)

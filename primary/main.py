@@ -1,4 +1,4 @@
-"""Builds the primary from its parts, runs it, and shuts it down."""
+"""The primary's process: runs one engine after another for a guest, across reboots, resizes and new terms."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError
 from checkpointd.hypervisor.base import EndReason, PeerEndpoint, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
+from checkpointd.primary.machine.exit_status import NextAction
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import (
     DomainBusyError,
@@ -41,24 +42,25 @@ if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.base import Domain, DomainInfo, Hypervisor
-    from checkpointd.primary.service import ExitStatus, PrimaryService
+    from checkpointd.primary.machine.exit_status import ExitStatus
+    from checkpointd.primary.service import PrimaryService
+    from checkpointd.util.problem import Problem
     from checkpointd.wire.sockets import Context
 
 log = logging.getLogger(__name__)
 
-# s; longest time from the end of the old domain to the beginning of the new one, which a toolstack has to build.
-REBOOT_TIMEOUT = 60.0
-# s; the same time, if it is not known whether the guest reboots. xl destroys it, waits for 2 s, and creates it.
-GAP = 10.0
-REBOOT_LOOK = 0.05  # s; between two looks, for there is no event to wait for
+REBOOT_TIMEOUT = 60.0  # s; time for the toolstack to create the new domain after a reboot
+# s; the same if it is unknown whether the guest reboots. xl destroys the domain, sleeps for 2 s, and creates it again.
+RECREATE_TIMEOUT = 10.0
+REBOOT_POLL = 0.05  # s; there is no event to wait for
 
 SHUTDOWN_EFFECT = "the secondary invalidates its replica, then the guest continues unprotected"  # logged on a signal
 
 
 def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None] | None = None) -> int:
-    """Protect a guest until it or its protection ends, through its reboots. Return the exit code."""
+    """Protect a guest, across reboots, until it ends or protection stops. Return the exit code."""
     with ExitStack() as stack:
-        # Only at the very end, not after each engine: soon after this message systemd kills the process.
+        # Once per process, not per engine: systemd kills the process soon after this message.
         stack.callback(systemd.notify, systemd.STOPPING)
         writer = stack.enter_context(logs.started(options.log_level, options.log_format))
         native.self_test()
@@ -67,69 +69,68 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
             disk=options.unsafe_disk, output=options.unsafe_output, untested=options.unsafe_untested_xen
         )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
-        wish = stack.enter_context(stop_on_signal(SHUTDOWN_EFFECT))
-        info = _find(hypervisor, options, lambda: wish.requested)
+        stop = stack.enter_context(stop_on_signal(SHUTDOWN_EFFECT))
+        info = _find(hypervisor, options, lambda: stop.requested)
         stack.enter_context(lock_guest(options.state_dir, info))
         records = hypervisor.records(options.state_dir)
         context = new_context()
         stack.callback(context.term)
-        alone = ""
+        unprotected = None
         while True:
-            ending = _protect(options, hypervisor, info, records, context, writer, wish, on_progress, alone=alone)
-            resizing = ending.resize and not wish.requested
-            if resizing:
-                log.info("protection is paused to resize the guest's disks")
+            status = _protect(options, hypervisor, info, records, context, writer, stop, on_progress, unprotected)
+            action, unprotected = status.next_action(stop_requested=stop.requested), status.unprotected
+            if action is NextAction.RESIZE:
+                log.info("Protection is paused to resize the guest's disks.")
             else:
-                _log_ending(ending)
-            _store_ending(records, info, ending)
-            if ending.taken_over:  # no toolstack action either: nothing may be started here
-                return ending.exit_code
-            if ending.guest is EndReason.REBOOT:
-                start_gate.wait(records, info.uuid, log.error, lambda: wish.requested)
-            if not resizing:
-                hypervisor.handle_shutdown(info, ending.guest)
-            alone = ending.text if ending.later_term is not None and not ending.replicated else ""
-            if resizing:
-                info = _resized(hypervisor, options.run_dir, info)
-            elif ending.later_term is not None:
-                log.info("protecting it in term %d", ending.later_term)
-            elif ending.guest is not EndReason.REBOOT:
-                return ending.exit_code
-            elif (found := _after_reboot(hypervisor, info, lambda: wish.requested)) is not None:
-                info = found
-                log.info("the guest has rebooted: protecting it as domain %d", info.domid)
-            if wish.requested:
-                log.warning("stopped, as asked: domain %d (%s) is not protected", info.domid, info.name)
-                return ending.exit_code
+                log.log(logging.ERROR if status.exit_code else logging.INFO, "%s", status.reason)
+            _store_exit(records, info, status)
+            if status.failed_over:  # skip the toolstack's actions: nothing may be started here
+                return status.exit_code
+            if status.guest is EndReason.REBOOT:
+                start_gate.wait(records, info.uuid, log.error, lambda: stop.requested)
+            if action is not NextAction.RESIZE:
+                hypervisor.handle_shutdown(info, status.guest)
+            match action:
+                case NextAction.EXIT:
+                    return status.exit_code
+                case NextAction.RESIZE:
+                    info = _resize(hypervisor, options.run_dir, info)
+                case NextAction.NEW_TERM:
+                    log.info("Restarting protection in term %d.", status.later_term)
+                case NextAction.AWAIT_REBOOT:
+                    if (rebooted := _after_reboot(hypervisor, info, lambda: stop.requested)) is not None:
+                        info = rebooted
+                        log.info("The guest has rebooted. Protecting it as domain %d.", info.domid)
+            if stop.requested:
+                log.warning("Stopped by the operator. Domain %d (%s) is not protected.", info.domid, info.name)
+                return status.exit_code
 
 
-def _resized(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainInfo:
-    """Grow a Xen guest's disks between two engines, and return its new description. A disk that cannot grow is logged,
-    and protected with its old size.
-    """
+def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainInfo:
+    """Grow a Xen guest's disks, and return its new description. After an error, a disk keeps its old size."""
     from checkpointd.block import resize
 
     try:
         for disk, size in resize.grow(run_dir, info.uuid).items():
-            log.info("disk %s has grown from %d to %d bytes; protection resumes", disk, size.disk, size.volume)
+            log.info("Disk %s has grown from %d to %d bytes. Protection resumes.", disk, size.disk, size.volume)
     except HypervisorError as error:
         log.error("%s", error)
     return hypervisor.find(domid=info.domid, uuid=info.uuid)
 
 
 def lock_guest(state_dir: Path, info: DomainInfo) -> DaemonLock:
-    """Keep other primaries from this guest. Raises DomainBusyError, StateError."""
+    """Lock the guest against other primaries. Raises DomainBusyError, StateError."""
     try:
         return DaemonLock(state_dir, info.uuid)
     except LockedError as error:
         raise DomainBusyError(
-            f"an engine (pid {error.holder}) protects {info.name} already, or a copy of it with the same UUID. "
-            "`checkpointd status` shows what it does; stop it first if another is to protect the guest"
+            f"another primary (pid {error.holder}) already protects {info.name}, or a guest with the same UUID. "
+            "Check it with `checkpointd status`, and stop it before you start a new one"
         ) from error
 
 
 def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[], bool]) -> DomainInfo:
-    """Find the guest to protect. If it ended while it had no engine, do the toolstack's part of that end first, and
+    """Find the guest to protect. If it has ended without an engine, first perform the toolstack's shutdown action, and
     wait for its next domain. Raises NoSuchDomainError, HypervisorError.
     """
     domid, uuid = locate_guest(hypervisor, options)
@@ -137,77 +138,62 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
         return hypervisor.find(domid=domid, uuid=uuid)
     except NoSuchDomainError:
         if uuid is None:
-            raise  # a domid alone does not say which guest to wait for
+            raise  # a domid does not identify the guest across reboots
         record = hypervisor.records(options.state_dir).load(uuid)
         if not record.term:
             raise  # never protected here
     if (left := hypervisor.ended(uuid)) is not None:
         info, reason = left
-        log.warning("domain %d (%s) has ended while it had no engine: %s", info.domid, info.name, reason)
+        log.warning("Domain %d (%s) ended while no primary was running: %s.", info.domid, info.name, reason)
         if reason is EndReason.REBOOT:
             start_gate.wait(hypervisor.records(options.state_dir), uuid, log.error, stopped)
         hypervisor.handle_shutdown(info, reason)
-    # A toolstack may be creating the guest anew, and there is no domain for a while. Do not wait if the last engine has
-    # ended in order: it has seen to that.
-    _await_domain(hypervisor, uuid, stopped, GAP if left or record.secondary is not None else 0.0)
+    # The toolstack may be recreating the domain. After a clean shutdown, the last engine has already waited for that.
+    _await_domain(hypervisor, uuid, stopped, RECREATE_TIMEOUT if left or record.secondary is not None else 0.0)
     return hypervisor.find(uuid=uuid)
 
 
 def _await_domain(
-    hypervisor: Hypervisor, uuid: str, stopped: Callable[[], bool], timeout: float, *, but: int | None = None
+    hypervisor: Hypervisor, uuid: str, stopped: Callable[[], bool], timeout: float, *, other_than: int | None = None
 ) -> DomainInfo | None:
-    """Wait for a domain of this guest with another number than `but`. Return None after `timeout` s, or if stopped."""
+    """Wait for a domain with this UUID, ignoring domid `other_than`. Return None after `timeout` s, or if stopped."""
     deadline = time.monotonic() + timeout
     while not stopped():
         for found in hypervisor.domains():
-            if found.uuid == uuid and found.domid != but:
+            if found.uuid == uuid and found.domid != other_than:
                 return found
         if time.monotonic() >= deadline:
             break
-        time.sleep(REBOOT_LOOK)
+        time.sleep(REBOOT_POLL)
     return None
 
 
-def _log_ending(ending: ExitStatus) -> None:
-    log.log(logging.ERROR if ending.exit_code else logging.INFO, "%s", ending.text)
+def _store_exit(records: OwnershipStore, info: DomainInfo, status: ExitStatus) -> None:
+    """Update the ownership record after an engine has stopped. Raises StateError if a later term cannot be stored."""
 
-
-def _store_ending(records: OwnershipStore, info: DomainInfo, ending: ExitStatus) -> None:
-    """Store in the ownership record how an engine has ended. Raises StateError if a later term cannot be stored."""
-
-    def ended(record: Ownership) -> Ownership:
-        if record.domain != identity_of(info):
-            return record  # a failover within this host, or the guest's next domain, has changed it since
-        if ending.taken_over:
-            return record.superseded()
-        record = replace(
-            record, conflict=Problem("split-brain", ending.split_brain) if ending.split_brain else record.conflict
-        )
-        if ending.replicated:
-            return record.in_term(ending.later_term or 0)
-        if ending.later_term is not None:
-            return record.standalone(ending.later_term, inherit=True)
-        return replace(record, secondary=None)
+    def updated(record: Ownership) -> Ownership:
+        # A failover within this host, or the guest's next domain, may have changed the record meanwhile.
+        return status.apply_to(record) if record.domain == identity_of(info) else record
 
     try:
-        records.update(info.uuid, ended)
+        records.update(info.uuid, updated)
     except StateError as error:
-        if ending.later_term is not None:
+        if status.later_term is not None:
             raise
-        log.warning("%s", error)  # the next engine and the start gate then assume that there is a replica
+        log.warning("%s", error)  # the next engine and the start gate then assume that a replica exists
 
 
 def _after_reboot(
     hypervisor: Hypervisor, old: DomainInfo, stopped: Callable[[], bool], timeout: float = REBOOT_TIMEOUT
 ) -> DomainInfo | None:
-    """Wait for the guest's new domain after a reboot, and return it; None: stopped meanwhile. The old domain may still
-    be seen for a moment, and then there is none for a while.
+    """Return the guest's new domain after a reboot, or None if stopped. The old domain may linger briefly, and then
+    there is no domain for a while.
     """
-    found = _await_domain(hypervisor, old.uuid, stopped, timeout, but=old.domid)
+    found = _await_domain(hypervisor, old.uuid, stopped, timeout, other_than=old.domid)
     if found is None and not stopped():
         raise NoSuchDomainError(
-            f"domain {old.domid} ({old.name}) said that it reboots, but no new domain with its UUID {old.uuid} "
-            f"appeared within {timeout:g} s"
+            f"domain {old.domid} ({old.name}) shut down for a reboot, but no new domain with UUID {old.uuid} "
+            f"appeared within {timeout:g} s. Check the toolstack's log, then start the guest and its primary again"
         )
     return found
 
@@ -219,14 +205,11 @@ def _protect(
     records: OwnershipStore,
     context: Context,
     writer: logs.LogWriter,
-    wish: StopRequest,
+    stop: StopRequest,
     on_progress: Callable[[int, int], None] | None,
-    *,
-    alone: str,
+    unprotected: Problem | None,
 ) -> ExitStatus:
-    """Protect the guest by one engine until that ends. `alone`: why no standby has a replica of the guest; "": one may
-    have.
-    """
+    """Run one engine. `unprotected`: why the guest is known to have no replica; None: one may exist."""
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.primary.machine import PrimaryState
     from checkpointd.primary.service import PrimaryService
@@ -238,26 +221,27 @@ def _protect(
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
         stack.callback(domain.close)
         before = records.load(info.uuid)
-        left = before.secondary is Side.PEER  # an earlier engine did not shut down cleanly
-        if left and before.domain != identity_of(info):
-            # This domain has bypassed the start gate, and a standby may still start an earlier one.
-            # So nothing leaves until the standby reports that it has no replica.
+        replicated = before.secondary is Side.PEER  # an earlier engine did not shut down cleanly
+        if replicated and before.domain != identity_of(info):
+            # This domain has bypassed the start gate, and the secondary may still promote an earlier one. Buffer output
+            # until the secondary reports that it has no replica.
             domain.output.plug()
         for risk in domain.unsafe:
             log.warning("%s", risk)
-        standby = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
-        if left and before.peer is not None and before.peer != standby:
+        secondary = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
+        if replicated and before.peer is not None and before.peer != secondary:
             raise UsageError(
-                f"the secondary at {before.peer.host} may have a replica of this guest and would start it, "
-                f"but --secondary names {options.secondary}. Name the old one again and stop this primary; or make "
-                f"sure that the old one's host is off, run `checkpointd standalone {info.name} --force`, and retry"
+                f"--secondary is {options.secondary}, but the secondary at {before.peer.host} may still have a replica "
+                f"of {info.name} and could fail over. Either run the primary with the previous secondary and stop it "
+                f"cleanly, or make sure that {before.peer.host} is powered off and run "
+                f"`checkpointd standalone {info.name} --force`. Then retry"
             )
         volumes = start_gate.probe_running(hypervisor.volume_paths(domain.info))
         record = records.update(
             info.uuid,
-            lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(standby, domain.info.disks),
+            lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(secondary, domain.info.disks),
         )
-        if alone:
+        if unprotected:
             domain.output.unplug()
         epochs = EpochAllocator(records, info.uuid)
         metrics = PrimaryMetrics(info.name, info.uuid, list(PrimaryState))
@@ -267,8 +251,8 @@ def _protect(
             domain,
             term=record.term,
             first_epoch=epochs.first,
-            replicated=left,
-            alone=alone,
+            replicated=replicated,
+            unprotected=unprotected,
             generations=record.generations,
             reserve=epochs.reserve,
             control=lambda deliver, fatal: ControlLink(
@@ -277,7 +261,7 @@ def _protect(
                 keys,
                 heartbeat_s=options.heartbeat / 1e9,
                 deliver=deliver,
-                on_error=lambda error: metrics.alarm(),  # logged by the link, which goes on
+                on_error=lambda error: metrics.alarm(),  # the link logs the error and continues
                 on_fatal=fatal,
                 on_rtt=metrics.heartbeat_rtt,
             ),
@@ -288,12 +272,12 @@ def _protect(
         )
 
         def changed(change: StateChange) -> None:
-            if change.state == PrimaryState.PROTECTED and record.conflict:  # the peer's copy was discarded
+            if change.state == PrimaryState.PROTECTED and record.conflict:  # the peer's copy has been discarded
                 with suppress(StateError):
                     records.update(info.uuid, lambda old: replace(old, conflict=None))
 
-        orders: dict[str, Callable[..., Any]] = {"standalone": service.standalone, "resize": service.resize}
-        return _run_engine(stack, options, info, service, metrics, wish, on_progress, orders=orders, on_state=changed)
+        service.on_progress = on_progress
+        return _run_engine(stack, options, info, service, metrics, stop, changed)
 
 
 def _run_engine(
@@ -302,37 +286,31 @@ def _run_engine(
     info: DomainInfo,
     engine: PrimaryService,
     metrics: PrimaryMetrics,
-    wish: StopRequest,
-    on_progress: Callable[[int, int], None] | None,
-    *,
-    orders: dict[str, Callable[..., Any]],
+    stop: StopRequest,
     on_state: Callable[[StateChange], None],
 ) -> ExitStatus:
-    """Run an engine until it ends. Meanwhile take orders, serve metrics, and write each change of its state to the
-    history. `orders`: those beside `status`. `on_state` gets each change, too.
-    """
-    engine.on_progress = on_progress
+    """Run an engine with its control socket, metrics and history. `on_state` is called with each state change."""
     history = stack.enter_context(HistoryWriter(options.state_dir))
 
-    def tell(change: StateChange) -> None:
+    def publish(change: StateChange) -> None:
         history.add(change)
         systemd.notify(systemd.status(change.state))
         on_state(change)
 
-    engine.on_state = tell
+    engine.on_state = publish
     port = options.metrics.port
     serve(
         stack,
         options,
-        info.uuid,  # guests of two namespaces may have the same domid
+        info.uuid,  # guests in different namespaces can have the same domid
         (options.metrics.host, port if port is not None else PRIMARY_METRICS_BASE + info.domid),
         role="primary",
         domid=info.domid,
         metrics=metrics.text,
         ready=engine.not_ready,
-        commands={"status": engine.status, **orders},
+        commands={"status": engine.status, "standalone": engine.standalone, "resize": engine.resize},
     )
-    wish.serving(engine.stop)
+    stop.serving(engine.stop)
     systemd.notify(systemd.READY, systemd.status("connecting"))
     try:
         return engine.run()
@@ -342,6 +320,7 @@ def _run_engine(
 
 
 def client_keys(options: PrimaryOptions) -> tuple[Any, Endpoint]:
+    """Return this host's key pair, and the secondary's endpoint. Raises KeyFileError."""
     address = options.secondary
     directory = options.state_dir / "keys"
     if is_loopback(address.host):
@@ -352,9 +331,9 @@ def client_keys(options: PrimaryOptions) -> tuple[Any, Endpoint]:
         trusted = {name: key for name, key in own.trusted().items() if name != LOOPBACK}
         if address.host not in trusted and len(trusted) != 1:
             raise KeyFileError(
-                f"which key does the secondary at {address.host} have? Run there "
-                "`checkpointd keys show --role secondary`, and "
-                f"here `checkpointd keys trust --role primary {address.host} KEY`"
+                f"no trusted key for the secondary at {address.host}. On the secondary, run "
+                "`checkpointd keys show --role secondary`. On this host, run "
+                f"`checkpointd keys trust --role primary {address.host} KEY`"
             )
         public = trusted.get(address.host) or next(iter(trusted.values()))
     return own.own(), Endpoint(address.host, public, address.control_port, address.bulk_port)

@@ -1,4 +1,4 @@
-"""What the engine knows of its secondary: the session, the secondary's process, and the meaning of its messages."""
+"""The session with the secondary, and the translation of its messages into state machine events."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine import problems
 from checkpointd.primary.send import SendSession
 from checkpointd.wire import messages
 from checkpointd.wire.messages import SEED_BYTES
@@ -20,25 +20,20 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import Domain, HostIdentity
     from checkpointd.primary.stats import PrimaryStats
 
-# s; one check whether the secondary's process has exited. It is silent by then: it has exited already, or will not.
-GONE_TIMEOUT = 1.0
+EXIT_CHECK_TIMEOUT = 1.0  # s; after a heartbeat timeout, the secondary's process has either exited already or will not
 
 
 @dataclass(frozen=True, slots=True)
 class SessionMessage:
-    """A message of the secondary, and the session in which it came. That session may be over by the time that the loop
-    takes the message.
-    """
+    """A message from the secondary, with its session, which may have ended by the time the loop processes it."""
 
     session: int
     message: messages.Message
-    replica_gone: bool = False  # for an Echo: the secondary had an epoch of this session, and has given it up
+    replica_dropped: bool = False  # for HEARTBEAT_ACK: the secondary no longer has its epoch of this session
 
 
 class SecondaryPeer:
-    """Keeps the session with the secondary, and turns the secondary's messages into events for the state machine. Only
-    the epoch loop's thread may use it, except hear().
-    """
+    """The primary's view of its secondary. Epoch loop thread only, except receive()."""
 
     def __init__(
         self,
@@ -48,37 +43,35 @@ class SecondaryPeer:
         *,
         watch: Callable[[HostIdentity], Fence],
         introduce: Callable[[int], object],
-        figures: PrimaryStats,
+        stats: PrimaryStats,
         synced: Callable[[int], None],
-        told: Callable[[messages.RegionsReply], object],
+        on_checksums: Callable[[messages.RegionsReply], object],
         fences: bool,
         generations: tuple[str, ...] = (),
     ) -> None:
-        """`part_bytes`: how many bytes of the secondary's memory one part may take. `watch` gets the secondary's
-        process, and returns a Fence that sees whether this process has exited. `introduce` gets the number of each
-        session before the session's first message is sent. `synced` gets each epoch that is on the secondary's disks,
-        also after a power cut. `told` gets the secondary's answers about regions of these disks. `fences`: this host
-        may have the secondary's switched off. `generations`: see Hello.
+        """`part_bytes`: the most memory that one part takes on the secondary. `watch` returns a Fence that detects the
+        exit of the secondary's process. `introduce` is called with each session's number before its first message.
+        `synced` is called with each epoch that is durable on the secondary's disks, and `on_checksums` with each reply
+        about disk regions. `fences`: --peer-fence-command is set. `generations`: see Hello.
         """
         self._domain = domain
         self._term = term
         self._part_bytes = part_bytes
         self._watch = watch
         self._introduce = introduce
-        self._stats = figures
+        self._stats = stats
         self._synced = synced
-        self._told = told
+        self._on_checksums = on_checksums
         self._fences = fences
         self._generations = generations
-        self.welcome: messages.HelloAck | None = None  # the last one, of whatever session; None: there was none
-        self.split_brain = ""  # the text of the secondary's refusal, if that is the reason
-        self._process: HostIdentity | None = None  # the one that took the last session
-        self._watched: Fence | None = None  # sees whether that process has exited
-        # The session in which the secondary said last that it has an epoch. None: it has not said so, or has given the
-        # epoch up. Only the control link's thread uses this, in hear().
+        self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
+        self._process: HostIdentity | None = None  # the process that accepted the last session
+        self._watched: Fence | None = None  # detects its exit
+        # Used only by receive(): the session in which the secondary last reported a committed epoch, and its last
+        # synced epoch.
         self._has_epoch_of: int | None = None
-        self._synced_epoch = 0  # what the last Echo has said; used by hear() alone, too
-        self.echo: messages.HeartbeatAck | None = None  # the last one received; any thread may read it
+        self._synced_epoch = 0
+        self.heartbeat_ack: messages.HeartbeatAck | None = None  # the latest; any thread may read it
         self.begin_session()
 
     def begin_session(self) -> None:
@@ -101,38 +94,34 @@ class SecondaryPeer:
             generations=self._generations,
         )
 
-    def hear(self, session: int, message: messages.Message) -> SessionMessage | None:
-        """Return the message with its session if the epoch loop has to know of it, otherwise None. Runs on the control
-        link's thread.
+    def receive(self, session: int, message: messages.Message) -> SessionMessage | None:
+        """Return the message with its session if the epoch loop needs it. Runs on the control link's thread.
 
-        Each Echo repeats which epoch the secondary has, and which one is on its disks. It is news if that has changed
-        on the disks, and if there is no epoch where there was one before: the secondary has given it up.
+        Every HEARTBEAT_ACK repeats the committed and the synced epoch. It is forwarded only if the synced epoch has
+        changed, or the secondary has dropped its replica.
         """
         match message:
             case messages.HeartbeatAck():
-                self.echo = message
-                gone = message.committed_epoch is None and self._has_epoch_of == session
+                self.heartbeat_ack = message
+                dropped = message.committed_epoch is None and self._has_epoch_of == session
                 self._has_epoch_of = None if message.committed_epoch is None else session
                 synced = message.synced_epoch not in (0, self._synced_epoch)
                 self._synced_epoch = message.synced_epoch
-                return SessionMessage(session, message, gone) if gone or synced else None
+                return SessionMessage(session, message, dropped) if dropped or synced else None
             case messages.Committed():
                 self._has_epoch_of = session
             case messages.Ack(final=True):
-                self._has_epoch_of = None  # until it says that this epoch is committed
+                self._has_epoch_of = None  # until COMMITTED for this epoch arrives
         return SessionMessage(session, message)
 
-    def understand(self, word: SessionMessage) -> e.PrimaryEvent | None:
-        """Return the event that a message is for the state machine. None: the message changes nothing there, or its
-        session was given up.
-        """
-        if word.session != self.session.number:
+    def to_event(self, received: SessionMessage) -> e.PrimaryEvent | None:
+        """Translate a message into an event. None: it needs no event, or belongs to a discarded session."""
+        if received.session != self.session.number:
             return None
-        match word.message:
-            case messages.HelloAck() as welcome:
-                return self._welcomed(welcome)
+        match received.message:
+            case messages.HelloAck() as ack:
+                return self._on_hello_ack(ack)
             case messages.Refused() as refusal:
-                self.split_brain = refusal.text if refusal.code == RefusalCode.SPLIT_BRAIN else ""
                 return e.Refused(refusal.code, refusal.text, refusal.term)
             case messages.Ack(epoch, part):
                 return e.Acked(epoch, part)
@@ -145,27 +134,24 @@ class SecondaryPeer:
             case messages.ShutdownRequest():
                 return e.PeerShutdownRequested()
             case messages.HeartbeatAck():
-                self._synced(word.message.synced_epoch)
-                return e.ReplicaDropped() if word.replica_gone else None
+                self._synced(received.message.synced_epoch)
+                return e.ReplicaDropped() if received.replica_dropped else None
             case messages.RegionsReply():
-                self._told(word.message)
+                self._on_checksums(received.message)
             case messages.Committed(epoch, commit_ns):
                 self._stats.has_committed(epoch, commit_ns)
         return None
 
-    def _welcomed(self, message: messages.HelloAck) -> e.PrimaryEvent:
-        self.welcome = message
+    def _on_hello_ack(self, message: messages.HelloAck) -> e.PrimaryEvent:
+        self.hello_ack = message
         same = self._process == message.secondary
         if not same:
             self.close()
             self._process = message.secondary
             self._watched = self._watch(message.secondary)
         if self._part_bytes > message.epoch_limit_bytes:
-            # Not e.Refused: the secondary has taken the session, and may have a replica.
-            return e.Unprotectable(
-                f"the secondary keeps at most {message.epoch_limit_bytes} bytes of an epoch, and one may take "
-                f"{self._part_bytes}: make --checkpoint-buffer smaller or its --receive-buffer larger"
-            )
+            # Not e.Refused: the secondary has accepted the session, and may have a replica.
+            return e.Unprotectable(problems.receive_buffer_too_small(message.epoch_limit_bytes, self._part_bytes))
         return e.HelloAcked(
             same_process=same,
             has_image=message.has_image,
@@ -173,12 +159,12 @@ class SecondaryPeer:
             has_replica=message.replica_epoch is not None,
         )
 
-    def prove_gone(self) -> e.PeerExitChecked:
+    def check_exit(self) -> e.PeerExitChecked:
         """Check whether the secondary's process has exited."""
         if self._watched is None:
-            return e.PeerExitChecked(proved=False, detail="it was never met")
-        result = self._watched.fence(GONE_TIMEOUT)
-        return e.PeerExitChecked(proved=result.fenced, detail=result.detail)
+            return e.PeerExitChecked(exited=False, detail="it has never connected to this primary")
+        result = self._watched.fence(EXIT_CHECK_TIMEOUT)
+        return e.PeerExitChecked(exited=result.fenced, detail=result.detail)
 
     def close(self) -> None:
         if self._watched is not None:

@@ -1,4 +1,4 @@
-"""Figures about an engine's work, for `status` and the metrics. Any thread may read them."""
+"""An engine's statistics, for `status` and the metrics. Any thread may read them."""
 
 from __future__ import annotations
 
@@ -19,15 +19,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# How many pauses `status` takes its quantiles from: those of the last minute and a half, at an interval of 100 ms.
-PAUSES_KEPT = 1000
-# The speed of a copy is that of the last 10 to 20 s, because it changes: the link gets other work, and the user's rate
-# does not always count.
-SPEED_OVER_NS = 10_000_000_000
+PAUSES_KEPT = 1000  # samples for the quantiles in `status`: 100 s at an interval of 100 ms
+# The resync speed is averaged over one to two such windows. It varies with other traffic and with --resync-rate.
+SPEED_WINDOW_NS = 10_000_000_000
 
 
 def about(options: PrimaryOptions, domain: Domain) -> dict[str, Any]:
-    """Return what `status` says of every guest with an engine, whether its epochs go to a secondary or into a file."""
+    """Return the fields of `status` that identify the guest."""
     info = domain.info
     return {
         "role": "primary",
@@ -44,7 +42,7 @@ def about(options: PrimaryOptions, domain: Domain) -> dict[str, Any]:
 
 
 class Pauses:
-    """Keeps how long the guest stood still for each of the last epochs."""
+    """The durations of the most recent pauses."""
 
     def __init__(self) -> None:
         self._kept: deque[int] = deque(maxlen=PAUSES_KEPT)
@@ -61,60 +59,57 @@ class Pauses:
 
 
 class OutputDelay:
-    """Measures for how long a guest's output is held, by what the engine closes and releases. Times are ns."""
+    """Measures how long the guest's output is buffered. Times are nanoseconds."""
 
     def __init__(self, now: int) -> None:
-        self._closed: deque[tuple[int, int]] = deque()  # number and time of each close that is not released
-        self._since = now  # the guest sent every packet that is held after this time
-        self._held = False  # packets were held at the last look
+        self._closed: deque[tuple[int, int]] = deque()  # number and closing time of each unreleased output epoch
+        self._since = now  # every buffered packet was sent after this time
+        self._held = False  # packets were buffered at the last reading
 
     def closed(self, number: int, now: int) -> None:
         self._closed.append((number, now))
 
     def released(self, number: int) -> list[int]:
-        """Note that the output up to the close `number` was released. Returns when each close up to it was made."""
+        """Record a release up to output epoch `number`. Return the closing time of each released epoch."""
         times = []
         while self._closed and self._closed[0][0] <= number:
             times.append(self._closed.popleft()[1])
         self._since = max([self._since, *times])
         return times
 
-    def opened(self, now: int) -> None:
-        """Note that the engine has opened the guest's output: all that was held has left, and nothing more is held."""
+    def unplugged(self, now: int) -> None:
         self._closed.clear()
         self.seen(0, now)
 
     def seen(self, packets: int, now: int) -> None:
-        """Note how many packets are held now."""
+        """Record the current number of buffered packets."""
         self._held = packets > 0
         if not self._held:
             self._since = now
 
     def waiting(self, now: int) -> int:
-        """Return for how long the oldest packet that is held may have waited."""
+        """Return an upper bound on the age of the oldest buffered packet."""
         return now - self._since if self._held else 0
 
 
 class ResyncProgress:
-    """Measures how fast a guest's disks are copied. Times are ns."""
+    """Measures the speed of a disk resync. Times are nanoseconds."""
 
     def __init__(self, disk_bytes: int, rate: int | None) -> None:
-        """`disk_bytes`: the size of all disks together; 0: the guest has none in its epochs. `rate`: the most that the
-        user lets a copy take, bytes/s; None: no limit.
-        """
+        """`disk_bytes`: the total size of the replicated disks. `rate`: --resync-rate, in bytes/s; None: unlimited."""
         self._bytes = disk_bytes
         self._rate = rate
         self._left = 0  # bytes
-        # How much was left, and when: at the beginning of the present time of SPEED_OVER_NS, and of the one before.
+        # (bytes left, time) at the start of the previous window and of the current one
         self._marks = ((0, 0), (0, 0))
-        self.sent = 0  # bytes of records that were staged since the engine's start
-        self.scrubbed: dict[str, int] | None = None  # what a comparison with the standby's disks has found
+        self.sent = 0  # bytes of disk records staged since the engine started
+        self.scrubbed: dict[str, int] | None = None  # the scrub's counters
 
     def seen(self, left: int, now: int) -> None:
-        """Note that `left` bytes are still to be copied."""
-        if left > self._left:  # another copy has begun
+        """Record that the resync has `left` bytes left."""
+        if left > self._left:  # a new resync has started
             self._marks = ((left, now), (left, now))
-        elif now - self._marks[1][1] >= SPEED_OVER_NS:
+        elif now - self._marks[1][1] >= SPEED_WINDOW_NS:
             self._marks = (self._marks[1], (left, now))
         self._left = left
 
@@ -135,7 +130,7 @@ class ResyncProgress:
 
 
 class PrimaryStats:
-    """The figures of one engine. They can still be read while the engine's loop ends and frees its memory."""
+    """The statistics of one engine. They stay readable while the engine shuts down and frees its memory."""
 
     def __init__(
         self, metrics: PrimaryMetrics, ram_pages: int, disk_bytes: int = 0, copy_rate: int | None = None
@@ -143,23 +138,23 @@ class PrimaryStats:
         self._metrics = metrics
         self._ram_pages = ram_pages
         self._disks = ResyncProgress(disk_bytes, copy_rate)
-        self._hold = OutputDelay(time.monotonic_ns())
+        self._delay = OutputDelay(time.monotonic_ns())
         metrics.follow_waiting(self.output_waiting)
         self._pauses = Pauses()
-        self.copied = 0  # pages of the first copy that were sent, or that the secondary had
-        self.committed: int | None = None  # the replica's epoch, as the secondary said last
+        self.copied = 0  # pages of the full sync that were sent or skipped
+        self.committed: int | None = None  # the secondary's last committed epoch
         self._staged_at: dict[int, int] = {}  # when each epoch was staged (ns), until its ack
         self._acked_of: int | None = None  # when the last acked epoch was staged (ns)
         self._dirty = 0  # dirty pages of the last epoch
         self._mapped_bytes = 0
-        self._output: OutputStats | None = None  # the output buffer at the last look; None: there was none
-        self._dropped: dict[str, int] = {}  # packets that the buffer has dropped ever, by the guest's interface
-        self._dropped_at: int | None = None  # when it was last seen to have dropped more (ns); None: never
-        self._dropping = False  # it had dropped more packets at the last look
+        self._output: OutputStats | None = None  # the last reading of the output buffer
+        self._dropped: dict[str, int] = {}  # total dropped packets per interface
+        self._dropped_at: int | None = None  # when the last drop was detected (ns)
+        self._dropping = False  # the last reading has detected new drops
 
     def output_waiting(self) -> int:
-        """Return for how long (ns) the guest's users may have waited for an answer that is held."""
-        return self._hold.waiting(time.monotonic_ns())
+        """Return an upper bound on the age of the oldest buffered packet, in ns."""
+        return self._delay.waiting(time.monotonic_ns())
 
     def status(self) -> dict[str, Any]:
         of = self._acked_of
@@ -188,10 +183,10 @@ class PrimaryStats:
             "output_dropped_age_ns": None if at is None else time.monotonic_ns() - at,
         }
 
-    # ------------------------------------------------------------ the way of an epoch
+    # ------------------------------------------------------------ per epoch
 
     def paused(self, outcome: CaptureResult) -> None:
-        """Note a pause that is over, also one that failed."""
+        """Record a finished pause, successful or not."""
         self._metrics.paused(outcome)
         self._dirty = outcome.dirty
         if outcome.pause_ns:
@@ -200,7 +195,7 @@ class PrimaryStats:
     def staged(self, epoch: int) -> None:
         self._staged_at[epoch] = time.monotonic_ns()
 
-    def live_round(self, outcome: CaptureResult) -> None:
+    def precopied(self, outcome: CaptureResult) -> None:
         self._metrics.precopy_iteration(outcome)
         done = outcome.pages + outcome.zeros + outcome.known
         self.copied = min(self.copied + done, self._ram_pages)
@@ -211,48 +206,47 @@ class PrimaryStats:
         self._metrics.acked(now - self._acked_of)
 
     def closed(self, number: int) -> None:
-        """Note that a pause has ended an epoch of the output buffer. `number`: the buffer's own, not the engine's."""
-        self._hold.closed(number, time.monotonic_ns())
+        """Record that a checkpoint has closed an output epoch. `number` is the output buffer's, not the engine's."""
+        self._delay.closed(number, time.monotonic_ns())
 
     def released(self, number: int) -> None:
-        """Note that the guest's users get the output of all epochs up to `number`, which is as in closed()."""
+        """Record a release up to output epoch `number`."""
         now = time.monotonic_ns()
-        for closed in self._hold.released(number):
+        for closed in self._delay.released(number):
             self._metrics.released(now - closed)
 
-    def opened(self) -> None:
-        """Note that the engine has opened the guest's output, so that nothing is held any more."""
-        self._hold.opened(time.monotonic_ns())
+    def unplugged(self) -> None:
+        self._delay.unplugged(time.monotonic_ns())
 
-    def abandoned(self) -> None:
-        """Note that every epoch that is staged and not acked was given up."""
+    def discarded(self) -> None:
+        """Record that all epochs in flight were discarded."""
         for _ in self._staged_at:
             self._metrics.abandoned()
         self._staged_at.clear()
 
     def has_committed(self, epoch: int, commit_ns: int) -> None:
-        """Note that the secondary has committed an epoch, which took it `commit_ns`."""
+        """Record that the secondary has committed an epoch in `commit_ns`."""
         self.committed = epoch
         self._metrics.committed(commit_ns)
 
-    # ------------------------------------------------------------ what is looked at now and then
+    # ------------------------------------------------------------ periodic readings
 
     def lag(self, epoch: int, acked_epoch: int | None) -> None:
-        """Note how many epochs the replica is behind. `epoch`: the number of the epoch in the making."""
+        """Record how many epochs the replica is behind. `epoch` is the one that is being captured."""
         if acked_epoch is not None:
             self._metrics.lag(epoch - 1 - (self.committed or acked_epoch))
 
     def disks(self, to_copy: int) -> None:
-        """Note how many bytes of the guest's disks are still to be copied."""
+        """Record how many bytes the disk resync has left."""
         self._disks.seen(to_copy, time.monotonic_ns())
         self._metrics.disks_out_of_sync(to_copy)
 
     def wrote(self, nbytes: int) -> None:
-        """Note that a part has so many bytes of what is written to disks."""
+        """Record the disk bytes of a part."""
         self._disks.sent += nbytes
 
     def scrubbed(self, found: dict[str, int]) -> None:
-        """Note what the comparison of the guest's disks with the standby's has found (Scrub.status)."""
+        """Record the result of Scrub.status()."""
         self._disks.scrubbed = found
         self._metrics.scrubbed(found)
 
@@ -261,12 +255,12 @@ class PrimaryStats:
         self._metrics.mappings(stats)
 
     def output(self, stats: OutputStats, dropped: dict[str, int]) -> None:
-        """Note a reading of the output buffer. `dropped`: how many packets it has dropped ever, by the guest's
-        interface. Raises one alarm for each burst of dropped packets, and one after a repair of the output path.
+        """Record a reading of the output buffer. `dropped`: total dropped packets per interface. Raises one alarm for
+        each burst of drops, and one after a repair of the output path.
         """
         now = time.monotonic_ns()
         self._metrics.output(stats, dropped)
-        self._hold.seen(stats.buffered_packets, now)
+        self._delay.seen(stats.buffered_packets, now)
         more = {name: packets - self._dropped.get(name, 0) for name, packets in dropped.items()}
         more = {name: packets for name, packets in more.items() if packets > 0}
         if stats.repairs > (self._output.repairs if self._output else 0):
@@ -277,8 +271,8 @@ class PrimaryStats:
         if more and not self._dropping:
             self._metrics.alarm()
             log.error(
-                "the output buffer is full and has dropped %s: it holds %s at most until their epoch is acked. Shorten "
-                "--interval, or set a larger output-buffer",
+                "The output buffer is full and has dropped %s. Its limit is %s. Shorten --interval, or increase "
+                "--output-buffer.",
                 " and ".join(f"{packets} packets of {name}" for name, packets in more.items()),
                 format_size(stats.limit_bytes),
             )

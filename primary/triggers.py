@@ -1,6 +1,4 @@
-"""Asks for an epoch as soon as one is wanted: the guest has sent something that is held (--on-demand), or has written
-so much to its disks that the recorder is half full.
-"""
+"""Requests an early checkpoint when the guest has sent a packet (--on-demand), or its write log is half full."""
 
 from __future__ import annotations
 
@@ -20,24 +18,24 @@ if TYPE_CHECKING:
 
 
 class TriggerThread:
-    """Waits on a thread of its own for what leaves the guest, and tells the engine's loop when an epoch is wanted."""
+    """Polls eventfds on a dedicated thread, and reports each signal to the epoch loop."""
 
     def __init__(
         self, signals: Mapping[int, Trigger], report: Callable[[CheckpointRequested | OSError], object]
     ) -> None:
-        """`signals`: eventfds such as OutputBuffer.fileno(), which must stay open until close(), and why each one asks
-        for an epoch. `report`: gets an event for each signal, or the error that ended the watch.
+        """`signals` maps eventfds, which must stay open until close(), to their triggers. `report` is called with an
+        event for each signal, or with the error that has ended the thread.
         """
         self._signals = signals
         self._report = report
         self._stop = Wake()
-        self._thread = threading.Thread(target=self._run, name="output-watch", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="triggers", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
     def close(self) -> None:
-        """End the thread. Nothing is reported after that."""
+        """Stop the thread. Nothing is reported afterwards."""
         self._stop.set()
         if self._thread.ident is not None:
             self._thread.join()

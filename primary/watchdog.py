@@ -1,4 +1,4 @@
-"""Ends the process of a stuck engine, so that the guest's host lets the guest run on (invariant 5)."""
+"""Kills a stuck engine, so that its guest is resumed (invariant 5)."""
 
 from __future__ import annotations
 
@@ -15,16 +15,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-LOOK: Final = 0.5  # s; between two looks at the progress
-LAST_WORDS: Final = 0.2  # s; the log's thread and the report have so long to say why the process ends
+POLL_INTERVAL: Final = 0.5  # s
+EXIT_GRACE: Final = 0.2  # s; time for the log thread and the crash report before the process exits
 
 
 class Watchdog:
-    """Ends the process once `progress` has returned the same value for more than `limit` seconds. A stuck call of the
-    hypervisor cannot be interrupted, but the death of the process makes the host resume the guest with its output shut.
+    """Exits the process once `progress` has returned the same value for more than `limit` seconds. A stuck hypervisor
+    call cannot be interrupted, but after the exit the guest is resumed with its output blocked.
 
-    Time is counted in looks at `progress`, and not by the clock: while this whole host stood still, so did this thread,
-    and the engine is not stuck.
+    Time is counted in polls, not by the clock: a stall of the whole host also stalls this thread, and must not count.
     """
 
     def __init__(
@@ -32,18 +31,17 @@ class Watchdog:
         limit: Callable[[], float],
         progress: Callable[[], object],
         end: Callable[[int], object] = os._exit,
-        look: float = LOOK,
-        last_words: Callable[[], None] = lambda: None,
+        poll_interval: float = POLL_INTERVAL,
+        write_report: Callable[[], None] = lambda: None,
     ) -> None:
-        """`limit` is called at each look, because it depends on what the engine does. `last_words` writes a report
-        before the process ends. It has LAST_WORDS seconds, on a thread of its own, so that a disk that hangs does not
-        hold the guest any longer.
+        """`limit` is called at each poll, because it depends on the engine's activity. `write_report` runs on a
+        separate thread for at most EXIT_GRACE, so that a hanging disk cannot keep the guest suspended.
         """
         self._limit = limit
         self._progress = progress
         self._end = end
-        self._look = look
-        self._last_words = last_words
+        self._poll_interval = poll_interval
+        self._write_report = write_report
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="watchdog", daemon=True)
 
@@ -56,13 +54,13 @@ class Watchdog:
             self._thread.join()
 
     def _run(self) -> None:
-        seen, looks = self._progress(), 0
-        while not self._stopped.wait(self._look):
-            now = self._progress()
-            looks = looks + 1 if now == seen else 0
-            seen = now
-            if looks * self._look > self._limit():
-                log.critical("no progress for %.0f s: ending, so that the guest is not held", looks * self._look)
-                BackgroundCall("last-words").start(self._last_words)
-                self._stopped.wait(LAST_WORDS)
+        previous, polls = self._progress(), 0
+        while not self._stopped.wait(self._poll_interval):
+            current = self._progress()
+            polls = polls + 1 if current == previous else 0
+            previous = current
+            if (idle := polls * self._poll_interval) > self._limit():
+                log.critical("The engine has made no progress for %.0f s. Exiting, so that the guest is resumed.", idle)
+                BackgroundCall("crash-report").start(self._write_report)
+                self._stopped.wait(EXIT_GRACE)
                 self._end(EngineStalledError.exit_code)

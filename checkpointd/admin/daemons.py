@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 PARALLEL_QUERIES = 8  # an answer takes milliseconds, and a daemon that hangs must not hide the others
 
 # States of a guest whose protection is over, or has not begun.
-OVER = ("waiting", "invalidated", "ended", "over")
+OVER = ("waiting", "invalidated", "ended", "stopped")
 
 
 def gather(run_dir: Path) -> list[Daemon]:

@@ -96,7 +96,6 @@ def _checkpointd(guest: MeasuredGuest, stops: DowntimeProbe, epochs: int) -> Non
 
         def epoch() -> None:
             capture.take()
-            capture.write_tail()
             capture.seal()
             capture.maintain()
 

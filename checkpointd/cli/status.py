@@ -37,7 +37,7 @@ DROPS_SHOWN_FOR = 10 * MINUTE  # ns; so long after the last one, `status` tells 
 DESCRIPTION = """\
 Show the daemons of this machine and the guests they protect, a line for each guest:
 
-  STATE   primary: connecting, syncing, protected, holding (the secondary is lost), unprotected, retiring
+  STATE   primary: connecting, syncing, protected, disconnected, invalidating, unprotected, stopping
           secondary: waiting, syncing, standby (it could go on with the guest), active (the guest runs here), ...
   FOR     how long it has been in that state
   PEER    the other side

@@ -45,7 +45,7 @@ SECONDS = (
 
 # States in which a guest is protected, and states in which it is not expected to be. Any other state is degraded.
 PROTECTED = frozenset({"protected", "standby"})
-NOT_EXPECTED = frozenset({"retiring", "over", "waiting", "ended", "invalidated"})
+NOT_EXPECTED = frozenset({"stopping", "stopped", "waiting", "ended", "invalidated"})
 
 NS = 1e9  # nanoseconds in a second
 NEVER = math.nan  # value of a timestamp gauge whose event has not occurred; omitted from scrapes

@@ -10,7 +10,9 @@ from pathlib import Path
 
 FILE = Path(__file__).parents[1] / "runbook.md"  # a link in the checkout, and a file once installed
 # States that need an operator. The others are healthy or transient.
-NEEDS_ACTION = frozenset({"holding", "unprotected", "engine-lost", "active", "ended", "failed", "failover-interrupted"})
+NEEDS_ACTION = frozenset(
+    {"disconnected", "unprotected", "engine-lost", "active", "ended", "failed", "failover-interrupted"}
+)
 
 
 def advice(state: str) -> str:

@@ -79,7 +79,7 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
             DOMID,
             "--interval",
             format_duration(interval),
-            faults=f"primary.after-pause>ship.end@{FATAL_PART}=kill-host+kill",  # the full sync does not count
+            faults=f"primary.after-pause>send.end@{FATAL_PART}=kill-host+kill",  # the full sync does not count
         )
         primary.state("protected")
         output(

@@ -1,4 +1,4 @@
-"""Saves a running guest to a file, and then lets it run, leaves it paused or destroys it."""
+"""`checkpointd save`: writes a guest's image as `xl save` does, but suspends the guest for only one short pause."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.hypervisor.base import PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate
-from checkpointd.snapshot.writer import CaptureLimits, SnapshotWriter, refuse_disks
+from checkpointd.snapshot.writer import CaptureLimits, SnapshotWriter
 from checkpointd.stream import files
-from checkpointd.util.errors import StateError, UsageError
+from checkpointd.util.errors import StateError, UnsupportedGuestError, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,15 +25,16 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import Domain, DomainInfo
     from checkpointd.stream.records import BytesLike
 
-
-# -------------------------------------------------------------------- live_save
-# `checkpointd save`: writes a guest's image as `xl save` does, but stops the guest only for one short pause.
+PRECOPY_ITERATIONS = 10  # in multiples of the guest's memory. A guest that writes faster needs a larger arena
+SUSPEND_TIMEOUT_NS = 60_000_000_000  # as in libxl
+MAPPING_BUDGET = 256 << 20  # bytes of guest memory mapped at a time
+RESENT_DIVISOR = 16  # an image is estimated to exceed the guest's memory by 1/16, for pages that are copied twice
 
 
 @dataclass(frozen=True, slots=True)
 class SaveResult:
     nbytes: int
-    pause_ns: int  # how long the guest stood still; with `stay` it still does
+    pause_ns: int  # how long the guest was suspended for the final copy
 
 
 def save(
@@ -44,9 +45,9 @@ def save(
     stay: bool,
     progress: Callable[[int, int], None],
 ) -> SaveResult:
-    """Write an attached domain as a plain stream: live rounds until little is dirty, then one pause. With `stay` the
-    guest is left suspended, in the state that the image has, until the domain is closed. Raises as Capture.begin()
-    does. The guest runs on after an error, at the latest once the domain is closed.
+    """Write an attached domain as a plain stream: pre-copy, then one pause. With `stay`, the guest stays suspended in
+    the saved state until the domain is closed. Raises like SnapshotWriter.begin(). After an error the guest resumes, at
+    the latest when the domain is closed.
     """
     nbytes = 0
 
@@ -65,16 +66,8 @@ def save(
     return SaveResult(nbytes, outcome.pause_ns)
 
 
-# How many times over a guest's memory may be copied while it runs. A guest that writes faster needs a larger arena.
-LIVE_ROUNDS = 10
-SUSPEND_TIMEOUT_NS = 60_000_000_000  # as long as libxl waits for a guest that saves itself
-MAPPING_BUDGET = 256 << 20  # bytes of guest memory mapped at a time
-# A stream is larger than the guest's memory by one part in so many: pages that were written to after they were copied.
-REPEATED = 16
-
-
 class AfterSave(StrEnum):
-    """What happens to the guest once the file is whole."""
+    """What happens to the guest once the file is complete."""
 
     RUN = "run"
     PAUSE = "pause"
@@ -97,74 +90,76 @@ class SaveOptions:
     unsafe_untested_xen: bool = False
 
 
-def run_save(wanted: SaveOptions, progress: Callable[[int, int], None]) -> SaveResult:
+def run_save(options: SaveOptions, progress: Callable[[int, int], None]) -> SaveResult:
     """Save a guest. Raises UsageError, HypervisorError, ProtectionLostError, StateError, StreamError.
 
-    After an error the guest runs on, with one exception: if it was saved and then could not be destroyed, it stays
-    paused, in the state that its file has.
+    After an error the guest keeps running, unless it was saved and could not be destroyed. It then stays paused in the
+    saved state.
     """
     native.self_test()
-    stays = wanted.after is not AfterSave.RUN
-    # Disk and image fit each other as long as the guest does nothing after the image.
-    allow = UnsafeOptions(disk=wanted.unsafe_disk or stays, output=False, untested=wanted.unsafe_untested_xen)
-    hypervisor = choose_hypervisor(wanted.hypervisor, wanted.run_dir, wanted.namespace, allow)
-    domid, uuid = locate(wanted.guest, hypervisor.domains)
+    stays = options.after is not AfterSave.RUN
+    # The disks match the image as long as the guest does not run afterwards.
+    allow = UnsafeOptions(disk=options.unsafe_disk or stays, output=False, untested=options.unsafe_untested_xen)
+    hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
+    domid, uuid = locate(options.guest, hypervisor.domains)
     info = hypervisor.find(domid=domid, uuid=uuid)
-    if not allow.disk:
-        refuse_disks(
-            info, "Give --pause or --destroy, so that disks and file fit each other; or accept it: --unsafe-disk"
+    if info.disks and not allow.disk:
+        raise UnsupportedGuestError(
+            f"{info.name} has writable disks ({', '.join(info.disks)}), but the file would contain only its memory. "
+            "Restoring it with newer disks corrupts the guest's file systems. Use --pause or --destroy to keep the "
+            "disks consistent with the file, or accept the risk with --unsafe-disk"
         )
-    _check_target(wanted, info)
+    _check_target(options, info)
     with ExitStack() as stack:
         stack.enter_context(exit_on_signal())
         domain = hypervisor.attach(info.domid)
-        stack.callback(domain.close)  # which lets a suspended guest go on
+        stack.callback(domain.close)  # resumes a suspended guest
         with ExitStack() as unless_named:
-            with files.replacing(wanted.target) as sink:
+            with files.replacing(options.target) as sink:
                 saved = save(
                     domain,
                     sink.write,
-                    CaptureLimits(wanted.arena, MAPPING_BUDGET, SUSPEND_TIMEOUT_NS, LIVE_ROUNDS),
+                    CaptureLimits(options.arena, MAPPING_BUDGET, SUSPEND_TIMEOUT_NS, PRECOPY_ITERATIONS),
                     stay=stays,
                     progress=progress,
                 )
                 if stays:
-                    # Before the file gets its name: a guest that goes on beside its image would change its disks.
+                    # Pause before the file gets its final name: a running guest would change its disks.
                     domain.pause()
                     unless_named.callback(domain.unpause)
             unless_named.pop_all()
-        if wanted.after is AfterSave.DESTROY:
+        if options.after is AfterSave.DESTROY:
             hypervisor.destroy(info)
         else:
             ended = domain.ended()
-    if wanted.after is not AfterSave.DESTROY:
+    if options.after is not AfterSave.DESTROY:
         hypervisor.handle_shutdown(info, ended)
     return saved
 
 
-def _check_target(wanted: SaveOptions, info: DomainInfo) -> None:
-    path = wanted.target
+def _check_target(options: SaveOptions, info: DomainInfo) -> None:
+    path = options.target
     if path == "-":
         if sys.stdout.isatty():
-            raise UsageError("a guest's memory does not go to a terminal: redirect standard output")
-        if wanted.after is AfterSave.DESTROY:
+            raise UsageError("refusing to write guest memory to a terminal. Redirect standard output")
+        if options.after is AfterSave.DESTROY:
             raise UsageError(
-                "--destroy needs a file: what left by a pipe may not have arrived when the guest is gone. Give "
-                "--pause, and destroy it once you have seen that the copy is whole"
+                "--destroy needs a file, because data written to a pipe can still be lost. Use --pause, and destroy "
+                "the guest after you have verified the copy"
             )
         return
-    if os.path.exists(path) and not wanted.force:
-        raise UsageError(f"{path} exists already: --force replaces it")
+    if os.path.exists(path) and not options.force:
+        raise UsageError(f"{path} already exists. Use --force to replace it")
     directory = os.path.dirname(os.path.realpath(path))
     memory = info.ram_pages * PAGE_SIZE
-    needed = memory + memory // REPEATED
+    needed = memory + memory // RESENT_DIVISOR
     try:
         found = os.statvfs(directory)
     except OSError as error:
         raise UsageError(f"{directory}: {error.strerror}") from error
     free = found.f_bavail * found.f_frsize
-    if free < needed and not path.endswith(".zst"):  # what compression leaves nobody knows
+    if free < needed and not path.endswith(".zst"):  # the compressed size is unknown
         raise StateError(
-            f"{directory} has {free >> 20} MiB free, and the image of {info.name} takes about "
-            f"{needed >> 20} MiB: free some, or save elsewhere"
+            f"{directory} has {free >> 20} MiB free, but the image of {info.name} takes about {needed >> 20} MiB. "
+            "Free some space, or save to another file system"
         )

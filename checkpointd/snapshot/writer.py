@@ -1,6 +1,6 @@
-"""Copies a guest's memory into a stream: live rounds while the guest runs, then epochs.
+"""Writes a guest's memory to a migration stream: pre-copy, then one image or a series of epochs.
 
-`checkpointd save` and `primary --to` use this. No standby acks these epochs: an epoch is done with once it is written.
+`checkpointd save` and the benchmarks use this. There is no secondary, so an epoch is complete once it is written.
 """
 
 from __future__ import annotations
@@ -18,50 +18,31 @@ from checkpointd.primary.machine.next_epoch import PrecopyBudget
 from checkpointd.primary.memory.capture import MemoryCapture
 from checkpointd.stream.bodies import words_of
 from checkpointd.stream.remus import RemusStream
-from checkpointd.util.errors import (
-    DirtyLogLostError,
-    HypervisorError,
-    NativeError,
-    ProtectionLostError,
-    UnsupportedGuestError,
-)
+from checkpointd.util.errors import DirtyLogLostError, HypervisorError, NativeError, ProtectionLostError
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.messages import SEED_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.hypervisor.base import Domain, DomainInfo
+    from checkpointd.hypervisor.base import Domain
     from checkpointd.native import CaptureResult
     from checkpointd.stream.records import BytesLike
 
 
-def refuse_disks(info: DomainInfo, way_out: str) -> None:
-    """Raise UnsupportedGuestError if the guest has disks, because it goes on and the file gets only its memory.
-    `way_out`: for people.
-    """
-    if info.disks:
-        raise UnsupportedGuestError(
-            f"{info.name} writes to its disks ({', '.join(info.disks)}), and the file would have only its memory: once "
-            f"that is restored beside newer disks, its file systems are damaged. {way_out}"
-        )
-
-
 @dataclass(frozen=True, slots=True)
 class CaptureLimits:
-    arena: int  # bytes that one round or pause can copy
+    arena: int  # bytes that one pre-copy iteration or pause can copy
     mapping_budget: int  # bytes
     suspend_timeout_ns: int
-    # How many times over the guest's memory may be copied while it runs. A guest that needs more writes too fast.
-    max_precopy_iterations: int
+    max_precopy_iterations: int  # per epoch, in multiples of the guest's memory
 
 
 class SnapshotWriter:
-    """Copies one attached domain into `write`, from its first page on. One thread may use it.
+    """Passes the memory of one attached domain to `write`. Not thread-safe.
 
-    No written page is missed (invariant 3). The dirty set works as under protection, with one arena: the pages of a
-    round or an epoch are written before their dirty bits are dropped. After a failure nothing more is written. The
-    stream then ends within an epoch, which no receiver takes, and a new one begins with every page.
+    No dirty page is lost (invariant 3): there is one arena, and its pages are written before their dirty bits are
+    cleared. After a failure the stream ends within an epoch, which no receiver accepts.
     """
 
     def __init__(
@@ -71,21 +52,17 @@ class SnapshotWriter:
         limits: CaptureLimits,
         *,
         progress: Callable[[int, int], None] = lambda done, total: None,
-        seen: Callable[[CaptureResult], object] = lambda outcome: None,
     ) -> None:
-        """`progress` gets (pages copied, pages of RAM) during the first copy; `seen` gets the outcome of every native
-        call.
-        """
+        """`progress` is called with (pages copied, pages of RAM) during pre-copy."""
         info = domain.info
         self._domain = domain
         self._stream = RemusStream(write)
         self._progress = progress
-        self._seen = seen
         self._arena_pages = min(limits.arena // PAGE_SIZE, info.nr_pfns)
-        self._most_live = limits.max_precopy_iterations * max(1, info.ram_pages)
-        self._rounds = self._new_rounds()  # for the epoch in the making
+        self._max_precopy_pages = limits.max_precopy_iterations * max(1, info.ram_pages)
+        self._budget = self._new_budget()  # of the current epoch
         self._config = domain.configuration()
-        self._sent = native.Bitmap(info.nr_pfns)  # pages, so far
+        self._sent = native.Bitmap(info.nr_pfns)  # pages written so far
         self._memory = MemoryCapture(
             domain.table,
             info.nr_pfns,
@@ -99,125 +76,113 @@ class SnapshotWriter:
         )
 
     def begin(self) -> None:
-        """Write the headers, and then the guest's memory in live rounds, until little is left. This and each method
-        below raise HypervisorError, ProtectionLostError, and whatever `write` does.
+        """Write the headers, and pre-copy the guest's memory. This and the following methods raise HypervisorError,
+        ProtectionLostError, and the errors of `write`.
         """
         self._domain.enable_dirty_log()
         self._stream.begin(self._config.text, self._domain.static_records())
         self._memory.dirty.mark_all()
         self._memory.mappings.set_replica_pages(None)
-        self._copy_live()
+        self._precopy()
         ram_pages = self._domain.info.ram_pages
         self._progress(ram_pages, ram_pages)
 
     def take(self, *, stay: bool = False) -> CaptureResult:
-        """Stop the guest once its dirty pages fit the arena, and write them. `stay` leaves the guest suspended.
+        """Suspend the guest once its dirty pages fit the arena, and write them. `stay` leaves the guest suspended.
 
-        The epoch still needs write_tail() and seal(), or end(). Raises CaptureFailedError, too.
+        Follow this with seal() or end(). Also raises CaptureFailedError.
         """
         while True:
             outcome = self._memory.take(0, stay=stay)
-            self._seen(outcome)
             if outcome.status != TOO_MANY:
                 break
-            if self._rounds.used_up:
-                raise self._outrun(outcome.dirty)
-            self._copy_live()
+            if self._budget.exhausted:
+                raise self._too_fast(outcome.dirty)
+            self._precopy()
         if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
-            # Our death makes the host resume it: invariant 5.
-            raise HypervisorError(f"ending, since the guest could not be resumed: {outcome.problem}")
+            # When this process exits, the guest is resumed (invariant 5).
+            raise HypervisorError(f"cannot resume the guest, exiting: {outcome.problem}")
         self._check(outcome)
-        self._rounds = self._new_rounds()
+        self._budget = self._new_budget()
         self._write()
         return outcome
 
-    def write_tail(self) -> None:
-        """Write all of the epoch of the last take() that is still missing, except its last record, so that it can be
-        synced before seal().
-        """
+    def seal(self) -> None:
+        """Complete the epoch of the last take()."""
         arena = self._memory.arenas[0]
         self._stream.tail(arena.context, arena.devices)
-
-    def seal(self) -> None:
-        """Mark the epoch as whole: write its last record."""
         self._stream.end_epoch()
-        self._memory.dirty.settle(0)
+        self._memory.dirty.complete_epoch(0)
 
     def end(self) -> None:
-        """Finish the stream as a single image, with tail records and END. Raises HypervisorError if no domain could be
-        built from it.
-        """
+        """Finish the stream as a single image. Raises HypervisorError if the image could not be restored."""
         most, pages = self._config.max_pages, self._sent.count()
         if most is not None and pages > most:
             raise HypervisorError(
-                f"{self._domain.info.name} has grown while it was copied: {pages} pages have come, and its "
-                f"configuration of before lets it have {most}: save it once more"
+                f"{self._domain.info.name} has grown during the save: the image has {pages} pages, but the saved "
+                f"configuration allows {most}. Save the guest again"
             )
         arena = self._memory.arenas[0]
         self._stream.end(arena.context, arena.devices)
 
     def maintain(self) -> None:
-        """Do what the guest needs between two epochs (MemoryCapture.maintain). Raises GuestEndedError if the guest
-        has ended, and HypervisorError if its devices or its memory map no longer match the configuration at the
-        stream's beginning.
+        """Run MemoryCapture.maintain() between two epochs. Raises HypervisorError if the guest has ended, or if its
+        devices or memory map no longer match the stream's configuration.
         """
-        with suppress(HypervisorError):  # the next pause says what is wrong, also if that lasts
+        with suppress(HypervisorError):  # the next pause reports a persistent error
             self._memory.maintain()
         ended = self._domain.ended()
         if ended is not None:
-            raise GuestEndedError(f"the guest has ended ({ended})")
-        if trouble := self._domain.problem:
-            raise HypervisorError(str(trouble))
+            raise HypervisorError(f"the guest has ended ({ended})")
+        if problem := self._domain.problem:
+            raise HypervisorError(str(problem))
 
     def close(self) -> None:
         with suppress(NativeError):
-            # A write that failed holds its pages in the traceback. Closing the domain unmaps, too; the arena goes with
-            # the process.
+            # The traceback of a failed write references the arena. Closing the domain and exiting free everything.
             self._memory.close()
 
-    def _new_rounds(self) -> PrecopyBudget:
-        return PrecopyBudget(self._arena_pages, self._most_live)
+    def _new_budget(self) -> PrecopyBudget:
+        return PrecopyBudget(self._arena_pages, self._max_precopy_pages)
 
-    def _copy_live(self) -> None:
-        """Copy in live rounds until little is left. All rounds of one epoch count together, also those after a pause
-        that did not fit.
-        """
-        rounds = self._rounds
+    def _precopy(self) -> None:
+        """Pre-copy until few pages are left. All iterations of an epoch share one budget, also after an overflow."""
+        budget = self._budget
         while True:
-            outcome = self._memory.live_round(0)
-            self._seen(outcome)
+            outcome = self._memory.precopy(0)
             self._check(outcome)
-            if (ended := self._domain.ended()) is not None:  # or is somebody else's: nothing else asks for that here
-                raise GuestEndedError(f"the guest has ended ({ended})")
+            if (
+                ended := self._domain.ended()
+            ) is not None:  # or was replaced; only this check detects that during pre-copy
+                raise HypervisorError(f"the guest has ended ({ended})")
             self._write()
-            self._memory.dirty.keep(0)
-            if rounds.enough(outcome.pages + outcome.zeros, outcome.remaining):
+            self._memory.dirty.retain(0)
+            if budget.converged(outcome.pages + outcome.zeros, outcome.remaining):
                 return
             ram_pages = self._domain.info.ram_pages
-            self._progress(min(rounds.staged, ram_pages - 1), ram_pages)
-            if rounds.used_up:
-                raise self._outrun(outcome.remaining)
+            self._progress(min(budget.staged, ram_pages - 1), ram_pages)
+            if budget.exhausted:
+                raise self._too_fast(outcome.remaining)
 
-    def _outrun(self, left: int) -> ProtectionLostError:
+    def _too_fast(self, left: int) -> ProtectionLostError:
         return ProtectionLostError(
-            f"{self._domain.info.name} dirties its memory faster than it can be copied: after {self._rounds.staged} "
-            f"pages {left} are still to be sent, and a pause takes {self._arena_pages}. Give a larger "
-            "--checkpoint-buffer (one as "
-            "large as the guest is always enough)"
+            f"{self._domain.info.name} dirties memory faster than it can be copied: {left} pages remain after "
+            f"{self._budget.staged} were copied, and the checkpoint buffer holds {self._arena_pages}. Use a larger "
+            "--checkpoint-buffer. The guest's memory size is always enough"
         )
 
     def _check(self, outcome: CaptureResult) -> None:
         if not outcome.status:
-            if trouble := self._domain.problem:
-                raise HypervisorError(str(trouble))
+            if problem := self._domain.problem:
+                raise HypervisorError(str(problem))
             return
         ended = self._domain.ended()
         if ended is not None or outcome.status in (-errno.ESHUTDOWN, -errno.EHOSTDOWN):
-            raise GuestEndedError(f"the guest has ended ({ended or 'its host is gone'})")
-        text = f"the guest's memory could not be taken: {outcome.problem}"
+            raise HypervisorError(f"the guest has ended ({ended or 'its host is gone'})")
+        text = f"cannot capture the guest's memory: {outcome.problem}"
         if outcome.status == -errno.ENOTRECOVERABLE:
             raise DirtyLogLostError(text)
-        raise CaptureFailedError(text, outcome.suspend_pending_ns)
+        raise CaptureFailedError(text)
 
     def _write(self) -> None:
         for frame in self._memory.frames(0):
@@ -233,13 +198,4 @@ class SnapshotWriter:
 
 
 class CaptureFailedError(HypervisorError):
-    """No page was copied, and every dirty bit is kept: the caller may try again."""
-
-    def __init__(self, text: str, trying_ns: int = 0) -> None:
-        """`trying_ns`: see Outcome."""
-        super().__init__(text)
-        self.trying_ns = trying_ns
-
-
-class GuestEndedError(HypervisorError):
-    """The guest has ended. Epochs that were whole by then stay whole."""
+    """A capture has failed without losing dirty bits. The caller may retry."""

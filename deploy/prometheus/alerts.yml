@@ -19,7 +19,7 @@ groups:
             Its {{ .Labels.role }} on {{ .Labels.instance }} says {{ $state }}
             {{- if eq $state "connecting" }}: it cannot reach the standby, and its log says why
             {{- else if eq $state "syncing" }}: a copy is under way
-            {{- else if eq $state "holding" }}: the standby is silent. Start it. Until then neither save nor migrate the guest, nor
+            {{- else if eq $state "disconnected" }}: the standby is silent. Start it. Until then neither save nor migrate the guest, nor
             reboot its host, or it might run twice
             {{- else if eq $state "engine-lost" }}: the primary has died. Start it again
             {{- else if eq $state "active" }}: the guest runs there after a failover. Move it back, or give it a standby of its own

@@ -1,7 +1,6 @@
-"""Compares regions of a guest's disks with what the standby has on its volumes.
+"""Compares the checksums of disk regions between the two hosts, for the resync and the scrub.
 
-The standby tells the digests of some regions, and then a thread of the engine reads the same regions here. resync.py
-says what follows from that for a copy, and scrub.py for disks that are protected.
+The secondary sends its checksums first. A background thread then reads the same regions on this host.
 """
 
 from __future__ import annotations
@@ -24,130 +23,124 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# s; a question is repeated after so long, because a connection that breaks loses it. The standby reads 64 MiB for an
-# answer, and may have to answer others first.
-RETRY_EPOCHS: Final = 20.0
-CLOSE_TIMEOUT: Final = 1.0  # s; a read of a disk that works ends sooner
+# s; a request is repeated after this time, because a broken connection loses it. The secondary reads up to 64 MiB per
+# request, and may serve other guests first.
+REQUEST_TIMEOUT: Final = 20.0
+CLOSE_TIMEOUT: Final = 1.0  # s; longer than a read from a healthy disk
 
 
 class RegionChecksums(NamedTuple):
-    """One region, as both sides have it."""
+    """The checksums of one region on both hosts."""
 
     region: int
-    ours: bytes  # digest; b"": it cannot be read here
-    theirs: bytes  # digest, or what stands for it in the message Regions
-    epoch: int  # the standby has at least all of this epoch there; 0: its disks are no whole epoch
+    local: bytes  # b"": unreadable
+    remote: bytes  # a digest, IN_MEMORY or UNREADABLE
+    epoch: int  # the secondary's region includes at least this epoch; 0: its disks are inconsistent
 
 
 @dataclass(frozen=True, slots=True)
 class LocalChecksums:
-    """Regions were read here. The epoch loop gives this to Comparison.read()."""
+    """The disk thread's result, which the epoch loop passes to RegionComparer.on_local()."""
 
     number: int
-    ours: list[bytes]
+    digests: list[bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class _Question:
-    asked: RegionsRequest
-    then: Callable[[list[RegionChecksums]], None]
-    since: float  # when it was sent; time.monotonic()
+class _PendingRequest:
+    request: RegionsRequest
+    callback: Callable[[list[RegionChecksums]], None]
+    sent_at: float  # time.monotonic()
 
 
 class DiskExecutor(Protocol):
-    """Has the guest's disks read on another thread. Reader does, and tests have one of their own."""
+    """Runs disk I/O outside the epoch loop. Implemented by DiskThread."""
 
-    def do(self, call: Callable[[], LocalChecksums | None]) -> None: ...
+    def submit(self, call: Callable[[], LocalChecksums | None]) -> None: ...
     def close(self) -> None: ...
 
 
 class RegionComparer:
-    """Asks the standby for digests, and has the same regions read here. Only the epoch loop's thread may use it."""
+    """Requests checksums from the secondary, and computes the local ones. Epoch loop thread only."""
 
-    def __init__(self, disks: Disks, ask: Callable[[RegionsRequest], object], reader: DiskExecutor) -> None:
-        """`ask` sends a question to the standby. Give what `reader` posts to read()."""
+    def __init__(self, disks: Disks, send: Callable[[RegionsRequest], object], executor: DiskExecutor) -> None:
+        """`send` sends a request to the secondary. Pass the results of `executor` to on_local()."""
         self._disks = disks
-        self._ask = ask
-        self._reader = reader
+        self._send = send
+        self._executor = executor
         self._number = 0
-        self._questions: dict[int, _Question] = {}
-        self._answers: dict[int, RegionsReply] = {}  # to questions whose regions are being read here
+        self._pending: dict[int, _PendingRequest] = {}
+        self._replies: dict[int, RegionsReply] = {}  # whose regions are being read locally
 
-    def begin(self, disk: int, first: int, count: int, then: Callable[[list[RegionChecksums]], None]) -> None:
-        """Compare so many regions of a disk, REGIONS_MAX at most, and call `then` with what was found."""
+    def compare(self, disk: int, first: int, count: int, callback: Callable[[list[RegionChecksums]], None]) -> None:
+        """Compare up to REGIONS_MAX regions of a disk, and call `callback` with the result."""
         self._number += 1
-        asked = RegionsRequest(self._number, disk, first, count)
-        self._questions[asked.number] = _Question(asked, then, time.monotonic())
-        self._ask(asked)
+        request = RegionsRequest(self._number, disk, first, count)
+        self._pending[request.number] = _PendingRequest(request, callback, time.monotonic())
+        self._send(request)
 
-    def forget(self) -> None:
-        """Call no `then` of a comparison that has begun. Whatever still comes of these counts no more."""
-        self._questions.clear()
-        self._answers.clear()
+    def cancel(self) -> None:
+        """Cancel all comparisons. Their late results are ignored."""
+        self._pending.clear()
+        self._replies.clear()
 
-    def heard(self, answer: RegionsReply, key: DigestKey) -> None:
-        """Take an answer of the standby. `key`: the session's."""
-        question = self._questions.get(answer.number)
-        if question is None or answer.number in self._answers:
+    def on_remote(self, reply: RegionsReply, key: DigestKey) -> None:
+        """Accept the secondary's reply, and start the local read. `key` is the session's."""
+        pending = self._pending.get(reply.number)
+        if pending is None or reply.number in self._replies:
             return
-        asked, disks = question.asked, self._disks
-        if len(answer.digests) != DIGEST_SIZE * asked.count:
+        request, disks = pending.request, self._disks
+        if len(reply.digests) != DIGEST_SIZE * request.count:
             return
-        self._answers[answer.number] = answer
+        self._replies[reply.number] = reply
+        regions = range(request.first, request.first + request.count)
+        self._executor.submit(
+            lambda: LocalChecksums(request.number, [_digest(disks, request.disk, region, key) for region in regions])
+        )
 
-        def read() -> LocalChecksums:
-            return LocalChecksums(
-                asked.number, [_digest(disks, asked.disk, asked.first + n, key) for n in range(asked.count)]
-            )
-
-        self._reader.do(read)
-
-    def read(self, read: LocalChecksums) -> None:
-        """Take what was read here, and tell whoever has asked for the comparison."""
-        question, answer = self._questions.pop(read.number, None), self._answers.pop(read.number, None)
-        if question is None or answer is None:
+    def on_local(self, result: LocalChecksums) -> None:
+        """Accept the local checksums, and complete the comparison."""
+        pending, reply = self._pending.pop(result.number, None), self._replies.pop(result.number, None)
+        if pending is None or reply is None:
             return
-        theirs = [answer.digests[at : at + DIGEST_SIZE] for at in range(0, len(answer.digests), DIGEST_SIZE)]
-        first = question.asked.first
-        question.then([RegionChecksums(first + n, ours, theirs[n], answer.epoch) for n, ours in enumerate(read.ours)])
+        remote = [reply.digests[at : at + DIGEST_SIZE] for at in range(0, len(reply.digests), DIGEST_SIZE)]
+        first, epoch = pending.request.first, reply.epoch
+        pending.callback([RegionChecksums(first + n, own, remote[n], epoch) for n, own in enumerate(result.digests)])
 
     def tick(self) -> None:
-        """Repeat questions that the standby does not answer. The number is a new one, because the standby compares
-        what the engine says of a region with its own last answer.
+        """Repeat requests that have timed out. Each gets a new number, because the secondary checks an UNCHANGED entry
+        against its latest reply.
         """
         now = time.monotonic()
-        for number, question in [*self._questions.items()]:
-            if now - question.since > RETRY_EPOCHS and number not in self._answers:
-                del self._questions[number]
-                asked = question.asked
-                self.begin(asked.disk, asked.first, asked.count, question.then)
+        for number, pending in [*self._pending.items()]:
+            if now - pending.sent_at > REQUEST_TIMEOUT and number not in self._replies:
+                del self._pending[number]
+                request = pending.request
+                self.compare(request.disk, request.first, request.count, pending.callback)
 
     def close(self) -> None:
-        """End the reader."""
-        self._reader.close()
+        self._executor.close()
 
 
 def _digest(disks: Disks, disk: int, region: int, key: DigestKey) -> bytes:
     try:
         return key.digest(disks.read(disk, region))
     except OSError as error:
-        log.error("MiB %d of the guest's disk %d cannot be read: %s", region, disk, error)
+        log.error("Cannot read MiB %d of the guest's disk %d: %s", region, disk, error)
         return b""
 
 
 class DiskThread:
-    """The thread that reads the guest's disks for a Comparison, and writes their change logs. It may hang with a disk,
-    so it is never joined.
-    """
+    """Reads the guest's disks, and writes their change logs. A disk may hang, so close() waits only briefly."""
 
     def __init__(self, post: Callable[[LocalChecksums | BaseException], None]) -> None:
-        """`post` gets each result, on the thread, and an error that must end the daemon."""
+        """`post` is called on the thread with each result, or with a fatal error."""
         self._post = post
         self._calls: queue.SimpleQueue[Callable[[], LocalChecksums | None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="disk-reader", daemon=True)
         self._thread.start()
 
-    def do(self, call: Callable[[], LocalChecksums | None]) -> None:
+    def submit(self, call: Callable[[], LocalChecksums | None]) -> None:
         self._calls.put(call)
 
     def close(self) -> None:
@@ -159,5 +152,5 @@ class DiskThread:
             while (call := self._calls.get()) is not None:
                 if (read := call()) is not None:
                     self._post(read)
-        except BaseException as error:  # noqa: BLE001 - without this thread no copy would end
+        except BaseException as error:  # noqa: BLE001 - no resync can complete without this thread
             self._post(error)

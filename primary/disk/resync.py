@@ -1,18 +1,17 @@
-"""Has a guest's disks copied, and leaves out regions that the standby has already.
+"""Resyncs a guest's disks, and skips the regions that the secondary already has.
 
-The recorder knows which regions differ while it has seen every write. After a restart of the guest or a failover the
-change logs know (tracking.py). If neither does, as in a first copy, each region is compared, and copied only if it
-differs. If it does not, nothing of it is sent, though the guest writes on. This is exact:
+The write log identifies the differing regions if it has seen every write. After a guest restart or a failover, the
+change logs do (tracking.py). Otherwise, as in a full sync, each region's checksums are compared, and it is copied only
+if they differ. Skipping a region is correct even though the guest keeps writing:
 
-- From the beginning of the copy on, each write of the guest is recorded. All others are on the disk (Disks.watch).
-- Both sides read the region after that. So each byte that the engine reads is what the disk had when the copy began, or
-  what a recorded write has put there since. The standby's bytes are what it had, or such a write's, too: it tells no
-  digest of a region that it still has to write to (IN_MEMORY).
-- The standby gets all recorded writes, in their order. A byte that one of them covers ends up as on the guest's disk,
-  whatever was read. All other bytes were equal, and nobody changes them.
+- Every write since the start of the resync is logged. All earlier writes are on the disk (Disks.watch).
+- Both hosts read the region after that. So each byte that the primary reads is either the original or from a logged
+  write. The same holds on the secondary, which reports IN_MEMORY for a region with unapplied writes.
+- The secondary receives all logged writes in order. A byte that one of them covers ends up correct, whatever was read.
+  All other bytes were equal, and stay unchanged.
 
-If records are lost, the next copy begins here anew. Regions that are being compared are compared once more then: the
-standby may lack a write that has made the two alike, or have one that the guest has taken back since.
+After a write log overflow, regions whose comparison was in progress are compared again. The secondary may have missed a
+write that made the checksums equal, or have one that the guest has since overwritten.
 """
 
 from __future__ import annotations
@@ -32,156 +31,152 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-TOGETHER: Final = 16  # regions that are compared at a time; some 100 ms of a slow disk
-AHEAD: Final = 4 * TOGETHER  # regions that are being compared, or wait to be copied, at most
+BATCH: Final = 16  # regions per comparison; about 100 ms on a slow disk
+AHEAD: Final = 4 * BATCH  # the most regions that are being compared or waiting to be copied
 
-# What is known of a region: the standby has it or gets it · it may differ · it is being compared · it differs.
-_SETTLED, _DOUBTFUL, _ASKED, _DIFFERS = range(4)
-_ANEW: Final = bytes.maketrans(bytes([_ASKED, _DIFFERS]), bytes([_DOUBTFUL, _DOUBTFUL]))
+# A region is in sync or queued for copying, may differ, is being compared, or differs.
+_SETTLED, _UNKNOWN, _COMPARING, _DIFFERS = range(4)
+_RESTART: Final = bytes.maketrans(bytes([_COMPARING, _DIFFERS]), bytes([_UNKNOWN, _UNKNOWN]))
 
 
 class DiskResync:
-    """The copy of one guest's disks. Only the epoch loop's thread may use it."""
+    """The resync of one guest's disks. Epoch loop thread only."""
 
-    def __init__(self, disks: Disks, comparison: RegionComparer, dirty: Callable[[int], bytes | None]) -> None:
+    def __init__(self, disks: Disks, comparer: RegionComparer, dirty: Callable[[int], bytes | None]) -> None:
         """`dirty`: see ChangeTracking.dirty()."""
         self._disks = disks
         self._dirty = dirty
-        self._session = b""  # see forget()
-        self._recorder = disks.recorder
-        self._comparison = comparison
-        # One of these for each region of each disk.
-        self._regions = [bytearray(self._recorder.regions(disk)) for disk in range(self._recorder.disks)]
-        self._unsettled = 0  # how many are not settled
-        self._resumed: Sequence[Span] = ()  # what the standby had of an interrupted copy when the session began
-        self._rest_at = 0  # bytes; the copy rests while no more are left
-        # Disk, region and digest of each region that was found alike. The standby has to be told, because it sees that
-        # the copy is whole. Whoever does that clears the list.
-        self.alike: list[tuple[int, int, bytes]] = []
+        self._session = b""  # see reset()
+        self._write_log = disks.recorder
+        self._comparer = comparer
+        # The state of each region of each disk.
+        self._regions = [bytearray(self._write_log.regions(disk)) for disk in range(self._write_log.disks)]
+        self._unsettled = 0  # number of regions that are not _SETTLED
+        self._resumed: Sequence[Span] = ()  # the secondary's progress in an interrupted resync
+        self._pause_at = 0  # see pause_at()
+        # (disk, region, digest) of regions found identical. The secondary needs them to verify that the resync is
+        # complete. DiskCapture sends and clears the list.
+        self.unchanged: list[tuple[int, int, bytes]] = []
 
     @property
     def left(self) -> int:
-        """How many bytes are still to be compared or recorded."""
-        return self._recorder.copy_left + REGION_BYTES * self._unsettled
+        """Bytes that are still to be compared or copied."""
+        return self._write_log.copy_left + REGION_BYTES * self._unsettled
 
     @property
     def first_left(self) -> int:
-        """The first region, counted across all disks, that is still to be compared or recorded. The number of all
-        regions if there is none.
-        """
+        """The first region, counted across all disks, that is still to be compared or copied; else the region count."""
         first = 0
         for regions in self._regions:
             found = [
-                at for state in (_DOUBTFUL, _ASKED, _DIFFERS) if self._unsettled and (at := regions.find(state)) >= 0
+                at for state in (_UNKNOWN, _COMPARING, _DIFFERS) if self._unsettled and (at := regions.find(state)) >= 0
             ]
             first += min(found, default=len(regions))
             if found:
                 break
-        return min(first, self._recorder.copy_from)
+        return min(first, self._write_log.copy_from)
 
-    def forget(self, resumed: Sequence[Span] = (), session: bytes = b"") -> None:
-        """Leave nothing to be copied, because a session begins. `resumed`: see ResumePoint.spans. `session`: its
-        identifier, which replaces the digest in `alike` for regions that both change logs show as clean; b"": the
-        standby needs no list of these.
+    def reset(self, resumed: Sequence[Span] = (), session: bytes = b"") -> None:
+        """Cancel the resync for a new session. `resumed`: see ResumePoint.spans. `session`: the identifier that
+        replaces the digest in `unchanged` for regions that both change logs show as clean; b"": do not list those
+        regions.
         """
         self._resumed, self._session = resumed, session
-        self._comparison.forget()
+        self._comparer.cancel()
         self._regions, self._unsettled = [bytearray(len(regions)) for regions in self._regions], 0
-        self.alike.clear()
+        self.unchanged.clear()
 
-    def begin(self, since: int) -> None:
-        """Copy what was written after the recorder's epoch `since`, and what the copy before has still to do. With 0,
-        continue at the session's resume point, if any. Call Recorder.begin() first. Raises HypervisorError.
+    def start(self, since: int) -> None:
+        """Resync what was written after the write log's epoch `since`, and the rest of the previous resync. With 0,
+        continue at the session's resume point, if any. Call WriteLog.start() first. Raises HypervisorError.
         """
         self._disks.watch()
-        self._comparison.forget()
-        for disk, region, _ in self.alike:
-            self._regions[disk][region] = _DOUBTFUL
-        self.alike.clear()
+        self._comparer.cancel()
+        for disk, region, _ in self.unchanged:
+            self._regions[disk][region] = _UNKNOWN
+        self.unchanged.clear()
         for disk, regions in enumerate(self._regions):
             written, known = self._written(disk, since)
-            if len(written) == known:  # so the recorder does not know which
+            if len(written) == known:  # all regions: the write log has no information
                 written, known = [], 0
-            regions[:] = regions.translate(_ANEW)
+            regions[:] = regions.translate(_RESTART)
             logged = self._logged(disk, known) if known < len(regions) else None
-            regions[known:] = bytes([_DOUBTFUL if logged is None else _SETTLED]) * (len(regions) - known)
+            regions[known:] = bytes([_UNKNOWN if logged is None else _SETTLED]) * (len(regions) - known)
             written += logged or []
             for region in written:
                 regions[region] = _SETTLED
             if written:
                 self._disks.copy(disk, written)
         self._unsettled = sum(len(regions) - regions.count(_SETTLED) for regions in self._regions)
-        self.go_on()
+        self.advance()
 
     def _logged(self, disk: int, first: int) -> list[int] | None:
-        """Return the regions from `first` on that the change logs show as dirty, and add the others to `alike`. None:
-        the logs rule out none of them.
+        """Return the regions from `first` on that the change logs show as dirty, and add the others to `unchanged`.
+        None: the logs exclude no region.
         """
         dirty = (self._dirty(disk) or b"")[first:]
         if 0 not in dirty:
             return None
-        log.info("disk %d: the change logs show %d of %d MiB as dirty", disk, dirty.count(1), len(dirty))
+        log.info("Disk %d: the change logs show %d of %d MiB as dirty.", disk, dirty.count(1), len(dirty))
         if self._session:
-            self.alike += [(disk, region, self._session) for region, bit in enumerate(dirty, first) if not bit]
+            self.unchanged += [(disk, region, self._session) for region, bit in enumerate(dirty, first) if not bit]
         return [region for region, bit in enumerate(dirty, first) if bit]
 
     def _written(self, disk: int, since: int) -> tuple[list[int], int]:
-        """Return the regions of a disk that the standby is known to need, and for how many regions from the first on
-        that is known.
+        """Return the regions that the secondary is known to need, and the number of leading regions that this
+        covers.
         """
         size = len(self._regions[disk])
         if since:
-            return self._recorder.written_after(disk, since), size
+            return self._write_log.written_after(disk, since), size
         written, known, before = [], 0, sum(map(len, self._regions[:disk]))
         for span in self._resumed:
             end = min(span.end - before, size)
             if span.closed and end > known:
-                written += self._recorder.written_after(disk, span.closed, known, end - known)
+                written += self._write_log.written_after(disk, span.closed, known, end - known)
                 known = end
         return written, known
 
-    def pause_copy_at(self, left: int) -> None:
-        """Let the copy rest while no more than `left` bytes of it are left, because of the user's rate. 0: it never
-        rests.
-        """
-        self._rest_at = left
-        self._recorder.pause_copy_at(max(0, left - REGION_BYTES * self._unsettled))
+    def pause_at(self, left: int) -> None:
+        """Pause the resync when `left` bytes remain. 0: do not pause."""
+        self._pause_at = left
+        self._write_log.pause_copy_at(max(0, left - REGION_BYTES * self._unsettled))
 
-    def go_on(self) -> None:
-        """Have the next regions compared, unless enough are under way."""
+    def advance(self) -> None:
+        """Start further comparisons, up to the AHEAD limit."""
         if not self._unsettled:
             return
-        self._comparison.tick()
-        ahead = min(AHEAD, (self.left - self._rest_at) // REGION_BYTES)
-        under_way = sum(regions.count(_ASKED) for regions in self._regions)
+        self._comparer.tick()
+        ahead = min(AHEAD, (self.left - self._pause_at) // REGION_BYTES)
+        in_progress = sum(regions.count(_COMPARING) for regions in self._regions)
         for disk, regions in enumerate(self._regions):
-            while (room := ahead - under_way - self._recorder.copy_left // REGION_BYTES) > 0:
-                first = regions.find(_DOUBTFUL)
+            while (slots := ahead - in_progress - self._write_log.copy_left // REGION_BYTES) > 0:
+                first = regions.find(_UNKNOWN)
                 if first < 0:
                     break
-                some = regions[first : first + min(room, TOGETHER)]
-                count = len(some) - len(some.lstrip(bytes([_DOUBTFUL])))
-                regions[first : first + count] = bytes([_ASKED]) * count
-                under_way += count
+                some = regions[first : first + min(slots, BATCH)]
+                count = len(some) - len(some.lstrip(bytes([_UNKNOWN])))
+                regions[first : first + count] = bytes([_COMPARING]) * count
+                in_progress += count
                 self._compare(disk, first, count)
 
     def _compare(self, disk: int, first: int, count: int) -> None:
-        self._comparison.begin(disk, first, count, lambda found: self._compared(disk, found))
+        self._comparer.compare(disk, first, count, lambda found: self._compared(disk, found))
 
     def _compared(self, disk: int, found: list[RegionChecksums]) -> None:
         regions = self._regions[disk]
-        alike = [(disk, each.region, each.ours) for each in found if each.ours == each.theirs]
-        self.alike += alike
-        self._unsettled -= len(alike)
+        unchanged = [(disk, each.region, each.local) for each in found if each.local == each.remote]
+        self.unchanged += unchanged
+        self._unsettled -= len(unchanged)
         for each in found:
-            regions[each.region] = _SETTLED if each.ours == each.theirs else _DIFFERS
-        last = regions.find(_DOUBTFUL) < 0 and regions.find(_ASKED) < 0
-        if last or regions.count(_DIFFERS) >= TOGETHER:  # not one by one: the guest's writes may wait each time
+            regions[each.region] = _SETTLED if each.local == each.remote else _DIFFERS
+        last = regions.find(_UNKNOWN) < 0 and regions.find(_COMPARING) < 0
+        if last or regions.count(_DIFFERS) >= BATCH:  # in batches, because each call may block the guest's writes
             self._copy(disk, regions)
-        self.go_on()
+        self.advance()
 
     def _copy(self, disk: int, regions: bytearray) -> None:
-        """Have all regions copied that differ."""
+        """Queue all differing regions for copying."""
         differing, at = [], regions.find(_DIFFERS)
         while at >= 0:
             differing.append(at)
@@ -191,8 +186,8 @@ class DiskResync:
         try:
             self._disks.copy(disk, differing)
         except HypervisorError as error:
-            log.warning("%d MiB of the guest's disks are compared once more: %s", len(differing), error)
-            regions[:] = regions.replace(bytes([_DIFFERS]), bytes([_DOUBTFUL]))
+            log.warning("Cannot copy %d MiB of the guest's disks: %s. Retrying.", len(differing), error)
+            regions[:] = regions.replace(bytes([_DIFFERS]), bytes([_UNKNOWN]))
             return
         for region in differing:
             regions[region] = _SETTLED

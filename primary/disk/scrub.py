@@ -1,12 +1,10 @@
-"""Finds out whether the standby's disks are still what they have to be, region by region, while the guest is protected.
+"""Verifies the secondary's disks against the guest's, region by region, while the guest is protected.
 
-A region can be compared while the guest does not write to it. The standby has synced all that was written there, so
-both sides have to be alike. If they are not, the region is sent again. The guest itself may be the reason: if it
-changes memory that it is just writing to a disk, the two hosts get something else. If the region differs once more and
-the guest has not written there, a disk or a driver is broken, and people have to look at the hosts.
+A region can be compared if all writes to it are durable on the secondary. Both copies must then be identical; otherwise
+the region is resynced. The guest itself can cause a mismatch, by changing a buffer while it is being written. A second
+mismatch without a write in between indicates a faulty disk or driver, which the operator has to investigate.
 
-A write comes to the guest's disk a little before or after it is recorded. So a region counts as different only if it
-still is after a while.
+A write reaches the guest's disk slightly before or after it is logged. So a mismatch counts only if it persists.
 """
 
 from __future__ import annotations
@@ -19,10 +17,9 @@ if TYPE_CHECKING:
     from checkpointd.native.write_log import WriteLog
     from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
 
-EVERY: Final = 1.0  # s; from one comparison to the next
-TOGETHER: Final = 8  # regions in each: a disk of 100 GiB takes 3.6 hours, and 1% of what a slow disk reads
-# s; after this time a region that differs is looked at again. A write that takes longer is an error for most guests.
-LOOK_AGAIN: Final = 30.0
+INTERVAL: Final = 1.0  # s between two comparisons
+BATCH: Final = 8  # regions per comparison: 3.6 hours for 100 GiB, and 1% of a slow disk's throughput
+RECHECK_DELAY: Final = 30.0  # s until a mismatch is checked again. Most guests treat a slower write as an error
 
 
 class Region(NamedTuple):
@@ -31,106 +28,108 @@ class Region(NamedTuple):
 
 
 class DurableEpoch(NamedTuple):
-    """The standby has all on stable storage that was written up to an epoch."""
+    """All writes up to this epoch are on the secondary's stable storage."""
 
-    epoch: int  # by the engine's count
-    closed: int  # the same epoch by the recorder's count
+    epoch: int  # the engine's number
+    closed: int  # the write log's number
 
 
 class Mismatch(NamedTuple):
-    """A region has differed."""
+    """An unconfirmed mismatch of a region."""
 
-    look: float  # when to look again
-    closed: int  # the recorder's epoch after which nothing was written to it by then
+    recheck_at: float
+    closed: int  # the region had no writes after this write log epoch
 
 
 class Scrub:
-    """Compares all regions of one guest's disks in turn. Only the epoch loop's thread may use it."""
+    """Cycles through all regions of one guest's disks. Epoch loop thread only."""
 
-    def __init__(self, recorder: WriteLog, comparison: RegionComparer) -> None:
-        self._recorder = recorder
-        self._comparison = comparison
-        self._next = Region(0, 0)  # the next one in turn
-        self._begin_at = 0.0  # when to begin the next comparison
-        self._under_way = False
+    def __init__(self, write_log: WriteLog, comparer: RegionComparer) -> None:
+        self._write_log = write_log
+        self._comparer = comparer
+        self._next = Region(0, 0)
+        self._begin_at = 0.0  # earliest start of the next comparison
+        self._in_progress = False
         self._suspects: dict[Region, Mismatch] = {}
-        self._differing: list[Region] = []  # found since the last look()
-        # Regions that were sent again, with the recorder's epoch as of which they were alike after that; 0: never.
-        self._sent_again: dict[Region, int] = {}
-        self.damaged: set[Region] = set()  # those that differed again after they were sent again
-        self.unreadable: set[Region] = set()  # those that one of the hosts could not read last
-        self.differences = 0  # how many regions were sent again
-        self.compared = 0  # regions of the present turn
+        self._differing: list[Region] = []  # confirmed since the last poll()
+        # Resynced regions, with the write log epoch at which they were found identical afterwards; 0: not yet.
+        self._resynced: dict[Region, int] = {}
+        self.damaged: set[Region] = set()  # regions that differed again after a resync
+        self.unreadable: set[Region] = set()  # regions that one host failed to read at the last attempt
+        self.differences = 0  # total regions resynced
+        self.compared = 0  # regions compared in the current pass
 
-    def forget(self) -> None:
-        """Leave the present comparison, because a copy begins."""
-        self._under_way = False
+    def cancel(self) -> None:
+        """Drop the current comparison, because a resync starts."""
+        self._in_progress = False
         self._differing.clear()
 
-    def look(self, synced: DurableEpoch, now: float) -> list[Region]:
-        """Compare some regions if it is time. Return those that have to be sent again, because they differ."""
-        self._comparison.tick()
-        if not self._under_way and now >= self._begin_at:
-            self._begin_at = now + EVERY
+    def poll(self, synced: DurableEpoch, now: float) -> list[Region]:
+        """Start a comparison if one is due. Return the regions that need a resync."""
+        self._comparer.tick()
+        if not self._in_progress and now >= self._begin_at:
+            self._begin_at = now + INTERVAL
             self._begin(synced, now)
         found, self._differing = self._differing, []
         return found
 
     def _begin(self, synced: DurableEpoch, now: float) -> None:
-        """Compare regions that have differed, or the next ones in turn."""
-        disk, first = next((region for region, known in self._suspects.items() if known.look <= now), self._next)
-        size, count = self._recorder.regions(disk), 1
+        """Recheck mismatches that are due, or compare the next regions."""
+        disk, first = next((region for region, known in self._suspects.items() if known.recheck_at <= now), self._next)
+        size, count = self._write_log.regions(disk), 1
         if (disk, first) in self._suspects:
-            while count < TOGETHER and (disk, first + count) in self._suspects:
+            while count < BATCH and (disk, first + count) in self._suspects:
                 count += 1
         else:
-            count = min(TOGETHER, size - first)
+            count = min(BATCH, size - first)
             self.compared = count + (self.compared if first or disk else 0)
             end = first + count == size
-            self._next = Region((disk + 1) % self._recorder.disks, 0) if end else Region(disk, first + count)
-        self._under_way = True
-        self._comparison.begin(disk, first, count, lambda found: self._compared(disk, found, synced, now))
+            self._next = Region((disk + 1) % self._write_log.disks, 0) if end else Region(disk, first + count)
+        self._in_progress = True
+        self._comparer.compare(disk, first, count, lambda found: self._compared(disk, found, synced, now))
 
     def _compared(self, disk: int, found: list[RegionChecksums], synced: DurableEpoch, now: float) -> None:
-        self._under_way = False
-        # Both sides have read by now, so a write that either may have seen is known.
-        written = {*self._recorder.written_after(disk, synced.closed, found[0].region, len(found))}
+        self._in_progress = False
+        # Both hosts have finished reading, so every write that either may have seen is in the write log.
+        written = {*self._write_log.written_after(disk, synced.closed, found[0].region, len(found))}
         differing = []
         for each in found:
             region = Region(disk, each.region)
-            suspicion = self._suspects.get(region)
-            if suspicion and now < suspicion.look:
+            mismatch = self._suspects.get(region)
+            if mismatch and now < mismatch.recheck_at:
                 continue
             self._suspects.pop(region, None)
-            if each.region in written or each.epoch < synced.epoch or each.theirs == IN_MEMORY or self._recorder.lost:
+            if each.region in written or each.epoch < synced.epoch or each.remote == IN_MEMORY or self._write_log.lost:
                 continue
             self.unreadable.discard(region)
-            if not each.ours or each.theirs == UNREADABLE:
+            if not each.local or each.remote == UNREADABLE:
                 self.unreadable.add(region)
-            elif each.ours != each.theirs:
-                if suspicion and not self._recorder.written_after(disk, suspicion.closed, each.region, 1):
+            elif each.local != each.remote:
+                if mismatch and not self._write_log.written_after(disk, mismatch.closed, each.region, 1):
                     differing.append(region)
                 else:
-                    self._suspects[region] = Mismatch(now + LOOK_AGAIN, synced.closed)
-            elif region in self._sent_again:
-                self._sent_again[region] = synced.closed
-        if differing:  # all that are suspected go with them, because the guest's users wait each time
-            self._send_again([*differing, *self._suspects], synced, now)
+                    self._suspects[region] = Mismatch(now + RECHECK_DELAY, synced.closed)
+            elif region in self._resynced:
+                self._resynced[region] = synced.closed
+        if differing:  # resync all suspects together, because each resync delays output
+            self._request_resync([*differing, *self._suspects], synced, now)
 
-    def _send_again(self, regions: list[Region], synced: DurableEpoch, now: float) -> None:
+    def _request_resync(self, regions: list[Region], synced: DurableEpoch, now: float) -> None:
         self._differing += regions
         self.differences += len(regions)
         self._suspects.clear()
         for region in regions:
-            alike = self._sent_again.get(region)
-            if alike is not None and not (alike and self._recorder.written_after(region.disk, alike, region.number, 1)):
-                self.damaged.add(region)  # looked at again when its turn comes
+            unchanged = self._resynced.get(region)
+            if unchanged is not None and not (
+                unchanged and self._write_log.written_after(region.disk, unchanged, region.number, 1)
+            ):
+                self.damaged.add(region)  # rechecked in the next pass
             else:
-                self._suspects[region] = Mismatch(now + LOOK_AGAIN, synced.closed)
-            self._sent_again[region] = 0
+                self._suspects[region] = Mismatch(now + RECHECK_DELAY, synced.closed)
+            self._resynced[region] = 0
 
     def status(self) -> dict[str, int]:
-        """Return what `checkpointd status` shows of this, in regions."""
+        """Return the counters for `checkpointd status`, in regions."""
         return {
             "compared": self.compared,
             "differences": self.differences,

@@ -52,10 +52,10 @@ class ChangeTracking:
         self._error = ""  # the last error that was logged, so that it is not repeated every round
         self.begin("", {})
 
-    def begin(self, session: str, theirs: Mapping[int, Baseline]) -> None:
-        """Start a session with this identifier. `theirs`: the baselines of the secondary's volumes, by disk number."""
+    def begin(self, session: str, remote: Mapping[int, Baseline]) -> None:
+        """Start a session with this identifier. `remote`: the baselines of the secondary's volumes, by disk number."""
         self._session = session
-        self._theirs = theirs  # cleared by the first epoch, after which the recorder is more precise
+        self._remote = remote  # cleared by the first epoch, after which the write log is more precise
         self._horizon = 0  # the last epoch of this session in the change logs
         self._due = 0.0  # the earliest start of the next round, in s
         self._written = True  # set by a write or a new session, cleared when a round starts
@@ -68,17 +68,17 @@ class ChangeTracking:
         """Return the bitmap of the regions in which the secondary's volume can differ from a disk; None: unknown. Call
         Disks.watch() first, so that later writes are recorded.
         """
-        tracker, theirs = self._trackers.get(disk), self._theirs.get(disk)
-        if tracker is None or theirs is None:
+        tracker, remote = self._trackers.get(disk), self._remote.get(disk)
+        if tracker is None or remote is None:
             return None
         try:
-            return difference(tracker.log.baseline(tracker.era_file, tracker.read), theirs, region_count(tracker.size))
+            return difference(tracker.log.baseline(tracker.era_file, tracker.read), remote, region_count(tracker.size))
         except (OSError, CheckpointdError) as error:
-            log.warning("cannot read the change log of disk %d: %s. The entire disk is compared", disk, error)
+            log.warning("Cannot read the change log of disk %d: %s. The entire disk is compared", disk, error)
             return None
 
     def wrote(self, pieces: Iterable[memoryview]) -> None:
-        """Take the runs of records that a part contains."""
+        """Record the writes of a part. Each piece is a run of write log records."""
         for piece in pieces:
             disk, zeros, offset = _WRITE.unpack_from(piece)
             self._written = True
@@ -86,8 +86,8 @@ class ChangeTracking:
                 self._offsets[disk].appendleft(offset)
 
     def closed(self, epoch: int, now: float, *, changed: bool) -> None:
-        """Take a complete epoch, after wrote() for its last part. `changed`: it has writes. `now`: s."""
-        self._theirs = {}
+        """Record a complete epoch, after wrote() for its final part. `changed`: it has writes. `now` is in seconds."""
+        self._remote = {}
         if not self._trackers or not self._session:
             return
         if changed:
@@ -107,7 +107,7 @@ class ChangeTracking:
             self.synced(self._synced)
 
     def synced(self, epoch: int) -> None:
-        """Take the last epoch of this session that the secondary has on stable storage."""
+        """Record the last epoch of this session that is durable on the secondary."""
         self._synced = epoch
         if self._eras is not None and 0 < self._awaited <= epoch:
             points, eras = SyncPoints(self._session, self._awaited, self._horizon), self._eras.result()
@@ -126,7 +126,7 @@ class ChangeTracking:
                 step(disk, tracker)
             except (OSError, CheckpointdError) as error:
                 if str(error) != self._error:
-                    log.warning("cannot update the change log of disk %d: %s. A resync will take longer", disk, error)
+                    log.warning("Cannot update the change log of disk %d: %s. A resync will take longer", disk, error)
                 self._error = str(error)
 
     def _next_eras(self, offsets: Mapping[int, Sequence[int]], result: Future[_Eras]) -> None:

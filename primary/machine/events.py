@@ -1,7 +1,7 @@
-"""The events that the driver gives to the state machine of protection, and the instructions that it gets back.
+"""The inputs (events) and outputs (instructions) of the primary's state machine.
 
-An event tells what has happened, an instruction what to do. The *standby* is the secondary's side of one guest. A
-*part* is what one arena holds: a live round, or the pause that ends an epoch.
+A *part* is the content of one arena: a pre-copy iteration, a batch of disk writes, or the checkpoint that ends an
+epoch. Times are nanoseconds of the driver's monotonic clock.
 """
 
 from __future__ import annotations
@@ -11,123 +11,121 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import EndReason
+    from checkpointd.primary.machine.exit_status import ExitStatus
     from checkpointd.primary.machine.peer_fencing import FenceSchedule
     from checkpointd.primary.machine.scheduler import Trigger
+    from checkpointd.util.problem import Problem
 
 # ---------------------------------------------------------------- events
 
 
 class PrimaryEvent:
-    """Something that has happened. The driver reports it to the state machine, which decides what to do."""
+    """An input of the state machine."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Tick(PrimaryEvent):
-    """Time has passed and nothing else has happened."""
+    """Time has passed without another event."""
 
-    last_contact_ns: int = 0  # when the standby was last heard; 0: never
-    sent: int = 0  # bytes that the standby has confirmed since the engine began
-    waiting_ns: int = 0  # for how long the oldest packet that is held has waited; 0: none is held
-    standoff: FenceSchedule | None = None  # None: the standby's host is not to be switched off
+    last_contact_ns: int = 0  # when the secondary's last message arrived; 0: never
+    sent: int = 0  # bytes that the secondary has confirmed since the engine started
+    waiting_ns: int = 0  # age of the oldest buffered packet; 0: none is buffered
+    fence_schedule: FenceSchedule | None = None  # None: the secondary cannot be fenced now
+    round_trip_ns: int = 0  # of the control link
 
 
 @dataclass(frozen=True, slots=True)
 class HelloAcked(PrimaryEvent):
-    """The standby has accepted the session, in answer to a hello."""
+    """The secondary has accepted the session."""
 
-    # The standby's process is still the one that answered last, its memory intact. Another process is the standby after
-    # a restart, and proves that the earlier one has exited: the standby's key lies in its state directory, which a lock
-    # gives to one process at a time.
+    # The secondary's process is the one that replied last, so its memory is intact. A different process proves that the
+    # earlier one has exited: the key is in the secondary's state directory, which only one process can lock.
     same_process: bool
-    has_image: bool  # the standby has pages of this guest, so that it is worth asking for their digests
-    has_replica: bool = True  # the standby has an epoch from which it could run the guest
-    last_epoch: int = 0  # the highest epoch number that the standby has seen; the engine goes on above it
+    has_image: bool  # the secondary has pages of this guest, so fetching their digests is worthwhile
+    has_replica: bool = True  # the secondary has an epoch from which it could run the guest
+    last_epoch: int = 0  # the highest epoch number that the secondary has seen; numbering continues above it
 
 
 @dataclass(frozen=True, slots=True)
 class Refused(PrimaryEvent):
-    """The standby has refused the session."""
+    """The secondary has refused the session."""
 
     code: str
     text: str
-    term: int = 0  # the term that the standby knows
+    term: int = 0  # the latest term known to the secondary
 
 
 @dataclass(frozen=True, slots=True)
 class DigestsReceived(PrimaryEvent):
-    """The standby has said which pages it has, or has not answered in time: copying may begin."""
+    """The secondary's page digests have arrived, or the request has timed out. The full sync can start."""
 
 
 @dataclass(frozen=True, slots=True)
 class Staged(PrimaryEvent):
-    """A part lies in its arena: the answer to CaptureDisks, Precopy or Pause."""
+    """A part is in its arena. Result of CaptureDisks, Precopy or Checkpoint."""
 
     arena: int
     pages: int  # entries of all kinds
-    left: int = 0  # pages that are still dirty after a live round
-    closed: int | None = None  # the number under which a pause closed the guest's output; None: it closed none
-    pause_ns: int = 0  # how long the guest stood still
-    gone: int = 0  # entries of pages that the guest has no longer
-    writes: int = 0  # bytes of what the guest has written to its disks, and of what is copied of them
-    to_copy: int = 0  # bytes of the disks that are still to be copied
+    left: int = 0  # pages that are still dirty after a pre-copy iteration
+    closed: int | None = None  # the output epoch that the checkpoint has closed, if any
+    pause_ns: int = 0  # how long the guest was suspended
+    gone: int = 0  # entries for unpopulated pages
+    writes: int = 0  # bytes of disk writes and of resync data
+    to_copy: int = 0  # bytes that the disk resync has left
 
 
 @dataclass(frozen=True, slots=True)
 class ArenaOverflow(PrimaryEvent):
-    """A pause found more dirty pages than fit the arena. Nothing is staged, the guest runs, and every dirty bit is
-    pending.
-    """
+    """The dirty pages did not fit the arena. Nothing is staged, the guest runs, and every dirty bit is pending."""
 
     dirty: int
 
 
 @dataclass(frozen=True, slots=True)
 class StageFailed(PrimaryEvent):
-    """A round or a pause failed in a call of the hypervisor. Nothing is staged, the guest runs, and every dirty bit is
-    pending.
-    """
+    """A hypervisor call failed during a capture. Nothing is staged, the guest runs, and every dirty bit is pending."""
 
-    where: str
-    pause_ns: int = 0  # how long the guest stood still for nothing
-    trying_ns: int = 0  # the guest has been trying to suspend for so long, and still is; 0: it is not trying
-    shut: bool = False  # one output was closed before another one failed, and holds what the guest sends
-    # The guest did not stop, and packets of it were held. If only this pause had held them, they have left since.
-    waits: bool = False
+    error: str
+    pause_ns: int = 0  # how long the guest was suspended
+    trying_ns: int = 0  # how long the guest has been trying to suspend; 0: it is not trying
+    output_closed: bool = False  # one output was closed before another one failed, and now buffers packets
+    # The guest did not suspend while packets were buffered. If buffering began with this checkpoint, they were
+    # released.
+    output_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class WriteLogOverflow(PrimaryEvent):
-    """The guest has written to its disks faster than the standby took it. Only the regions that it wrote to are known:
-    they have to be copied. The answer to CaptureDisks, Precopy or Pause: nothing is staged, and every dirty bit is
-    pending.
+    """Disk writes have outrun replication, so the written regions need a resync. Result of CaptureDisks, Precopy or
+    Checkpoint. Nothing is staged, and every dirty bit is pending.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class DisksDiffer(PrimaryEvent):
-    """The standby's disks are not what they have to be. The next copy of the disks sends it what differs."""
+    """The scrub has found mismatching regions. The next disk resync sends them."""
 
-    text: str
-    again: bool  # some of it was sent again before, so something is broken
+    problem: Problem
+    repeated: bool  # some regions were resynced before, which indicates faulty storage
 
 
 @dataclass(frozen=True, slots=True)
 class LateSuspend(PrimaryEvent):
-    """The guest has stopped late, after its pause had given up waiting for that, and runs again."""
+    """The guest suspended after the suspend timeout, and has been resumed."""
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointRequested(PrimaryEvent):
-    """An epoch is wanted before the interval is over."""
+    """A checkpoint is needed before the interval ends."""
 
-    why: Trigger
+    trigger: Trigger
 
 
 @dataclass(frozen=True, slots=True)
 class Sent(PrimaryEvent):
-    """The standby has confirmed the arrival of every frame that was sent of the part."""
+    """The secondary has confirmed the arrival of every frame that was sent of the part."""
 
     epoch: int
     part: int
@@ -135,16 +133,16 @@ class Sent(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class SendFailed(PrimaryEvent):
-    """The part was not sent to its end, because the bulk connection broke or stood still."""
+    """The bulk connection broke or stalled before the part was sent completely."""
 
     epoch: int
     part: int
-    why: str
+    error: str
 
 
 @dataclass(frozen=True, slots=True)
 class Acked(PrimaryEvent):
-    """The standby has acked a part: it has all of it."""
+    """The secondary has the complete part."""
 
     epoch: int
     part: int
@@ -152,7 +150,7 @@ class Acked(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class FramesMissing(PrimaryEvent):
-    """The standby says which frames of a part it lacks."""
+    """The secondary requests the retransmission of frames."""
 
     epoch: int
     part: int
@@ -161,7 +159,7 @@ class FramesMissing(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class Deferred(PrimaryEvent):
-    """The standby has no memory for a part now. It will take the part after those of other guests."""
+    """The secondary's receive buffer is full. It will accept the part after those of other guests."""
 
     epoch: int
     part: int
@@ -169,122 +167,120 @@ class Deferred(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaRejected(PrimaryEvent):
-    """The standby's audit found a difference. It has retired its replica and wants a full copy."""
+    """The secondary has invalidated its replica, for example after a failed audit, and requests a full sync."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDropped(PrimaryEvent):
-    """The standby has dropped its replica, because there was no room for a large copy beside it. It has no replica
-    until that copy is whole.
-    """
+    """The secondary has dropped its replica to receive a large epoch. No replica exists until that is complete."""
 
 
 @dataclass(frozen=True, slots=True)
 class Invalidated(PrimaryEvent):
-    """The standby has dropped its replica and will never activate it: the answer to SendInvalidate or SendEnd."""
+    """The secondary will never promote its replica. Reply to SendInvalidate or SendEnd."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerShutdownRequested(PrimaryEvent):
-    """The standby was told to end, and asks whether it may drop its replica."""
+    """The secondary is shutting down, and requests the invalidation of its replica."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerFenced(PrimaryEvent):
-    """The standby's host is off: an operator has seen it, or a command has switched it off (FenceSecondary)."""
+    """The secondary's host is powered off, according to the operator or the fence command."""
 
-    later_term: int  # for the next engine: above any term that the standby can have taken
-    last_contact_ns: int = 0  # when the standby was last heard; 0: never
-    proof: str = "as its operator has confirmed"  # for people
+    later_term: int  # for the next engine: above any term that the secondary can have taken
+    last_contact_ns: int = 0  # as in Tick
+    proof: str = "confirmed by the operator"
 
 
 @dataclass(frozen=True, slots=True)
 class FenceFailed(PrimaryEvent):
-    """The standby's host was not switched off: the answer to FenceSecondary."""
+    """The secondary's host was not fenced. Result of FenceSecondary."""
 
-    why: str  # for people; "": the standby was heard again, and nothing was done
+    error: str | None = None  # None: fencing was cancelled, for example because the secondary is reachable again
 
 
 @dataclass(frozen=True, slots=True)
 class PeerExitChecked(PrimaryEvent):
-    """Tells whether the standby's process has exited: the answer to CheckPeerExit."""
+    """Result of CheckPeerExit."""
 
-    proved: bool  # the standby's process has exited, and cannot run the guest
+    exited: bool  # the secondary's process has certainly exited
     detail: str
 
 
 @dataclass(frozen=True, slots=True)
 class GuestEnded(PrimaryEvent):
-    """The guest has ended. The driver repeats this at each turn of its loop."""
+    """The guest has ended. The driver repeats this in every iteration of its loop."""
 
     reason: EndReason
 
 
 @dataclass(frozen=True, slots=True)
 class Unprotectable(PrimaryEvent):
-    """The guest lives and can be protected no longer, for example because a device was attached to it."""
+    """The running guest can no longer be protected, for example because a device was attached."""
 
-    why: str
+    problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
 class StopRequested(PrimaryEvent):
-    """An operator ends protection: SIGTERM or SIGINT."""
+    """The operator stops protection, by a signal or by `checkpointd disk resize`."""
+
+    resize: bool = False  # protection restarts after the guest's disks have been grown
 
 
 # ---------------------------------------------------------------- instructions
 
 
 class Instruction:
-    """Something that the state machine wants done. The driver (primary/service.py) does it."""
+    """An output of the state machine. The driver (primary/service.py) executes it."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class SendHello(Instruction):
-    """Say hello in the present session; answered by Welcomed or Refused."""
+    """Send HELLO in the current session. Result: HelloAcked or Refused."""
 
-    resume: bool  # the standby has accepted this session before
+    resume: bool  # the secondary has accepted this session before
 
 
 @dataclass(frozen=True, slots=True)
 class NewSession(Instruction):
-    """Begin a new session, and say hello in it; answered by Welcomed or Refused."""
+    """Start a new session, and send HELLO. Result: HelloAcked or Refused."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartFullSync(Instruction):
-    """Make every page pending, for a full copy, because no earlier dirty log is trusted. Always follows Abandon."""
+    """Mark every page as pending, because no earlier dirty log is trusted. Always follows DiscardInFlight."""
 
-    bare: bool = False  # the standby has no page at all, so it need not be told which pages the guest lacks
+    peer_empty: bool = False  # the secondary has no pages, so it needs no list of unpopulated ones
 
 
 @dataclass(frozen=True, slots=True)
 class FetchDigests(Instruction):
-    """Ask the standby for the digests of the pages that it has; answered by DigestsReceived."""
+    """Request the digests of the secondary's pages. Result: DigestsReceived."""
 
 
 @dataclass(frozen=True, slots=True)
 class CaptureDisks(Instruction):
-    """Make a part of what the guest has written to its disks; answered by Staged, WriteLogOverflow or StageFailed."""
+    """Stage the guest's disk writes as a part. Result: Staged, WriteLogOverflow or StageFailed."""
 
     arena: int
     epoch: int
     part: int
-    copy: bool = False  # first begin to copy all that the standby lacks of the disks; no part is in flight
-    # The user's rate for a copy does not count, because the guest's output is held and its users wait until all is
-    # copied. After --max-output-delay the standby drops its replica, the output opens, and the rate counts again.
-    hurry: bool = False
+    start_resync: bool = False  # start a disk resync first; no part is in flight
+    # Ignore --resync-rate, because clients wait for buffered output until the resync ends. After --max-output-delay the
+    # replica is invalidated, buffering ends, and the rate applies again.
+    unthrottled: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Precopy(Instruction):
-    """Copy dirty pages into the arena while the guest runs, with what it has written to its disks; answered by Staged,
-    WriteLogOverflow or StageFailed.
-    """
+    """Stage dirty pages and disk writes while the guest runs. Result: Staged, WriteLogOverflow or StageFailed."""
 
     arena: int
     epoch: int
@@ -293,18 +289,21 @@ class Precopy(Instruction):
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint(Instruction):
-    """Stop the guest and take an epoch; answered by Staged, Overflow, WriteLogOverflow or StageFailed."""
+    """Suspend the guest, stage the epoch's final part, and resume the guest. Result: Staged, ArenaOverflow,
+    WriteLogOverflow or StageFailed.
+    """
 
     arena: int
     epoch: int
     part: int
-    close_output: bool  # close the guest's output. False: the buffer cannot tell one more closed epoch apart
-    held: bool = False  # the guest's output is held already
+    close_output: bool  # close an output epoch. False: the buffer cannot distinguish another one
+    buffering: bool = False  # output is already buffered
+    timeout_ns: int | None = None  # a limit on the suspend, in addition to --suspend-timeout
 
 
 @dataclass(frozen=True, slots=True)
 class SendPart(Instruction):
-    """Send a part; answered by Shipped or SendFailed."""
+    """Send a part. Result: Sent or SendFailed."""
 
     arena: int
     epoch: int
@@ -315,7 +314,7 @@ class SendPart(Instruction):
 
 @dataclass(frozen=True, slots=True)
 class AbortSend(Instruction):
-    """Send no more frames of a part that is being shipped, except its end. Shipped still follows."""
+    """Skip the remaining frames of the part that is being sent, except PART_END. Sent still follows."""
 
     epoch: int
     part: int
@@ -323,7 +322,7 @@ class AbortSend(Instruction):
 
 @dataclass(frozen=True, slots=True)
 class QueryMissing(Instruction):
-    """Ask the standby which frames of a part it lacks; answered by Acked, Lacking or Deferred."""
+    """Ask the secondary which frames of a part are missing. Result: Acked, FramesMissing or Deferred."""
 
     epoch: int
     part: int
@@ -331,9 +330,8 @@ class QueryMissing(Instruction):
 
 @dataclass(frozen=True, slots=True)
 class RetainDirty(Instruction):
-    """Free the arena from which a live part was sent, because the standby has the part. Remember the part's pages until
-    the whole epoch is acked: if the epoch is given up, they have to be sent again. (Its writes to disks have not: after
-    that a new session copies the disks.)
+    """Free the arena of an acked pre-copy part. Keep its dirty bits until the epoch is acked: if the epoch is
+    discarded, the pages must be sent again. Its disk writes are not kept, because a new session resyncs the disks.
     """
 
     arena: int
@@ -341,7 +339,7 @@ class RetainDirty(Instruction):
 
 @dataclass(frozen=True, slots=True)
 class ClearDirty(Instruction):
-    """Free the arena of an epoch's last part, and drop the dirty bits of all its parts, because the epoch is acked."""
+    """Free the arena of an acked epoch's final part, and clear the dirty bits of all parts of that epoch."""
 
     arena: int
     epoch: int
@@ -349,68 +347,71 @@ class ClearDirty(Instruction):
 
 @dataclass(frozen=True, slots=True)
 class DiscardInFlight(Instruction):
-    """Stop shipping, drop all parts in flight, and make all their pages pending again."""
+    """Stop sending, discard all parts in flight, and mark their pages as pending again."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReleaseOutput(Instruction):
-    """Let the guest's output out, up to the end of one epoch."""
+    """Release buffered output up to the end of one epoch."""
 
-    closed: int  # number that the output buffer gave the epoch when a pause ended it
+    closed: int  # the output buffer's number for that epoch
 
 
 @dataclass(frozen=True, slots=True)
 class UnplugOutput(Instruction):
-    """Let all output of the guest out, now and from now on."""
+    """Release all buffered output, and stop buffering."""
 
-    why: str
+    reason: Problem
 
 
 @dataclass(frozen=True, slots=True)
 class SendInvalidate(Instruction):
-    """Tell the standby to drop its replica; answered by Retired."""
+    """Ask the secondary to invalidate its replica. Result: Invalidated."""
 
-    reason: str
-    keep_pages: bool = False  # a full copy follows, which need not send the pages that the standby has
+    reason: Problem
+    keep_pages: bool = False  # a full sync follows, which can skip the pages that the secondary has
 
 
 @dataclass(frozen=True, slots=True)
 class SendEnd(Instruction):
-    """Tell the standby that the guest has ended, so that it drops its replica; answered by Retired."""
+    """Report the guest's end, so that the secondary invalidates its replica. Result: Invalidated."""
 
     reason: EndReason
-    disks: bool = False  # the standby has all that the guest has written to its disks
+    disks: bool = False  # the secondary has all of the guest's disk writes
 
 
 @dataclass(frozen=True, slots=True)
 class CheckPeerExit(Instruction):
-    """Check whether the standby's process has exited; answered by PeerExitChecked."""
+    """Check whether the secondary's process has exited. Result: PeerExitChecked."""
 
 
 @dataclass(frozen=True, slots=True)
 class FenceSecondary(Instruction):
-    """Have the standby's host switched off; answered by PeerFenced or FenceFailed."""
+    """Run --peer-fence-command. Result: PeerFenced or FenceFailed."""
 
 
 @dataclass(frozen=True, slots=True)
 class PauseGuest(Instruction):
-    """Stop the guest for good on this host, because the secondary runs it."""
+    """Pause the guest on this host permanently, because it runs on the secondary."""
+
+
+@dataclass(frozen=True, slots=True)
+class Warn(Instruction):
+    """Log a warning."""
+
+    problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
 class Alarm(Instruction):
-    """Log an error for the operator, and count it in the metrics."""
+    """Log an error, and count it in the metrics."""
 
-    text: str
+    problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
 class Exit(Instruction):
-    """End the engine."""
+    """Stop the engine."""
 
-    exit_code: int
-    text: str
-    unanswered: SendInvalidate | SendEnd | None = (
-        None  # a last word without an answer; the guest's guard goes on saying it
-    )
-    later_term: int | None = None  # another engine is to protect the guest anew, in this term
+    status: ExitStatus
+    unanswered: SendInvalidate | SendEnd | None = None  # an unconfirmed final message, which the supervisor repeats

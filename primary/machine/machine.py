@@ -1,44 +1,50 @@
-"""The state machine of protection: what the engine does next, and why. Pure: no I/O, no clock.
+"""The primary's state machine: decides what the engine does next. Pure: no I/O, no clock.
 
-    connecting ─► syncing ◄─► protected ◄─► holding ─► unprotected
-                     ▲             │           │           │    holding: the standby is silent, acks nothing, or drops
-                     │             │           │           │             its replica, because it ends or users wait
-                     └─────────────┴───────────┴───────────┘   unprotected: --on-peer-loss continue, standby proved gone
-                       a new standby begins with a full copy    back to syncing: the last epoch is old, or given up
-    connecting ─► unprotected     (the same, if a new standby dies before it takes the session)
-    any ─► retiring ─► over       (SIGTERM, or protection given up: the standby drops its replica first)
-    any ─► over                   (guest ended, refused by a higher term, host lost)
-    holding ─► over               (an operator confirms that the standby's host is off: protected anew in a later term)
+    from                      to            when
+    connecting                syncing       the secondary accepts the session
+    syncing                   protected     an epoch is acked in time
+    protected                 syncing       a checkpoint is overdue, the disks need a resync, or the replica was dropped
+    syncing, protected        disconnected  heartbeats or acks time out
+    disconnected              (previous)    the same process of the secondary reconnects
+    syncing, protected        invalidating  the secondary shuts down, or output has been buffered for too long
+    invalidating              disconnected  heartbeats or acks time out
+    invalidating              connecting    the replica is invalidated; buffering ends
+    any before stopping       connecting    the secondary has restarted, or requests a full sync
+    disconnected, connecting  unprotected   the secondary's process has exited (--on-peer-loss continue)
+    any                       stopping      SIGTERM, the guest ends, or protection is aborted, and a replica may exist
+    stopping                  stopped       the replica is invalidated, or the request times out
+    any                       stopped       no replica exists, the session is refused, or this host is lost
+    disconnected, connecting  stopped       the secondary is fenced; another engine continues in a later term
 
-Invariants kept here (docs/design/overview.md has all ten):
+Invariants enforced here (docs/design/overview.md lists all ten):
 
-1. *Output commit.* `Release(n)` is given only once the standby has acked all of the epoch that closed n, and flights
-   are acked in the order they were staged. `OpenOutput` is given only while no standby has an epoch from which it could
-   run the guest: the standby has retired its replica (`Retired`, `ReplicaRejected`), was proved gone (`StandbyGone`),
-   or has begun a new life without any (`Welcomed`).
-3. *No lost dirt.* The dirty bits of a flight, which is a staged part, are dropped only at the ack of its epoch's final
-   part. Whatever ends a flight otherwise goes through `Abandon`, which makes all its pages pending again, and precedes
-   any reuse of an arena.
-   An arena is free again only when its part is acked *and* shipped, because the shipper reads from it until then.
+1. *Output commit.* `ReleaseOutput(n)` is issued only after the secondary has acked all of the epoch that closed n.
+   Parts are acked in the order in which they were staged. `UnplugOutput` is issued only while no replica exists: the
+   secondary has invalidated it (`Invalidated`, `ReplicaRejected`), has exited (`PeerExitChecked`), or has restarted
+   without one (`HelloAcked`).
+3. *No dirty page is lost.* The dirty bits of a part are cleared only at the ack of its epoch's final part. Every other
+   outcome goes through `DiscardInFlight`, which marks the pages as pending again before an arena is reused. An arena is
+   free only when its part is acked *and* delivered, because the sender reads it until then.
 
-The driver (primary/service.py) performs the instructions in order and reports back with events. At most one part is on
-the wire at a time; others wait staged, one to an arena.
+At most one part is on the wire at a time. The others wait in their arenas.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine import problems
+from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
 from checkpointd.primary.machine.output_delay import NetworkDiskDetector, OutputDelayLimit
 from checkpointd.primary.machine.peer_fencing import PeerFenceTimer
 from checkpointd.primary.machine.scheduler import Trigger
-from checkpointd.primary.machine.states import REPLICATING, OutputCommit, PrimaryState, contradiction
+from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, PrimaryState, violated_fact
 from checkpointd.util import failpoints
 from checkpointd.util.errors import (
     HostLostError,
@@ -50,349 +56,45 @@ from checkpointd.util.errors import (
 
 if TYPE_CHECKING:
     from checkpointd.primary.machine.policy import PrimaryPolicy
+    from checkpointd.util.problem import Problem
 
-
-# -------------------------------------------------------------------- peer_exit
-# Lets a guest run on without its standby, once that standby is proved gone (--on-peer-loss continue). (Pure.)
-
-
-class StandbyProof:
-    """Has a silent standby's process looked for, and opens the guest's output once that process has exited. Does
-    nothing without --on-peer-loss continue.
-    """
-
-    def __init__(self, machine: PrimaryMachine) -> None:
-        self._machine = machine
-        self._looked_ns = machine.now  # when the process was last looked for
-
-    def lost(self) -> None:
-        """Look for the standby's process now, because the standby has just fallen silent."""
-        if self._machine.policy.continue_on_peer_loss:
-            self._look()
-
-    def tick(self) -> None:
-        """Look for the process of a standby that is silent, again and again."""
-        machine = self._machine
-        if (
-            machine.policy.continue_on_peer_loss
-            and (
-                machine.state is PrimaryState.HOLDING
-                or (machine.state is PrimaryState.CONNECTING and machine.output.shut)
-            )
-            and machine.now - self._looked_ns > machine.policy.exit_check_interval_ns
-        ):
-            self._look()
-
-    def looked(self, event: e.PeerExitChecked) -> None:
-        """Take the answer: let the guest run on if the standby is gone."""
-        machine = self._machine
-        if (
-            machine.state not in (PrimaryState.HOLDING, PrimaryState.CONNECTING)
-            or not machine.policy.continue_on_peer_loss
-        ):
-            return
-        if event.proved:
-            machine.enter(PrimaryState.UNPROTECTED, "the secondary is gone")
-            machine.open(f"--on-peer-loss continue, and {event.detail}")
-        else:
-            machine.tell(event, f"output stays shut: the secondary may still live ({event.detail})")
-
-    def _look(self) -> None:
-        self._looked_ns = self._machine.now
-        self._machine.do(e.CheckPeerExit())
-
-
-# -------------------------------------------------------------------- shutdown
-# How an engine ends: with its guest, by its operator, refused by the secondary, or given up. (Pure.)
-
-
-# ns; the last writes of a guest that has ended may take so long to reach the standby. They are tens of MiB, such as its
-# file systems' journals, and a slow link takes seconds for them. A guest that reboots waits meanwhile.
+# --peer-timeout is multiplied by this while the secondary has no epoch and no output is buffered. On a slow link, as
+# between hosts that have just booted, a full sync that is interrupted at every timeout might never complete.
+FULL_SYNC_TIMEOUT_FACTOR = 10
+# ns; the first and the longest delay before retrying a session that was refused because of the secondary's storage.
+FIRST_RETRY_NS = 1_000_000_000
+LAST_RETRY_NS = 30_000_000_000
+# ns; time limit for sending the last disk writes of a guest that has ended. They amount to tens of MiB, such as file
+# system journals, which takes seconds on a slow link. A rebooting guest waits meanwhile.
 LAST_WRITES_NS = 30_000_000_000
 
 
 @dataclass(slots=True)
-class Retirement:
-    """The engine's last word to the standby, and how the engine ends once that is answered or time is up."""
+class PendingInvalidation:
+    """An unconfirmed INVALIDATE, after which buffering ends and a new session starts."""
 
-    word: e.SendInvalidate | e.SendEnd
-    code: int  # the engine's exit code if the standby answers
-    text: str  # why the engine ends
-    held: bool  # the guest's output is held
-    deadline: int  # when the engine ends without an answer (ns, the driver's clock)
-    said_ns: int  # when the word was last said
-
-    @property
-    def guest_ended(self) -> bool:
-        return isinstance(self.word, e.SendEnd)
-
-    def say(self, now: int) -> e.SendInvalidate | e.SendEnd:
-        self.said_ns = now
-        return self.word
-
-    def unconfirmed(self) -> tuple[int, str]:
-        """Return the exit code and the text with which the engine ends if it got no answer."""
-        text = f"{self.text}; the secondary did not confirm that it retired its replica"
-        if self.held and not self.guest_ended:
-            text += ", so the guest's output stays shut until a primary protects it again"
-        return max(self.code, 1), text
-
-
-class Ending:
-    """Decides how the engine of one Protection ends.
-
-    While a standby may have a replica, the engine first has it dropped. It says its last word, INVALIDATE or END, until
-    the standby answers or time is up. Meanwhile the state is `retiring`.
-    """
-
-    def __init__(self, machine: PrimaryMachine, next_epoch: NextEpoch, term: int) -> None:
-        """`term`: the term in which the guest lives here."""
-        self._machine = machine
-        self._next = next_epoch
-        self._term = term
-        self.retirement: Retirement | None = None  # the last word; cleared with the state `retiring`
-        # When the guest's last writes to its disks have to be with the standby. None: the guest has not ended.
-        self._writes_until: int | None = None
-
-    def tick(self, retirement: Retirement) -> None:
-        """Repeat the last word, or end without an answer once time is up."""
-        machine = self._machine
-        if machine.now >= retirement.deadline:
-            self.finish(*retirement.unconfirmed(), retirement.word)
-        elif machine.now - retirement.said_ns > machine.policy.retry_interval_ns:
-            machine.do(retirement.say(machine.now))
-
-    def retired(self, retirement: Retirement) -> None:
-        """End, because the standby has dropped its replica. All output leaves, also if the guest has ended: its last
-        words may still wait, and a guest that was saved may go on here (`xl save -c`).
-        """
-        self._machine.open("the replica was retired")
-        self.finish(retirement.code, retirement.text)
-
-    # ------------------------------------------------------------ why an engine ends
-
-    def guest_ended(self, reason: EndReason) -> None:
-        if self.retirement is not None and self.retirement.guest_ended:
-            return
-        text = f"the guest has ended: {reason}"
-        if reason is EndReason.HOST_LOST:
-            # Say nothing: silence is what lets the standby act.
-            self.finish(HostLostError.exit_code, "the guest's host is gone")
-        elif self._nobody_has_it():
-            self.finish(0, text)
-        elif not self._awaits_last_writes():
-            disks = self._has_last_writes()
-            if self._machine.policy.disks and not disks:
-                text += "; the secondary lacks what it has written last to its disks, so start it on this host"
-            self._say_last(e.SendEnd(reason, disks), str(reason), 1 if reason is EndReason.CRASH else 0, text)
-
-    def refused(self, event: e.Refused) -> None:
-        """End, because the secondary has refused the session. In a term that is no later than ours the guest here may
-        be the only copy that runs.
-        """
-        if event.code in ("active", "term") and event.term > self._term:
-            self._machine.do(e.PauseGuest())
-            text = f"refused: {event.text}; the guest stays paused here: destroy it once you have seen it run there"
-        elif event.code == "returned" and self.retirement is None:
-            text = "the secondary knows a later term of this guest, and has no newer copy of it"
-            self.finish(0, text, later_term=event.term + 1)
-            return
-        else:
-            text = f"refused: {event.text}"
-            if self.retirement is None or not self.retirement.guest_ended:
-                shut = ", its output shut until an engine protects it" if self._machine.output.shut else ""
-                text += f"; the guest runs on here, unprotected{shut}"
-        self.finish((SplitBrainError if event.code == RefusalCode.SPLIT_BRAIN else RefusedError).exit_code, text)
-
-    def standby_off(self, event: e.PeerFenced) -> None:
-        """End, because the standby's host is off. Another engine goes on with the guest, in a later term, so that no
-        replica which comes back is activated. This counts only while the standby is silent, which is checked again
-        here.
-        """
-        machine = self._machine
-        if machine.now - event.last_contact_ns > machine.policy.peer_timeout_ns and machine.awaits_peer:
-            machine.output.no_replica()
-            self.finish(0, f"the secondary's host is off, {event.proof}", later_term=event.later_term)
-
-    def give_up(self, why: str, code: int = ProtectionLostError.exit_code) -> None:
-        """End, because the guest cannot be protected any longer."""
-        self._machine.do(e.Alarm(f"protection is given up: {why}"))
-        self.retire(why, code, f"protection was given up: {why}")
-
-    def retire(self, reason: str, code: int, text: str) -> None:
-        """End, and let the guest run on unprotected. `reason` is for the standby, `text` for people here."""
-        if self._nobody_has_it():
-            self.finish(code, text)
-        elif self._machine.state is not PrimaryState.RETIRING:
-            self._say_last(e.SendInvalidate(reason), reason, code, text)
-
-    # ------------------------------------------------------------ steps
-
-    def _awaits_last_writes(self) -> bool:
-        """Have the standby get what the guest has written to its disks since its last epoch, so that the guest may be
-        started anew on either host. Returns whether that is under way.
-        """
-        machine = self._machine
-        if self._writes_until is None:
-            self._writes_until = machine.now + LAST_WRITES_NS
-            if machine.policy.disks:
-                self._next.guest_ended(machine.now)
-        if self._next.phase is not CapturePhase.LAST or machine.state not in REPLICATING or self._has_last_writes():
-            return False
-        return machine.now < self._writes_until
-
-    def _has_last_writes(self) -> bool:
-        """Return whether the standby has all that the guest has written to its disks before it ended."""
-        return self._next.phase is CapturePhase.LAST and self._next.drained and not self._machine.in_flight
-
-    def _nobody_has_it(self) -> bool:
-        """Return whether certainly no standby has a replica: it was proved gone, or there never was one."""
-        machine = self._machine
-        return machine.state in (PrimaryState.UNPROTECTED, PrimaryState.CONNECTING) and not machine.output.replicated
-
-    def _say_last(self, word: e.SendInvalidate | e.SendEnd, reason: str, code: int, text: str) -> None:
-        machine = self._machine
-        machine.enter(PrimaryState.RETIRING, reason)
-        deadline = machine.now + machine.policy.invalidate_timeout_ns
-        self.retirement = Retirement(word, code, text, machine.output.shut, deadline, machine.now)
-        machine.do(word)
-
-    def finish(
-        self,
-        code: int,
-        text: str,
-        unanswered: e.SendInvalidate | e.SendEnd | None = None,
-        later_term: int | None = None,
-    ) -> None:
-        self._machine.enter(PrimaryState.OVER, text)
-        self._machine.do(e.Exit(code, text, unanswered, later_term))
-
-
-# -------------------------------------------------------------------- invalidate
-# Has the standby drop its replica while the engine goes on, so that the guest's held output may leave. (Pure.)
+    request: e.SendInvalidate
+    next_reason: Problem  # the reason of the state `connecting` that follows
+    backoff_ns: int = 0  # delay before the new session's full sync
+    suspend_timed_out: bool = False  # the cause is a guest that did not suspend
+    sent_ns: int = 0  # when the request was last sent
 
 
 @dataclass(slots=True)
-class Word:
-    """The order to the standby to drop its replica, and what the engine does after that."""
+class PendingShutdown:
+    """An unconfirmed final message (INVALIDATE or END), after which the engine exits."""
 
-    why: str  # why the standby drops its replica
-    after: str  # why the new session begins
-    keep_pages: bool = False  # this standby takes the new session, too, and need not be sent what it has
-    rest_ns: int = 0  # how long the new session waits before it copies memory
-    unobeyed: bool = False  # the guest was asked to stop for an epoch, and did not
-    said_ns: int = 0  # when the standby was last told; ns of the driver's clock
-
-
-class Dismissal:
-    """Has the standby of one Protection drop its replica. Then all output opens, and a new session begins.
-
-    This happens when the secondary ends, when output has waited for --max-output-delay, and when the guest does not
-    stop for an epoch while its output waits. Meanwhile the state is `holding`. A standby that is silent drops nothing:
-    output stays held until it is heard, or is known to be off.
-    """
-
-    def __init__(self, machine: PrimaryMachine) -> None:
-        self._machine = machine
-        self._limit = OutputDelayLimit()
-        self._disk = NetworkDiskDetector()
-        self.word: Word | None = None  # set while the standby is to drop this session's replica
-
-    @property
-    def why_copying(self) -> str:
-        """Why all memory is copied again, for people. "": not because users waited."""
-        return self._limit.why
-
-    def retired(self, word: Word) -> None:
-        """Open all output, because the standby has dropped its replica. Begin a new session."""
-        machine = self._machine
-        machine.open(f"{word.why}, and the replica was retired")
-        if word.unobeyed:
-            self._disk.opened(machine.now)
-        machine.mark_all(word.after, word.rest_ns)
-
-    # ------------------------------------------------------------ why it happens
-
-    def standby_ends(self) -> None:
-        """Let the standby end, as it has asked."""
-        self._say(Word("the secondary is ending", "the secondary has ended in order: waiting for its next start"))
-
-    def tick(self, waiting_ns: int) -> None:
-        """Have the replica dropped if output has waited for too long. Repeat an order that has no answer."""
-        machine = self._machine
-        if not machine.peer_up:
-            return
-        if self.word is not None:
-            if machine.now - self.word.said_ns > machine.policy.retry_interval_ns:
-                self._repeat(self.word)
-        elif (
-            machine.state in REPLICATING
-            and machine.output.shut
-            and self._limit.is_reached(
-                waiting_ns, machine.policy.max_output_delay_ns, machine.scheduler.interval.least_ns, machine.now
-            )
-        ):
-            why = "the guest's answers had waited for longer than --max-output-delay"
-            self._let_out(
-                why,
-                "use a faster link or a longer --max-output-delay; if epochs do not fit, a larger --checkpoint-buffer",
-            )
-
-    def guest_did_not_stop(self) -> None:
-        """Let output leave, because the guest was asked to stop for an epoch and did not while some output waited."""
-        if self._machine.output.shut:
-            why = "the guest did not stop for an epoch while its answers waited"
-            self._let_out(why, "its console may name a task that cannot be frozen", unobeyed=True)
-        else:  # the output was held for this epoch only, and is open again
-            self._disk.opened(self._machine.now)
-
-    # ------------------------------------------------------------ what it has to know
-
-    def silent(self) -> None:
-        """Note that the standby is silent."""
-        self._limit.silent(self._machine.now)
-
-    def acked(self) -> None:
-        """Note that the standby has a whole epoch."""
-        self._limit.acked(self._machine.now)
-
-    def guest_stopped_late(self) -> None:
-        """Give the guest up if that proves that its own disk is on the network."""
-        if self._disk.is_proved(self._machine.policy.max_output_delay_ns, self._machine.now):
-            self._machine.ending.give_up(self._disk.TEXT, UnsupportedGuestError.exit_code)
-
-    # ------------------------------------------------------------ steps
-
-    def _let_out(self, why: str, remedy: str, *, unobeyed: bool = False) -> None:
-        machine = self._machine
-        text = f"{why}: they leave now, and the guest is unprotected until all its memory is copied again"
-        machine.do(e.Alarm(text))
-        rest_ns = self._limit.reached(why, remedy, machine.now)
-        self._say(Word(why, self._limit.why, keep_pages=True, rest_ns=rest_ns, unobeyed=unobeyed))
-
-    def _say(self, word: Word) -> None:
-        if self._machine.state not in (*REPLICATING, PrimaryState.HOLDING):
-            return  # retiring: it was told already; connecting: the replica is of a session that was given up
-        self._machine.enter(PrimaryState.HOLDING, f"{word.why}: the secondary retires its replica first")
-        self.word = word
-        self._repeat(word)
-
-    def _repeat(self, word: Word) -> None:
-        word.said_ns = self._machine.now
-        self._machine.do(e.SendInvalidate(word.why, word.keep_pages))
-
-
-# A standby without an epoch may be silent for so many times --peer-timeout. None of the guest's output waits for it,
-# and where answers are slow, as between hosts that have just booted, a copy that rests at each silence may never end.
-FULL_SYNC_TIMEOUT_FACTOR = 10
-# ns between two sessions that the standby refuses because of its storage: first, and at most. Each attempt is logged.
-FIRST_RETRY_NS = 1_000_000_000
-LAST_RETRY_NS = 30_000_000_000
+    request: e.SendInvalidate | e.SendEnd
+    status: ExitStatus  # if the secondary confirms
+    deadline: int  # when the engine exits without a confirmation
+    sent_ns: int = 0  # when the request was last sent
 
 
 class PrimaryMachine:
-    """Decides what the engine of one guest does next. Give each event to handle(), and carry out the instructions that
-    it returns. Give it a Tick by deadline() at the latest. `state` and `reason` tell people how protection stands.
+    """Decides what the engine of one guest does next.
+
+    Pass each event to handle(), and execute the returned instructions in order. Pass a Tick by deadline() at the
+    latest. Times are nanoseconds of the driver's monotonic clock.
     """
 
     def __init__(
@@ -401,479 +103,625 @@ class PrimaryMachine:
         first_epoch: int,
         now: int,
         *,
-        output_shut: bool = False,
+        buffering: bool = False,
         replicated: bool = False,
-        alone: str = "",
+        unprotected: Problem | None = None,
         term: int = 1,
     ) -> None:
-        """`output_buffering`: an earlier engine left the guest's output held. `replicated`: a standby may have a
-        replica that an earlier engine made. `alone`: why the guest goes on without its standby, if that is so. `term`:
-        the term in which the guest lives here.
+        """`buffering`, `replicated`: an earlier engine has left output buffered, or may have left a replica.
+        `unprotected`: start in the state `unprotected`, for this reason. `term`: the guest's term on this host.
         """
         self.policy = policy
-        self.state = PrimaryState.UNPROTECTED if alone else PrimaryState.CONNECTING
-        self.reason = alone or "waiting for the secondary"
-        # The last epoch that was acked. Cleared when a full copy begins, and when the standby gives its replica up.
-        self.acked_epoch: int | None = None
-        self.output = OutputCommit(shut=output_shut, replicated=replicated)
-        # The standby has taken the session and is heard. Set by Welcomed, cleared by _lose_standby().
-        self.peer_up = False
-        self._dismissal = Dismissal(self)
+        self.state = PrimaryState.UNPROTECTED if unprotected else PrimaryState.CONNECTING
+        self.reason: Problem | None = unprotected or problems.WAITING_FOR_PEER  # why the machine is in this state
+        self.acked_epoch: int | None = None  # cleared by a full sync, and when the secondary drops its replica
+        self.output = OutputCommit(buffering=buffering, replicated=replicated)
+        self.peer_up = False  # the secondary has accepted the session, and has not timed out since
+        self._term = term
         self._next = NextEpoch(policy, first_epoch, now)
-        self.ending = Ending(self, self._next, term)
         self.scheduler = self._next.scheduler
         self._in_flight = InFlightParts(policy.arenas)
-        # Kinds of events that have raised an alarm. They may come ten times a second, so each raises the next one only
-        # after an epoch was taken in a single pause, as it should be. Cleared by _staged().
-        self._told: set[type[e.PrimaryEvent]] = set()
-        self._greeted_ns = now  # when the last SayHello went to a standby that was silent
-        self._loss = PeerFenceTimer(now)
-        # When to request a new session after a refusal with the code `storage`; None: no refusal is pending.
-        self._retry_ns: int | None = None
-        self._retry_after_ns = FIRST_RETRY_NS  # doubles with each refusal; reset when a session begins
-        # The time of the event in hand, and the instructions that it leads to. Set by handle().
-        self.now = now
+        self._delay_limit = OutputDelayLimit()
+        self._network_disk = NetworkDiskDetector()
+        self._fence_timer = PeerFenceTimer(now)
+        self._invalidation: PendingInvalidation | None = None
+        self._shutdown: PendingShutdown | None = None
+        self._resize = False  # a StopRequested has asked for it
+        self._last_writes_deadline: int | None = None  # set when the guest ends
+        # Event types that have raised an alarm. They can occur ten times a second, so further alarms are suppressed
+        # until an epoch is captured in a single checkpoint.
+        self._alarmed: set[type[e.PrimaryEvent]] = set()
+        self._hello_ns = now  # when the last HELLO was sent to resume the session
+        self._exit_check_ns = now  # when the last CheckPeerExit was issued
+        self._retry_ns: int | None = None  # when to retry after a refusal with the code `storage`
+        self._retry_after_ns = FIRST_RETRY_NS  # doubles with each such refusal; reset when a session starts
+        # The time of the current event, and the instructions that result from it. Set by handle().
+        self._now = now
         self._out: list[e.Instruction] = []
-        self._proof = StandbyProof(self)
 
-    # ------------------------------------------------------------ what the driver reads
+    # ------------------------------------------------------------ interface to the driver
 
     @property
     def epoch(self) -> int:
-        """The number of the epoch in the making."""
+        """The number of the epoch that is being captured."""
         return self._next.number
 
     @property
     def in_flight(self) -> int:
-        """How many parts are staged and not acked."""
+        """The number of parts that are staged and not acked."""
         return len(self._in_flight)
 
     @property
     def awaits_peer(self) -> bool:
-        """Whether an operator can let the guest go on, by confirming that the standby's host is off. This is so while a
-        silent standby may have a replica.
+        """Whether an unreachable secondary may have a replica, so that only fencing or an override can unblock
+        output.
         """
-        return (
-            self.output.replicated
-            and not self.peer_up
-            and self.state in (PrimaryState.CONNECTING, PrimaryState.HOLDING)
-        )
+        waiting = self.state in (PrimaryState.CONNECTING, PrimaryState.DISCONNECTED)
+        return waiting and self.output.replicated and not self.peer_up
 
     def deadline(self) -> int | None:
-        """Return when (ns, the driver's clock) the next Tick is wanted at the latest. None: any time will do."""
-        if self.ending.retirement is not None:
-            return self.ending.retirement.deadline
+        """Return the latest time for the next Tick. None: there is no deadline."""
+        if self._shutdown is not None:
+            return self._shutdown.deadline
         return None if self._next_arena() is None else self._next.start
 
-    # ------------------------------------------------------------ events
-
     def handle(self, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
-        """Take an event, and return the instructions that follow from it, in order. After a LiveRound or a Pause the
-        next event has to be its answer.
+        """Process an event, and return the resulting instructions. After CaptureDisks, Precopy or Checkpoint, the next
+        event must be its result.
         """
-        if self.state is PrimaryState.OVER:
+        if self.state is PrimaryState.STOPPED:
             return []
-        self.now, self._out = now, []
-        self._loss.turned(now)
-        self._understand(event)
+        self._now, self._out = now, []
+        self._fence_timer.loop_ran(now)
+        self._dispatch(event)
         if self.state in REPLICATING and (send := self._in_flight.send(now)):
-            self.do(send)
-        # After an empty round the driver looks at its queue first: all rounds are empty if the standby has all pages.
-        if not (self._next.phase is CapturePhase.LIVE and isinstance(event, e.Staged) and event.pages == 0):
-            self._stage()
-        if wrong := contradiction(self.state, self._facts()):
-            assert not failpoints.strict(), wrong
-            self._distrust(wrong)
+            self._emit(send)
+        # After an empty iteration, let the driver serve its queue: all are empty if the secondary has every page.
+        if not (self._next.phase is CapturePhase.PRECOPY and isinstance(event, e.Staged) and event.pages == 0):
+            self._capture_next()
+        self._check_invariants()
         return self._out
 
-    def _understand(self, event: e.PrimaryEvent) -> None:
+    def _dispatch(self, event: e.PrimaryEvent) -> None:
         match event:
             case e.Tick():
-                self._tick(event)
+                self._on_tick(event)
             case e.HelloAcked():
-                self._welcomed(event)
+                self._on_hello_ack(event)
             case e.Refused("storage", text):
                 self._wait_for_storage(text)
             case e.Refused():
-                self.ending.refused(event)
+                self._on_refused(event)
             case e.DigestsReceived():
-                # The digests come only once, so they count during a silence, too.
-                if self._next.phase is CapturePhase.WAITING and self.state in (
-                    PrimaryState.SYNCING,
-                    PrimaryState.HOLDING,
-                ):
-                    self._next.copy()
-                self._next.stall.progressed(self.now)
+                # The digests arrive only once, so they are also accepted while the session is interrupted.
+                if self._next.phase is CapturePhase.WAITING and self.state in (PrimaryState.SYNCING, *INTERRUPTED):
+                    self._next.start_sync()
+                self._next.stall.progressed(self._now)
             case e.Staged():
-                self._staged(event)
+                self._on_staged(event)
             case e.ArenaOverflow():
-                self._overflow(event)
+                self._on_arena_overflow(event)
             case e.StageFailed():
-                self._failed(event)
+                self._on_stage_failed(event)
             case e.WriteLogOverflow():
-                text = "the guest has written to its disks faster than the secondary took it: copying what it lacks"
-                self.tell(event, text)
-                self.enter(PrimaryState.SYNCING, text)
-                self._next.copy()
-            case e.DisksDiffer(text, again):
+                self._alarm_once(event, problems.WRITE_LOG_OVERFLOW)
+                self._enter(PrimaryState.SYNCING, problems.WRITE_LOG_OVERFLOW)
+                self._next.start_sync()
+            case e.DisksDiffer(problem, repeated):
                 if self.state is PrimaryState.PROTECTED:
-                    self.enter(PrimaryState.SYNCING, text)
-                    self._next.copy()
-                if again:
-                    self.do(e.Alarm(text))
+                    self._enter(PrimaryState.SYNCING, problem)
+                    self._next.start_sync()
+                if repeated:
+                    self._emit(e.Alarm(problem))
             case e.LateSuspend():
-                self._next.late_suspend(self.now)
-                self._dismissal.guest_stopped_late()
-            case e.CheckpointRequested(why):
-                self.scheduler.ask(why, self.now)  # if no part can be staged now, the epoch starts as soon as one can
-                if why is Trigger.DISKS_FULL:
-                    self._next.disks_full(self.now, waits=self.acked_epoch is None and self.in_flight > 0)
-            case e.Sent():
-                if self._in_flight.delivered(event.epoch, event.part, self.now):
-                    self._land()
-            case e.SendFailed():
-                # Unless the part is acked, all of it is still in its arena, and the standby will say what it lacks.
-                if self._in_flight.delivered(event.epoch, event.part, self.now, whole=False) and not self._land():
-                    text = f"shipping epoch {event.epoch} was cut short: {event.why}; will ship what is missing"
-                    self.tell(event, text)
-            case e.Acked():
-                if self._in_flight.acked(event.epoch, event.part):
-                    self._land()
-            case e.FramesMissing():
-                if send := self._in_flight.resend(event.epoch, event.part, event.ranges, self.now):
-                    self.do(send)
+                self._next.late_suspend(self._now)
+                if self._network_disk.is_confirmed(self.policy.max_output_delay_ns, self._now):
+                    self._abort(problems.NETWORK_DISK, UnsupportedGuestError.exit_code)
+            case e.CheckpointRequested(trigger):
+                self.scheduler.request(trigger, self._now)  # without a free arena, it starts as soon as there is one
+                if trigger is Trigger.DISKS_FULL:
+                    self._next.disks_full(self._now, awaits_acks=self.acked_epoch is None and self.in_flight > 0)
+            case e.Sent(epoch, part):
+                if self._in_flight.delivered(epoch, part, self._now):
+                    self._complete_part()
+            case e.SendFailed(epoch, part, error):
+                # An unacked part is still in its arena, and the secondary will report which frames are missing.
+                if self._in_flight.delivered(epoch, part, self._now, complete=False) and not self._complete_part():
+                    self._alarm_once(event, problems.send_failed(epoch, error))
+            case e.Acked(epoch, part):
+                if self._in_flight.acked(epoch, part):
+                    self._complete_part()
+            case e.FramesMissing(epoch, part, ranges):
+                if send := self._in_flight.resend(epoch, part, ranges, self._now):
+                    self._emit(send)
             case e.Deferred():
-                self._put_off(event)
+                self._on_deferred(event)
             case e.ReplicaRejected():
-                self._rejected(event)
+                self._on_replica_rejected(event)
             case e.ReplicaDropped():
                 if self.acked_epoch is not None and self.state in REPLICATING:
-                    text = "the secondary had no room for a large copy beside its replica: none until that is whole"
-                    self.do(e.Alarm(f"{text}; a larger --receive-buffer there avoids it"))
-                    self.enter(PrimaryState.SYNCING, text)
+                    self._emit(e.Alarm(problems.REPLICA_DROPPED))
+                    self._enter(PrimaryState.SYNCING, problems.REPLICA_DROPPED)
                 self.acked_epoch = None
             case e.Invalidated():
-                self._retired()
+                self._on_invalidated()
             case e.PeerShutdownRequested():
-                self._dismissal.standby_ends()
+                request = e.SendInvalidate(problems.PEER_SHUTTING_DOWN)
+                self._invalidate(PendingInvalidation(request, problems.PEER_SHUT_DOWN))
             case e.PeerFenced():
-                self.ending.standby_off(event)
-            case e.FenceFailed(why):
-                if why and self.awaits_peer:
-                    self.reason = f"the secondary is silent, and its host could not be switched off: {why}"
-                    self.tell(event, f"{self.reason}; its users get no answers, and it is tried again")
+                self._on_peer_fenced(event)
+            case e.FenceFailed(error):
+                if error and self.awaits_peer:
+                    self.reason = problems.fence_failed(error)
+                    self._alarm_once(event, self.reason)
             case e.PeerExitChecked():
-                self._proof.looked(event)
+                self._on_peer_exit_checked(event)
             case e.GuestEnded(reason):
-                self.ending.guest_ended(reason)
-            case e.Unprotectable(why):
-                if self.state is not PrimaryState.RETIRING:
-                    self.ending.give_up(why)
-            case e.StopRequested():
-                self.ending.retire("stopped by its operator", 0, "stopped: the guest runs unprotected")
+                self._on_guest_ended(reason)
+            case e.Unprotectable(problem):
+                if self.state is not PrimaryState.STOPPING:
+                    self._abort(problem)
+            case e.StopRequested(resize):
+                self._resize |= resize
+                self._stop(problems.STOP_REQUESTED, ExitStatus(0, problems.STOPPED))
 
-    def _tick(self, event: e.Tick) -> None:
-        if self.ending.retirement is not None:
-            self.ending.tick(self.ending.retirement)
+    # ------------------------------------------------------------ timers
+
+    def _on_tick(self, event: e.Tick) -> None:
+        if (policy := self.policy.allowing_for(event.round_trip_ns)) is not self.policy:
+            self.policy = policy
+            self._emit(e.Warn(problems.peer_timeout_raised(event.round_trip_ns, policy.peer_timeout_ns)))
+        if self._shutdown is not None:
+            self._tick_shutdown(self._shutdown)
             return
-        if self._retry_ns is not None and self.now >= self._retry_ns:
-            self.mark_all(self.reason)
-        silent = self._listen(event.last_contact_ns)
-        self._watch_progress(event.sent)
-        if self._next.phase is not CapturePhase.LAST:  # else END follows, which drops the replica, too
-            self._dismissal.tick(event.waiting_ns)
-        due = self._loss.is_due(self.now, event.last_contact_ns, event.standoff)
-        if due and self.awaits_peer and event.waiting_ns:  # else nobody waits for the guest
-            self.do(e.FenceSecondary())
-        if silent:
-            self._proof.tick()
+        if self._retry_ns is not None and self._now >= self._retry_ns:
+            self._new_session(self.reason)
+        timed_out = self._check_heartbeat(event.last_contact_ns)
+        self._check_progress(event.sent)
+        if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
+            self._check_output_delay(event.waiting_ns)
+        fence_due = self._fence_timer.is_due(self._now, event.last_contact_ns, event.fence_schedule)
+        if fence_due and self.awaits_peer and event.waiting_ns:  # fence only if a client is waiting
+            self._emit(e.FenceSecondary())
+        blocked = self.state is PrimaryState.CONNECTING and self.output.buffering
+        check_due = self._now - self._exit_check_ns > self.policy.exit_check_interval_ns
+        if timed_out and check_due and (blocked or self.state in INTERRUPTED):
+            self._check_peer_exit()
 
-    def _listen(self, last_contact_ns: int) -> bool:
-        """Note when the standby was last heard. Enter `holding` once it has been silent for too long, and say hello
-        once it is heard again. Returns whether it has been silent for too long.
-        """
-        silent_ns, limit_ns = self.now - last_contact_ns, self.policy.peer_timeout_ns
-        if silent_ns > limit_ns:
-            self._next.stall.silent(self.now)
-            self._dismissal.silent()
+    def _check_heartbeat(self, last_contact_ns: int) -> bool:
+        """Disconnect after a heartbeat timeout, and send HELLO once heartbeats return. Return True after a timeout."""
+        age_ns, timeout_ns = self._now - last_contact_ns, self.policy.peer_timeout_ns
+        if age_ns > timeout_ns:
+            self._next.stall.suspend(self._now)
+            self._delay_limit.peer_unreachable(self._now)
         elif self.peer_up:
-            self._next.stall.heard(self.now)
-        silent = silent_ns > limit_ns * (
-            1 if self.acked_epoch is not None or self.output.shut else FULL_SYNC_TIMEOUT_FACTOR
-        )
-        if self.peer_up and silent:
-            self._lose_standby("the secondary is silent")
+            self._next.stall.resume(self._now)
+        factor = 1 if self.acked_epoch is not None or self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
+        timed_out = age_ns > timeout_ns * factor
+        if self.peer_up and timed_out:
+            self._disconnect(problems.PEER_UNREACHABLE)
         elif (
             not self.peer_up
             and last_contact_ns
-            and silent_ns < limit_ns // 2
-            and self.state in (PrimaryState.HOLDING, PrimaryState.UNPROTECTED)
-            and self.now - self._greeted_ns > self.policy.retry_interval_ns
+            and age_ns < timeout_ns // 2
+            and self.state in (PrimaryState.DISCONNECTED, PrimaryState.UNPROTECTED)
+            and self._now - self._hello_ns > self.policy.retry_interval_ns
         ):
-            self._greeted_ns = self.now
-            self.do(e.SendHello(resume=True))
-        return silent
+            self._hello_ns = self._now
+            self._emit(e.SendHello(resume=True))
+        return timed_out
 
-    def _watch_progress(self, sent: int) -> None:
+    def _check_progress(self, sent: int) -> None:
         head = self._in_flight.head
-        first_time = head is not None and head.sent and not head.delivered_ns
-        self._next.stall.sending(self.now, sent, first_time=first_time)
+        self._next.stall.sending(self._now, sent, first_time=head is not None and head.sent and not head.delivered_ns)
         if self._next.phase is not CapturePhase.WAITING and self._in_flight.free_arena is None:
-            self.scheduler.blocked(self.now)
-        if self.state is PrimaryState.PROTECTED and self._next.is_late(self.now):
-            self.enter(PrimaryState.SYNCING, f"nothing since epoch {self.acked_epoch}: the next one takes long")
+            self.scheduler.blocked(self._now)
+        if self.state is PrimaryState.PROTECTED and self._next.is_overdue(self._now):
+            self._enter(PrimaryState.SYNCING, problems.checkpoint_overdue(self.acked_epoch))
         if self.peer_up and head and head.delivered:
-            if self.now - head.delivered_ns > self.policy.ack_timeout_ns:
-                self._lose_standby(f"no ack of epoch {head.epoch} within the limit")
-            elif self.now - head.asked_ns > self.policy.retry_interval_ns:
-                self.do(head.ask(self.now))
-        # While the standby says which pages it has, another limit counts (primary/send/sender.py).
-        copying = self._next.phase is not CapturePhase.WAITING and self.state in REPLICATING
-        if copying and self._next.stall.is_over(self.now):
-            self.ending.give_up("no progress within --stall-timeout")
+            if self._now - head.delivered_ns > self.policy.ack_timeout_ns:
+                self._disconnect(problems.ack_timeout(head.epoch))
+            elif self._now - head.queried_ns > self.policy.retry_interval_ns:
+                self._emit(head.query(self._now))
+        # Fetching digests has a separate timeout (primary/send/sender.py).
+        capturing = self._next.phase is not CapturePhase.WAITING and self.state in REPLICATING
+        if capturing and self._next.stall.expired(self._now):
+            self._abort(problems.STALLED)
 
-    def _welcomed(self, event: e.HelloAcked) -> None:
+    # ------------------------------------------------------------ session
+
+    def _on_hello_ack(self, event: e.HelloAcked) -> None:
         self.peer_up = True
-        self._next.stall.heard(self.now)
-        if self.ending.retirement is not None:
-            self.do(self.ending.retirement.say(self.now))  # the last word may have been lost with the connection
+        self._next.stall.resume(self._now)
+        if self._shutdown is not None:
+            self._send_request(self._shutdown)  # it may have been lost with the connection
         elif self.state is PrimaryState.CONNECTING:
-            self._begin_session(event)
+            self._start_session(event)
         elif not event.same_process:
-            self.mark_all("a new secondary: copying all memory")
-        elif self._dismissal.word is None:  # else the next tick repeats the order to drop the replica
-            self._resume()
+            self._new_session(problems.PEER_RESTARTED)
+        elif self._invalidation is not None:  # the next tick repeats the request
+            self._enter(PrimaryState.INVALIDATING, problems.invalidating(self._invalidation.request.reason))
+        else:
+            self._resume_session()
 
-    def _wait_for_storage(self, text: str) -> None:
-        """Let the guest run unprotected, and retry later: the standby has no replica, and its storage hangs or is too
-        small.
-        """
-        if self.state is PrimaryState.RETIRING or self._retry_ns is not None:
-            return
-        if self._retry_after_ns == FIRST_RETRY_NS:
-            self.do(e.Alarm(f"the guest is unprotected until the secondary's storage is usable: {text}"))
-        if self.output.shut:
-            self.open("the secondary has no replica")
-        self.output.no_replica()
-        self.enter(PrimaryState.CONNECTING, f"waiting for the secondary's storage: {text}")
-        self._retry_ns = self.now + self._retry_after_ns
-        self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
+    def _new_session(self, reason: Problem | None, backoff_ns: int = 0) -> None:
+        """Request a new session. Its full sync starts after `backoff_ns`."""
+        self._enter(PrimaryState.CONNECTING, reason)
+        self._emit(e.NewSession())
+        self._next.back_off(self._now, backoff_ns)
 
-    def _begin_session(self, event: e.HelloAcked) -> None:
+    def _start_session(self, event: e.HelloAcked) -> None:
         self._retry_after_ns = FIRST_RETRY_NS
         if not event.has_replica:
-            if self.output.shut:
-                self.open("the secondary has no replica yet, so no answer can be taken back")
-            self.output.no_replica()
-        self._next.stall.progressed(self.now)
+            self._peer_has_no_replica()
+        self._next.stall.progressed(self._now)
         self._next.number = max(self._next.number, event.last_epoch)
         self.acked_epoch = None
-        self._abandon()
-        self.do(e.StartFullSync(bare=not event.has_image))
-        self.enter(PrimaryState.SYNCING, self._dismissal.why_copying or "copying all memory")
+        self._discard_in_flight()
+        self._emit(e.StartFullSync(peer_empty=not event.has_image))
+        self._enter(PrimaryState.SYNCING, self._delay_limit.resync_reason or problems.FULL_SYNC)
         if event.has_image:
-            self.do(e.FetchDigests())
+            self._emit(e.FetchDigests())
         else:
-            self._next.copy()
+            self._next.start_sync()
 
-    def _resume(self) -> None:
-        """Go on with the parts in flight, because the standby is back with its memory intact."""
-        if self.state is PrimaryState.HOLDING:
-            synced = self.acked_epoch is not None and not self._next.is_late(self.now)
-            self.enter(PrimaryState.PROTECTED if synced else PrimaryState.SYNCING, "the secondary is back")
-        self._in_flight.reset_timers(self.now)
+    def _resume_session(self) -> None:
+        """Continue with the parts in flight: the secondary has reconnected with its memory intact."""
+        if self.state is PrimaryState.DISCONNECTED:
+            current = self.acked_epoch is not None and not self._next.is_overdue(self._now)
+            self._enter(PrimaryState.PROTECTED if current else PrimaryState.SYNCING, problems.PEER_RECONNECTED)
+        self._in_flight.reset_timers(self._now)
         head = self._in_flight.head
         if head and head.sent:
-            self.do(head.ask(self.now))
+            self._emit(head.query(self._now))
 
-    def _staged(self, event: e.Staged) -> None:
-        epoch, part, final = self._next.number, self._next.part, self._next.phase is CapturePhase.PAUSE
-        self._next.staged(event, self.now)
-        if final or event.pages or event.writes:
-            self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self.now))
-        else:
-            # Nothing to ship, but the arena owns the dirt of pages that the standby has already. No earlier epoch is in
-            # flight that could settle this dirt, because a pause ends the use of what the standby has
-            # (primary/memory/capture.py).
-            self.do(e.RetainDirty(event.arena))
-        if final:
-            if part == 0:  # no live round was needed
-                self._told.clear()
-            self.output.staged(closed=event.closed is not None)
-
-    def _failed(self, event: e.StageFailed) -> None:
-        self.tell(event, f"epoch {self.epoch}: {event.where}; every dirty page is kept")
-        if event.shut:  # so that it opens only by the rules for a guest with a replica
-            self.output.distrust()
-        self._next.failed(event, self.now)
-        if event.waits:
-            self._dismissal.guest_did_not_stop()
-
-    def _overflow(self, event: e.ArenaOverflow) -> None:
-        if self.state is PrimaryState.PROTECTED:
-            text = f"{event.dirty} dirty pages do not fit an arena of {self.policy.arena_pages}"
-            held = ", its output held" if self.output.shut else ""
-            self.tell(event, f"epoch {self.epoch}: {text}; copying while the guest runs{held}")
-        self._next.too_large(event, self.now)
-        if self._next.outrun:
-            self.ending.give_up(
-                f"the guest dirties memory faster than it can be shipped: {event.dirty} pages after "
-                f"{self.policy.max_precopy_iterations} rounds; enlarge --checkpoint-buffer or use a faster link"
-            )
-
-    def _land(self) -> bool:
-        """Finish the part on the wire, if it is acked and shipped: free its arena, and release the guest's output if
-        the part ends an epoch. Returns False if it is not acked and shipped.
-        """
-        head = self._in_flight.land()
-        if head is None:
-            return False
-        self._next.stall.progressed(self.now)
-        if not head.final:
-            self.do(e.RetainDirty(head.arena))
-            return True
-        if head.closed is not None:
-            self.do(e.ReleaseOutput(head.closed))  # first, because users wait for it
-        self.do(e.ClearDirty(head.arena, head.epoch))
-        self.acked_epoch = head.epoch
-        self._dismissal.acked()
-        self.scheduler.interval.acked(self.now - head.staged_ns)
-        if self.state is PrimaryState.SYNCING and not self._next.is_late(self.now):
-            self.enter(PrimaryState.PROTECTED, "")
-        return True
-
-    def _put_off(self, event: e.Deferred) -> None:
-        abort_part = self._in_flight.deferred(event.epoch, event.part, self.now)
-        if abort_part is None:
+    def _wait_for_storage(self, cause: str) -> None:
+        """Run unprotected and retry later: the secondary has no replica, and its storage hangs or is too small."""
+        if self.state is PrimaryState.STOPPING or self._retry_ns is not None:
             return
-        self.do(abort_part)
-        if self.acked_epoch is not None:
-            return  # a guest with a replica comes before those without, so this one waits for a moment only
-        text = (
-            "the secondary's --receive-buffer is less than --checkpoint-buffer and 3 MiB for each guest: "
-            "they are copied in turns"
-        )
-        self.tell(event, text)
-        if self.state is PrimaryState.SYNCING:
-            self.reason = text
-        self._next.stall.progressed(self.now)
+        problem = problems.peer_storage_unusable(cause)
+        if self._retry_after_ns == FIRST_RETRY_NS:
+            self._emit(e.Alarm(problem))
+        self._peer_has_no_replica()
+        self._enter(PrimaryState.CONNECTING, problem)
+        self._retry_ns = self._now + self._retry_after_ns
+        self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
 
-    def _rejected(self, event: e.ReplicaRejected) -> None:
-        # While connecting, the word is of a session that was given up. It may come from a new standby, and then says
-        # nothing about the replica of the old one.
-        if self.state in (PrimaryState.RETIRING, PrimaryState.CONNECTING):
-            return
-        self.do(e.Alarm(f"the secondary retired its replica: {event.reason}; beginning again with a full copy"))
-        self.open("the replica was retired")
-        self.mark_all("beginning again after a failed audit")
-        self._next.stall.progressed(self.now)
-
-    def _retired(self) -> None:
-        if self.ending.retirement is not None:
-            self.ending.retired(self.ending.retirement)
-        elif self._dismissal.word is not None:
-            self._dismissal.retired(self._dismissal.word)
-
-    # ------------------------------------------------------------ moves
-
-    def enter(self, state: PrimaryState, reason: str) -> None:
-        """Change the state, and reset what has no meaning in the new one (states.py). No other code changes it."""
-        self.state = state
-        self.reason = reason
-        self._retry_ns = None
-        if state is not PrimaryState.HOLDING:
-            self._dismissal.word = None
-        if state is not PrimaryState.RETIRING:
-            self.ending.retirement = None
-        if state in (PrimaryState.CONNECTING, PrimaryState.UNPROTECTED, PrimaryState.RETIRING):
-            self._abandon()
-
-    def _facts(self) -> dict[str, bool]:
-        """Return what is so now, for the check against the table in states.py."""
-        return {
-            "the standby is heard": self.peer_up,
-            "the standby drops its replica": self._dismissal.word is not None,
-            "parts may be staged": self._next.phase is not CapturePhase.WAITING,
-            "parts are in flight": self.in_flight > 0,
-            "an epoch of the session is acked": self.acked_epoch is not None,
-            "a standby may have a replica": self.output.replicated,
-            "output is held without a replica": self.output.shut and not self.output.replicated,
-            "the last word is said": self.ending.retirement is not None,
-        }
-
-    def do(self, step: e.Instruction) -> None:
-        self._out.append(step)
-
-    def open(self, why: str) -> None:
-        """Let all of the guest's output out, because no standby has a replica any more."""
+    def _peer_has_no_replica(self) -> None:
+        if self.output.buffering:
+            self._unplug(problems.PEER_HAS_NO_REPLICA)
         self.output.no_replica()
-        self.do(self.output.open(why))
 
-    def _distrust(self, wrong: str) -> None:
-        """Begin a new session with a full copy, because the facts kept here contradict the state: a bug in checkpointd.
-        The instructions for the present event are dropped. The guest's output counts as held until the standby has said
-        that it has no replica.
-        """
-        self.output.distrust()
-        text = "beginning again with a full copy, after an error of checkpointd's own"
-        self._out = [e.Alarm(f"{text}: {wrong}")]
-        self.mark_all(text)
+    def _on_replica_rejected(self, event: e.ReplicaRejected) -> None:
+        # While connecting, the message belongs to a discarded session. It may come from a restarted secondary, and then
+        # proves nothing about the previous one's replica.
+        if self.state in (PrimaryState.STOPPING, PrimaryState.CONNECTING):
+            return
+        problem = problems.replica_rejected(event.reason)
+        self._emit(e.Alarm(problem))
+        self._unplug(problems.REPLICA_INVALIDATED)
+        self._new_session(problem)
+        self._next.stall.progressed(self._now)
 
-    def tell(self, event: e.PrimaryEvent, text: str) -> None:
-        """Raise an alarm, unless an event of this kind has raised one already (_told)."""
-        if type(event) not in self._told:
-            self.do(e.Alarm(text))
-        self._told.add(type(event))
+    # ------------------------------------------------------------ capturing and sending parts
 
     def _next_arena(self) -> int | None:
-        """Return the arena for the next part. None: no part may be staged now.
+        """Return the arena for the next part. None: no part may be captured now.
 
-        The pause that ends a first copy waits for the acks of its live parts. From this pause on the guest's output is
-        held until all of them have arrived, which may take a slow link a minute. A copy of the disks that begins waits
-        for them, too, because it drops the records from which they are sent.
+        The checkpoint that ends a full sync waits until all pre-copy parts are acked. It starts output buffering, and
+        those parts may take a minute on a slow link. A disk resync also waits, because its start discards the write log
+        records from which the parts are sent.
         """
-        early = self.in_flight and (
-            self._next.copies_disks or (self._next.phase is CapturePhase.PAUSE and self.acked_epoch is None)
-        )
-        if self.state not in REPLICATING or self._next.phase is CapturePhase.WAITING or early:
+        ends_full_sync = self._next.phase is CapturePhase.CHECKPOINT and self.acked_epoch is None
+        awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync)
+        if self.state not in REPLICATING or self._next.phase is CapturePhase.WAITING or awaits_acks:
             return None
         return self._in_flight.free_arena
 
-    def _stage(self) -> None:
-        """Have the next part copied, in a live round or in a pause, if its time has come."""
-        arena, making = self._next_arena(), self._next
-        if arena is None or self.now < making.start:
+    def _capture_next(self) -> None:
+        """Issue the capture of the next part if it is due."""
+        arena, epoch, buffering = self._next_arena(), self._next, self.output.buffering
+        if arena is None or self._now < epoch.start:
             return
-        if making.phase is CapturePhase.LIVE:
-            self.do(e.Precopy(arena, making.number, making.part))
-            return
-        if making.phase is not CapturePhase.PAUSE:
-            self.do(e.CaptureDisks(arena, making.number, making.part, making.copies_disks, hurry=self.output.shut))
-            return
-        self.scheduler.start(self.now)
-        close = self._in_flight.unreleased < self.policy.output_depth
-        self.do(e.Checkpoint(arena, making.number, making.part, close, self.output.shut))
+        if epoch.phase is CapturePhase.PRECOPY:
+            self._emit(e.Precopy(arena, epoch.number, epoch.part))
+        elif epoch.phase is CapturePhase.CHECKPOINT:
+            self.scheduler.start(self._now)
+            close = self._in_flight.unreleased < self.policy.output_depth
+            clients_wait = buffering or (close and self.policy.buffers_output)
+            timeout_ns = self.policy.buffered_suspend_timeout_ns if clients_wait else None
+            self._emit(e.Checkpoint(arena, epoch.number, epoch.part, close, buffering, timeout_ns))
+        else:
+            self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync, unthrottled=buffering))
 
-    def _lose_standby(self, why: str) -> None:
-        self.peer_up = False
-        if self.state not in REPLICATING:
-            return
-        self.enter(PrimaryState.HOLDING, why)
-        self.do(e.Alarm(f"{why}; the guest runs on, its output held" if self.output.shut else why))
-        self._told.discard(e.PeerExitChecked)
-        self._proof.lost()
+    def _on_staged(self, event: e.Staged) -> None:
+        epoch, part, final = self._next.number, self._next.part, self._next.phase is CapturePhase.CHECKPOINT
+        self._next.staged(event, self._now)
+        if final or event.pages or event.writes:
+            self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self._now))
+        else:
+            # Nothing to send, but the arena owns the dirty bits of pages that the secondary already has. No earlier
+            # epoch can clear them, because the first checkpoint ends the use of the secondary's digests
+            # (primary/memory/capture.py).
+            self._emit(e.RetainDirty(event.arena))
+        if final:
+            if part == 0:  # no pre-copy was needed
+                self._alarmed.clear()
+            self.output.staged(closed=event.closed is not None)
 
-    def _abandon(self) -> None:
-        """Give up all parts in flight. Their pages are pending again, and the numbers of their epochs are never used
-        again.
+    def _on_stage_failed(self, event: e.StageFailed) -> None:
+        self._alarm_once(event, problems.capture_failed(self.epoch, event.error))
+        if event.output_closed:  # from now on, the rules for a guest with a replica apply
+            self.output.assume_replicated()
+        self._next.failed(event, self._now)
+        if event.output_waiting and self.output.buffering:
+            self._release_delayed_output(problems.SUSPEND_TIMEOUT, suspend_timed_out=True)
+        elif event.output_waiting:  # buffering began with this checkpoint, and has already ended
+            self._network_disk.output_released(self._now)
+
+    def _on_arena_overflow(self, event: e.ArenaOverflow) -> None:
+        if self.state is PrimaryState.PROTECTED:
+            capacity, buffering = self.policy.arena_pages, self.output.buffering
+            self._alarm_once(event, problems.arena_overflow(self.epoch, event.dirty, capacity, buffering=buffering))
+        self._next.overflowed(event, self._now)
+        if self._next.precopy_exhausted:
+            self._abort(problems.dirty_rate_too_high(event.dirty, self.policy.max_precopy_iterations))
+
+    def _complete_part(self) -> bool:
+        """If the part on the wire is acked and delivered, free its arena and return True. The final part of an epoch
+        also releases that epoch's output.
         """
-        self.do(e.DiscardInFlight())
+        head = self._in_flight.pop_complete()
+        if head is None:
+            return False
+        self._next.stall.progressed(self._now)
+        if not head.final:
+            self._emit(e.RetainDirty(head.arena))
+            return True
+        if head.closed is not None:
+            self._emit(e.ReleaseOutput(head.closed))  # first, because clients are waiting
+        self._emit(e.ClearDirty(head.arena, head.epoch))
+        self.acked_epoch = head.epoch
+        self._delay_limit.acked(self._now)
+        self.scheduler.interval.acked(self._now - head.staged_ns)
+        if self.state is PrimaryState.SYNCING and not self._next.is_overdue(self._now):
+            self._enter(PrimaryState.PROTECTED, None)
+        return True
+
+    def _on_deferred(self, event: e.Deferred) -> None:
+        abort = self._in_flight.deferred(event.epoch, event.part, self._now)
+        if abort is None:
+            return
+        self._emit(abort)
+        if self.acked_epoch is not None:
+            return  # guests with a replica have priority, so the wait is short
+        self._alarm_once(event, problems.SYNC_DEFERRED)
+        if self.state is PrimaryState.SYNCING:
+            self.reason = problems.SYNC_DEFERRED
+        self._next.stall.progressed(self._now)
+
+    def _discard_in_flight(self) -> None:
+        """Discard all parts in flight. Their pages become pending again, and their epoch numbers are never reused."""
+        self._emit(e.DiscardInFlight())
         self._in_flight.clear()
-        self._next.renumber()
+        self._next.advance()
         self._next.phase = CapturePhase.WAITING
 
-    def mark_all(self, reason: str, rest_ns: int = 0) -> None:
-        """Begin a new session, with a full copy that starts after `rest_ns`."""
-        self.enter(PrimaryState.CONNECTING, reason)
-        self.do(e.NewSession())
-        self._next.rest(self.now, rest_ns)
+    # ------------------------------------------------------------ loss of the secondary
+
+    def _disconnect(self, reason: Problem) -> None:
+        self.peer_up = False
+        if self.state is PrimaryState.INVALIDATING:  # the request stays pending
+            self._enter(PrimaryState.DISCONNECTED, reason)
+        elif self.state in REPLICATING:
+            self._enter(PrimaryState.DISCONNECTED, reason)
+            self._emit(e.Alarm(problems.with_output_blocked(reason) if self.output.buffering else reason))
+            self._alarmed.discard(e.PeerExitChecked)
+            self._check_peer_exit()
+
+    def _check_peer_exit(self) -> None:
+        if self.policy.continue_on_peer_loss:
+            self._exit_check_ns = self._now
+            self._emit(e.CheckPeerExit())
+
+    def _on_peer_exit_checked(self, event: e.PeerExitChecked) -> None:
+        if self.state not in (PrimaryState.CONNECTING, *INTERRUPTED) or not self.policy.continue_on_peer_loss:
+            return
+        if event.exited:
+            reason = problems.peer_exited(event.detail)
+            self._enter(PrimaryState.UNPROTECTED, reason)
+            self._unplug(reason)
+        else:
+            self._alarm_once(event, problems.peer_exit_unconfirmed(event.detail))
+
+    def _on_peer_fenced(self, event: e.PeerFenced) -> None:
+        """Exit, unless the secondary has become reachable again. The next engine uses a later term, so that a replica
+        on a returning host is never promoted.
+        """
+        if self._now - event.last_contact_ns > self.policy.peer_timeout_ns and self.awaits_peer:
+            self.output.no_replica()
+            self._exit(ExitStatus(0, problems.peer_fenced(event.proof), later_term=event.later_term))
+
+    # ------------------------------------------------------------ invalidation, followed by a new session
+
+    def _check_output_delay(self, waiting_ns: int) -> None:
+        """Repeat a pending INVALIDATE, or send one if output has been buffered for longer than --max-output-delay."""
+        limit_ns, interval_ns = self.policy.max_output_delay_ns, self.scheduler.interval.min_ns
+        if self._invalidation is not None:
+            self._repeat_request(self._invalidation)
+        elif (
+            self.state in REPLICATING
+            and self.output.buffering
+            and self._delay_limit.is_exceeded(waiting_ns, limit_ns, interval_ns, self._now)
+        ):
+            self._release_delayed_output(problems.OUTPUT_DELAY_EXCEEDED)
+
+    def _release_delayed_output(self, cause: Problem, *, suspend_timed_out: bool = False) -> None:
+        """Invalidate the replica, so that buffered output can be released."""
+        self._emit(e.Alarm(problems.releasing_output(cause)))
+        reason, backoff_ns = self._delay_limit.exceeded(cause, self._now)
+        request = e.SendInvalidate(cause, keep_pages=True)
+        self._invalidate(PendingInvalidation(request, reason, backoff_ns, suspend_timed_out))
+
+    def _invalidate(self, invalidation: PendingInvalidation) -> None:
+        if self.state not in (*REPLICATING, *INTERRUPTED):
+            return  # stopping: already requested; connecting: the replica belongs to a discarded session
+        if self.peer_up:
+            self._enter(PrimaryState.INVALIDATING, problems.invalidating(invalidation.request.reason))
+        self._invalidation = invalidation
+        self._send_request(invalidation)
+
+    def _send_request(self, pending: PendingInvalidation | PendingShutdown) -> None:
+        pending.sent_ns = self._now
+        self._emit(pending.request)
+
+    def _repeat_request(self, pending: PendingInvalidation | PendingShutdown) -> None:
+        if self._now - pending.sent_ns > self.policy.retry_interval_ns:
+            self._send_request(pending)
+
+    def _on_invalidated(self) -> None:
+        if (shutdown := self._shutdown) is not None:
+            # Also if the guest has ended: its last packets may be buffered, and it may continue after `xl save -c`.
+            self._unplug(problems.REPLICA_INVALIDATED)
+            self._exit(shutdown.status)
+        elif (invalidation := self._invalidation) is not None:
+            self._unplug(problems.REPLICA_INVALIDATED)
+            if invalidation.suspend_timed_out:
+                self._network_disk.output_released(self._now)
+            self._new_session(invalidation.next_reason, invalidation.backoff_ns)
+
+    # ------------------------------------------------------------ shutdown
+
+    def _abort(self, cause: Problem, exit_code: int = ProtectionLostError.exit_code) -> None:
+        """Stop, because the guest can no longer be protected."""
+        problem = problems.protection_aborted(cause)
+        self._emit(e.Alarm(problem))
+        self._stop(cause, ExitStatus(exit_code, problem))
+
+    def _stop(self, reason: Problem, status: ExitStatus) -> None:
+        """Stop, and leave the guest running unprotected."""
+        if self._no_replica_exists():
+            self._exit(status)
+        elif self.state is not PrimaryState.STOPPING:
+            self._start_shutdown(e.SendInvalidate(reason), reason, status)
+
+    def _no_replica_exists(self) -> bool:
+        return self.state in (PrimaryState.UNPROTECTED, PrimaryState.CONNECTING) and not self.output.replicated
+
+    @property
+    def _end_sent(self) -> bool:
+        return self._shutdown is not None and isinstance(self._shutdown.request, e.SendEnd)
+
+    def _on_guest_ended(self, end: EndReason) -> None:
+        if self._end_sent:
+            return
+        reason = problems.guest_ended(end)
+        if end is EndReason.HOST_LOST:
+            self._exit(ExitStatus(HostLostError.exit_code, problems.HOST_LOST))  # send nothing, so that failover starts
+        elif self._no_replica_exists():
+            self._exit(ExitStatus(0, reason))
+        elif not self._drain_disks():
+            drained = self._disks_drained()
+            if self.policy.disks and not drained:
+                reason = problems.last_writes_missing(reason)
+            self._start_shutdown(
+                e.SendEnd(end, drained), reason, ExitStatus(1 if end is EndReason.CRASH else 0, reason)
+            )
+
+    def _drain_disks(self) -> bool:
+        """Send the disk writes since the last epoch, so that the guest can be booted on either host. Return True while
+        this is in progress.
+        """
+        if self._last_writes_deadline is None:
+            self._last_writes_deadline = self._now + LAST_WRITES_NS
+            if self.policy.disks:
+                self._next.guest_ended(self._now)
+        if self._next.phase is not CapturePhase.DRAIN or self.state not in REPLICATING or self._disks_drained():
+            return False
+        return self._now < self._last_writes_deadline
+
+    def _disks_drained(self) -> bool:
+        return self._next.phase is CapturePhase.DRAIN and self._next.drained and not self.in_flight
+
+    def _on_refused(self, event: e.Refused) -> None:
+        """Exit. Pause the guest only if the secondary's term is later: otherwise this may be the only running copy."""
+        if event.code == "returned" and self._shutdown is None:
+            self._exit(ExitStatus(0, problems.LATER_TERM, later_term=event.term + 1))
+        elif event.code in ("active", "term") and event.term > self._term:
+            self._emit(e.PauseGuest())
+            self._exit(ExitStatus(RefusedError.exit_code, problems.failed_over(event.text), failed_over=True))
+        else:
+            reason = problems.refused(event.text, running=not self._end_sent, blocked=self.output.buffering)
+            if event.code == RefusalCode.SPLIT_BRAIN:
+                self._exit(ExitStatus(SplitBrainError.exit_code, reason, split_brain=problems.split_brain(event.text)))
+            else:
+                self._exit(ExitStatus(RefusedError.exit_code, reason))
+
+    def _start_shutdown(self, request: e.SendInvalidate | e.SendEnd, reason: Problem, status: ExitStatus) -> None:
+        self._enter(PrimaryState.STOPPING, reason)
+        self._shutdown = PendingShutdown(request, status, self._now + self.policy.invalidate_timeout_ns)
+        self._send_request(self._shutdown)
+
+    def _tick_shutdown(self, shutdown: PendingShutdown) -> None:
+        if self._now < shutdown.deadline:
+            self._repeat_request(shutdown)
+            return
+        blocked = self.output.buffering and not self._end_sent
+        reason = problems.invalidation_unconfirmed(shutdown.status.reason, blocked=blocked)
+        self._exit(ExitStatus(max(shutdown.status.exit_code, 1), reason), shutdown.request)
+
+    def _exit(self, status: ExitStatus, unanswered: e.SendInvalidate | e.SendEnd | None = None) -> None:
+        self._enter(PrimaryState.STOPPED, status.reason)
+        self._emit(e.Exit(replace(status, replicated=self.output.replicated, resize=self._resize), unanswered))
+
+    # ------------------------------------------------------------ primitives
+
+    def _enter(self, state: PrimaryState, reason: Problem | None) -> None:
+        """Change the state, and reset what the new state does not allow (states.py). No other method changes it."""
+        self.state = state
+        self.reason = reason
+        self._retry_ns = None
+        if state not in INTERRUPTED:
+            self._invalidation = None
+        if state is not PrimaryState.STOPPING:
+            self._shutdown = None
+        if state in (PrimaryState.CONNECTING, PrimaryState.UNPROTECTED, PrimaryState.STOPPING):
+            self._discard_in_flight()
+
+    def _emit(self, instruction: e.Instruction) -> None:
+        self._out.append(instruction)
+
+    def _unplug(self, reason: Problem) -> None:
+        """End output buffering, because no replica exists any more."""
+        self.output.no_replica()
+        self._emit(self.output.unplug(reason))
+
+    def _alarm_once(self, event: e.PrimaryEvent, problem: Problem) -> None:
+        if type(event) not in self._alarmed:
+            self._emit(e.Alarm(problem))
+        self._alarmed.add(type(event))
+
+    def _facts(self) -> dict[str, bool]:
+        """Return the current values of the facts in states.py."""
+        return {
+            "peer up": self.peer_up,
+            "invalidation pending": self._invalidation is not None,
+            "capture enabled": self._next.phase is not CapturePhase.WAITING,
+            "parts in flight": self.in_flight > 0,
+            "epoch acknowledged": self.acked_epoch is not None,
+            "replica may exist": self.output.replicated,
+            "buffering, no replica": self.output.buffering and not self.output.replicated,
+            "shutdown pending": self._shutdown is not None,
+        }
+
+    def _check_invariants(self) -> None:
+        """Recover from a bug that has violated the table in states.py: drop the current event's instructions, and start
+        a new session. Output counts as buffered until the secondary reports that it has no replica.
+        """
+        facts = self._facts()
+        if (fact := violated_fact(self.state, facts)) is not None:
+            problem = problems.invariant_violated(fact, facts[fact], self.state)
+            assert not failpoints.strict(), problem.message
+            self.output.assume_replicated()
+            self._out = [e.Alarm(problem)]
+            self._new_session(problem)

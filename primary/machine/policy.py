@@ -1,4 +1,4 @@
-"""The rules for protecting one guest: what the user decided, and what the guest and its output buffer allow."""
+"""The state machine's parameters, derived from the options and the guest."""
 
 from __future__ import annotations
 
@@ -10,66 +10,68 @@ from checkpointd.primary.machine.scheduler import LONGEST_NS, AddedLatency, Fixe
 
 if TYPE_CHECKING:
     from checkpointd.daemon.config import PrimaryOptions
-    from checkpointd.hypervisor.base import DomainInfo
+    from checkpointd.hypervisor.base import Domain
     from checkpointd.primary.machine.scheduler import IntervalPolicy
+
+# While output is buffered, the guest must suspend within this fraction of --max-output-delay (2 s by default). Clients
+# wait meanwhile, and a guest that itself waits for a network reply cannot suspend until its output is released.
+SUSPEND_FRACTION = 0.4
 
 
 @dataclass(frozen=True, slots=True)
 class PrimaryPolicy:
-    """What the state machine has to know of the options, the guest and its output buffer. Times are nanoseconds."""
+    """The state machine's parameters. Times are nanoseconds."""
 
-    pace: IntervalPolicy
+    interval: IntervalPolicy
     arenas: int
-    arena_pages: int  # pages that one arena takes
-    ram_pages: int  # pages that the guest has
-    output_depth: int  # how many closed epochs the output buffer can tell apart
+    arena_pages: int  # capacity of one arena
+    ram_pages: int
+    output_depth: int  # how many closed epochs the output buffer can distinguish
     continue_on_peer_loss: bool  # --on-peer-loss continue
     peer_timeout_ns: int
     ack_timeout_ns: int
     stall_timeout_ns: int
-    max_output_delay_ns: (
-        int  # the guest's output waits for an ack at most so long (--max-output-delay); 0: without limit
-    )
-    max_precopy_iterations: int  # how many times over the guest's memory may be copied live, for one epoch
-    disks: bool = False  # the guest has disks that are part of its epochs
-    # A standby may take so long to retire its replica before the engine ends without its answer. Retiring has to wait
-    # for one commit at most.
-    invalidate_timeout_ns: int = 5_000_000_000
-    # A question without an answer is repeated so often, because a connection that breaks loses what was in it.
-    retry_interval_ns: int = 500_000_000
-    # So often the engine checks whether a silent standby's process has exited. One check may hold the loop for 1 s.
-    exit_check_interval_ns: int = 5_000_000_000
+    max_output_delay_ns: int  # 0: unlimited
+    max_precopy_iterations: int  # per epoch, in multiples of the guest's memory
+    disks: bool = False  # the guest has replicated disks
+    buffers_output: bool = True  # the guest has output that can be buffered
+    invalidate_timeout_ns: int = 5_000_000_000  # at shutdown. The secondary has to wait for at most one commit
+    retry_interval_ns: int = 500_000_000  # for unanswered requests, which a broken connection may have lost
+    exit_check_interval_ns: int = 5_000_000_000  # between two CheckPeerExit, each of which may block the loop for 1 s
+
+    @property
+    def buffered_suspend_timeout_ns(self) -> int | None:
+        """The limit on a suspend while output is buffered. None: only --suspend-timeout applies."""
+        return round(self.max_output_delay_ns * SUSPEND_FRACTION) or None
 
     def allowing_for(self, round_trip_ns: int) -> PrimaryPolicy:
-        """Return this policy, with a `peer_timeout_ns` of at least a few round trips: one lost packet must not make
-        a distant secondary count as silent.
+        """Return this policy with a peer timeout of at least a few round trips, so that one lost packet does not make a
+        distant secondary count as unreachable.
         """
-        least_ns = ROUND_TRIPS_LOST * round_trip_ns
-        return self if least_ns <= self.peer_timeout_ns else replace(self, peer_timeout_ns=least_ns)
+        min_ns = ROUND_TRIPS_LOST * round_trip_ns
+        return self if min_ns <= self.peer_timeout_ns else replace(self, peer_timeout_ns=min_ns)
 
 
-def primary_policy(
-    options: PrimaryOptions, info: DomainInfo, output_depth: int, arena_pages: int, *, disks: bool
-) -> PrimaryPolicy:
+def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) -> PrimaryPolicy:
     return PrimaryPolicy(
-        pace=interval_policy(options),
+        interval=interval_policy(options),
         arenas=options.checkpoint_buffers,
         arena_pages=arena_pages,
-        ram_pages=info.ram_pages,
-        output_depth=output_depth,
+        ram_pages=domain.info.ram_pages,
+        output_depth=domain.output.depth,
         continue_on_peer_loss=options.on_peer_loss == "continue",
         peer_timeout_ns=options.peer_timeout,
         ack_timeout_ns=options.ack_timeout,
         stall_timeout_ns=options.stall_timeout,
         max_output_delay_ns=options.max_output_delay,
         max_precopy_iterations=options.max_precopy_iterations,
-        disks=disks,
+        disks=domain.disks is not None,
+        buffers_output=domain.output.table is not None,
     )
 
 
 def interval_policy(options: PrimaryOptions) -> IntervalPolicy:
-    """Return the interval that the user has set, or the target by which it is chosen."""
-    # The interval stays below the limits for an ack and for progress, because each takes an epoch.
+    # The interval stays below the ack and stall timeouts, because an ack and progress each take an epoch.
     longest = min(LONGEST_NS, options.ack_timeout, options.stall_timeout // 2)
     if options.interval is not None and options.on_demand:
         most = max(options.interval, min(options.max_interval, longest))

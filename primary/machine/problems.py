@@ -1,55 +1,321 @@
-"""Tells a person why a guest is not protected, or its users get no answers, and what to do. (Pure.)"""
+"""Every reason, alarm and readiness problem that the primary reports to the operator. Pure."""
 
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from checkpointd.daemon.history import utc
-from checkpointd.primary.machine.states import PrimaryState
+from checkpointd.primary.machine.states import INTERRUPTED, PrimaryState
+from checkpointd.util.problem import Problem
 
-# ns; users who wait longer for an answer take the guest for dead. With a long interval, three intervals count instead.
+if TYPE_CHECKING:
+    from checkpointd.block.stall import Stall
+    from checkpointd.hypervisor.base import EndReason
+
+# ns; output counts as blocked after this delay, or after three intervals if that is longer.
 OUTPUT_BLOCKED_NS = 3_000_000_000
 
 
-def trouble(
+def _caused(code: str, what: str, cause: str, consequence: str = "", hint: str = "") -> Problem:
+    """Build "what: cause. consequence" from a cause that comes from another component."""
+    return Problem(code, f"{what}: {cause.rstrip('.')}. {consequence}".rstrip(), hint)
+
+
+def _extended(problem: Problem, sentence: str, hint: str = "") -> Problem:
+    return Problem(problem.code, f"{problem.message} {sentence}", f"{problem.hint} {hint}".strip())
+
+
+# ---------------------------------------------------------------- session and sync
+
+WAITING_FOR_PEER = Problem("waiting-for-peer", "Waiting for the secondary to accept the session.")
+FULL_SYNC = Problem("full-sync", "A full sync is in progress.")
+PEER_RESTARTED = Problem("peer-restarted", "The secondary has restarted. A full sync follows.")
+PEER_RECONNECTED = Problem("peer-reconnected", "The secondary has reconnected.")
+PEER_HAS_NO_REPLICA = Problem("no-replica", "The secondary has no replica.")
+REPLICA_INVALIDATED = Problem("replica-invalidated", "The secondary has invalidated its replica.")
+WRITE_LOG_OVERFLOW = Problem(
+    "write-log-overflow",
+    "The write log overflowed: the guest wrote to its disks faster than the secondary accepted the writes. "
+    "A disk resync is in progress.",
+)
+REPLICA_DROPPED = Problem(
+    "replica-dropped",
+    "The secondary dropped its replica to receive a large epoch. The guest is unprotected until that completes.",
+    "Increase --receive-buffer on the secondary.",
+)
+SYNC_DEFERRED = Problem(
+    "sync-deferred",
+    "The full sync is waiting for those of other guests: the secondary's receive buffer is full.",
+    "To sync guests in parallel, set --receive-buffer on the secondary to at least --checkpoint-buffer plus 3 MiB for "
+    "each guest.",
+)
+
+
+def peer_storage_unusable(cause: str) -> Problem:
+    consequence = "The guest is unprotected, and the primary keeps retrying."
+    return _caused("peer-storage-unusable", "The secondary's storage is not usable", cause, consequence)
+
+
+def replica_rejected(cause: str) -> Problem:
+    return _caused("replica-rejected", "The secondary invalidated its replica", cause, "A full sync follows.")
+
+
+def checkpoint_overdue(acked_epoch: int | None) -> Problem:
+    return Problem(
+        "checkpoint-overdue", f"No checkpoint has completed since epoch {acked_epoch}. The replica is outdated."
+    )
+
+
+def send_failed(epoch: int, cause: str) -> Problem:
+    return _caused("send-failed", f"Sending epoch {epoch} failed", cause, "The missing frames will be resent.")
+
+
+def capture_failed(epoch: int, cause: str) -> Problem:
+    return _caused("capture-failed", f"Capturing epoch {epoch} failed", cause, "No data is lost. Retrying.")
+
+
+def arena_overflow(epoch: int, dirty: int, arena_pages: int, *, buffering: bool) -> Problem:
+    return Problem(
+        "checkpoint-buffer-overflow",
+        f"Epoch {epoch} has {dirty} dirty pages, but the checkpoint buffer holds {arena_pages}. Falling back to "
+        f"pre-copy.{' Network output stays buffered meanwhile.' if buffering else ''}",
+        "If this recurs, increase --checkpoint-buffer.",
+    )
+
+
+def disks_differ(mib: int, disk: str, first_mib: int, repeated_mib: int) -> Problem:
+    problem = Problem(
+        "disks-differ",
+        f"The scrub found {mib} MiB that differ between the guest's disks and the secondary's, first at MiB "
+        f"{first_mib} of {disk}. These regions are being resynced.",
+    )
+    if not repeated_mib:
+        return problem
+    hint = "Check the kernel logs of both hosts for disk errors."
+    return _extended(problem, f"{repeated_mib} MiB differ again after an earlier resync.", hint)
+
+
+def invariant_violated(fact: str, value: bool, state: PrimaryState) -> Problem:
+    return Problem(
+        "internal-error",
+        f"Internal error: '{fact}' is {value} in state {state}. A full sync follows.",
+        "Report this bug with the output of `checkpointd diagnose`.",
+    )
+
+
+# ---------------------------------------------------------------- loss of the secondary
+
+PEER_UNREACHABLE = Problem("peer-unreachable", "The secondary is unreachable.")
+PEER_SHUTTING_DOWN = Problem("peer-shutting-down", "The secondary is shutting down.")
+PEER_SHUT_DOWN = Problem(
+    "peer-shut-down", "The secondary has shut down. Protection resumes when the secondary is started again."
+)
+
+
+def ack_timeout(epoch: int) -> Problem:
+    return Problem("ack-timeout", f"The secondary did not acknowledge epoch {epoch} within --ack-timeout.")
+
+
+def with_output_blocked(problem: Problem) -> Problem:
+    return _extended(problem, "The guest keeps running, but its network output is blocked.")
+
+
+def peer_timeout_raised(round_trip_ns: int, timeout_ns: int) -> Problem:
+    return Problem(
+        "peer-timeout-raised",
+        f"A round trip to the secondary takes {round_trip_ns // 1_000_000} ms. Using a timeout of "
+        f"{timeout_ns / 1e9:.1f} s instead of --peer-timeout.",
+    )
+
+
+def peer_exited(detail: str) -> Problem:
+    consequence = "The guest continues unprotected (--on-peer-loss continue)."
+    return _caused("peer-exited", "The secondary has exited", detail, consequence, "Start the secondary.")
+
+
+def peer_exit_unconfirmed(detail: str) -> Problem:
+    consequence = "Network output stays blocked."
+    return _caused("peer-exit-unconfirmed", "The secondary may still be running", detail, consequence)
+
+
+def fence_failed(cause: str) -> Problem:
+    consequence = "Network output stays blocked, and fencing will be retried."
+    return _caused("fence-failed", "The secondary is unreachable, and fencing its host failed", cause, consequence)
+
+
+def peer_fenced(proof: str) -> Problem:
+    return _caused("peer-fenced", "The secondary's host is powered off", proof, "The guest continues unprotected.")
+
+
+# ---------------------------------------------------------------- delayed output
+
+OUTPUT_DELAY_EXCEEDED = Problem(
+    "output-delay-exceeded",
+    "Network output was buffered for longer than --max-output-delay.",
+    "If this recurs, use a faster link or increase --max-output-delay. If epochs overflow the checkpoint buffer, "
+    "increase --checkpoint-buffer.",
+)
+SUSPEND_TIMEOUT = Problem(
+    "suspend-timeout",
+    "The guest did not suspend for a checkpoint while its network output was buffered.",
+    "Check the guest's console for a task that cannot be frozen.",
+)
+
+
+def releasing_output(cause: Problem) -> Problem:
+    return _extended(cause, "Releasing the output. The guest is unprotected until a full sync completes.")
+
+
+def invalidating(cause: Problem) -> Problem:
+    return _extended(cause, "Waiting for the secondary to invalidate its replica.")
+
+
+def resync_after(cause: Problem, consecutive: int, backoff_ns: int) -> Problem:
+    if not backoff_ns:
+        return _extended(cause, FULL_SYNC.message)
+    return _extended(
+        cause,
+        f"This has happened {consecutive} times in a row. The guest stays unprotected for "
+        f"{backoff_ns // 1_000_000_000} s before the next full sync.",
+    )
+
+
+# ---------------------------------------------------------------- shutdown
+
+STOP_REQUESTED = Problem("stop-requested", "Protection was stopped by the operator.")
+STOPPED = _extended(STOP_REQUESTED, "The guest runs unprotected.")
+HOST_LOST = Problem("host-lost", "The guest's host is lost.")
+LATER_TERM = Problem("later-term", "The secondary has a later term for this guest, but no newer copy.")
+STALLED = Problem(
+    "stalled",
+    "Replication made no progress within --stall-timeout.",
+    "Check the replication link and the secondary's log.",
+)
+NETWORK_DISK = Problem(
+    "network-disk",
+    "The guest uses a disk on the network (iSCSI, NBD, RBD). Its disk requests are buffered until the next checkpoint, "
+    "but it cannot suspend while a request is pending.",
+    "Attach the disk in dom0, and pass it to the guest as a block device.",
+)
+
+
+def dirty_rate_too_high(dirty: int, iterations: int) -> Problem:
+    return Problem(
+        "dirty-rate-too-high",
+        f"The guest dirties memory faster than it can be sent: {dirty} pages remain after {iterations} pre-copy "
+        "iterations.",
+        "Increase --checkpoint-buffer, or use a faster link.",
+    )
+
+
+def receive_buffer_too_small(limit_bytes: int, part_bytes: int) -> Problem:
+    return Problem(
+        "receive-buffer-too-small",
+        f"The secondary accepts {limit_bytes} bytes per epoch, but a checkpoint can take {part_bytes}.",
+        "Reduce --checkpoint-buffer, or increase --receive-buffer on the secondary.",
+    )
+
+
+def epoch_not_reserved(cause: str) -> Problem:
+    return _caused("epoch-not-reserved", "Cannot store the next epoch number", cause)
+
+
+def protection_aborted(cause: Problem) -> Problem:
+    return replace(cause, message=f"Protection was aborted. {cause.message}")
+
+
+def guest_ended(reason: EndReason) -> Problem:
+    return Problem("guest-ended", f"The guest has ended: {reason}.")
+
+
+def last_writes_missing(ended: Problem) -> Problem:
+    return _extended(ended, "The secondary does not have its last disk writes.", "Start the guest on this host only.")
+
+
+def invalidation_unconfirmed(reason: Problem, *, blocked: bool) -> Problem:
+    text = "The secondary did not confirm that it invalidated its replica."
+    if blocked:
+        text += " Network output stays blocked until a primary protects the guest again."
+    return replace(_extended(reason, text), code="invalidation-unconfirmed")
+
+
+def failed_over(cause: str) -> Problem:
+    hint = "Verify that the guest runs on the secondary, then destroy the paused domain on this host."
+    return _caused("failed-over", "The secondary refused the session", cause, "The guest stays paused here.", hint)
+
+
+def split_brain(description: str) -> Problem:
+    return Problem("split-brain", description)
+
+
+def refused(cause: str, *, running: bool, blocked: bool) -> Problem:
+    consequence = "The guest keeps running here, unprotected." if running else ""
+    if running and blocked:
+        consequence += " Network output stays blocked until a primary protects the guest again."
+    return _caused("refused", "The secondary refused the session", cause, consequence)
+
+
+# ---------------------------------------------------------------- readiness
+
+
+def storage(state: PrimaryState, stall: Stall | None, *, peer_stalled: bool) -> Problem | None:
+    """Return a problem if the guest's storage hangs on this host (`stall`) or on the secondary."""
+    if stall is not None:
+        return Problem("storage-stalled", f"{str(stall).rstrip('.')}.")
+    if peer_stalled and state is PrimaryState.PROTECTED:
+        return Problem(
+            "peer-storage-stalled",
+            "The secondary's storage is hanging. A failover would be delayed.",
+            "Run `checkpointd status` on the secondary.",
+        )
+    return None
+
+
+def combined(first: Problem | None, second: Problem | None) -> Problem | None:
+    """Return both problems as one, under the code of the first."""
+    return _extended(first, second.message, second.hint) if first and second else first or second
+
+
+def readiness(
     state: PrimaryState,
-    reason: str,
+    reason: Problem | None,
     *,
     since: float,
     waiting_ns: int,
     interval_ns: int,
-    limited: bool,
-    heard: bool,
+    delay_limited: bool,
+    reachable: bool,
     fences: bool,
     secondary: str,
     guest: str,
     now: float,
-) -> str:
-    """Return why the guest is not protected, or its users get no answers, and what to do. "" if all is well.
+) -> Problem | None:
+    """Return why the guest is not protected, or why its output is blocked.
 
-    `waiting_ns`: for how long output has been held. `limited`: --max-output-delay ends that. `heard`: the secondary is
-    heard. `fences`: --peer-fence-command has its host switched off while it is silent. `since`: when the state began,
-    and `now`, in seconds since 1970.
+    `since`, `now`: Unix times; `since` is when `state` began. `waiting_ns`: age of the oldest buffered packet.
+    `delay_limited`: --max-output-delay is set. `fences`: --peer-fence-command is set.
     """
-    why = ""
+    problem = None
     if state is not PrimaryState.PROTECTED:
-        why = f"{state}: {reason}" if reason else str(state)
-        if not heard and state is PrimaryState.SYNCING:  # a first copy waits for it a little longer
-            why += "; but the secondary is silent"
-    # The acknowledgement that began the state `protected` has released output, so only a delay since then is a problem.
-    counted_ns = min(waiting_ns, (now - since) * 1e9) if state is PrimaryState.PROTECTED else waiting_ns
-    waits = counted_ns >= max(OUTPUT_BLOCKED_NS, 3 * interval_ns)
-    if waits:
-        blocked = f"its users get no answers since {utc(now - waiting_ns / 1e9)}"
-        why = f"{blocked}; {why or 'no epoch was acknowledged since'}"
-    if waits and heard:
-        return f"{why}. They do once the secondary has a whole epoch{', or after --max-output-delay' * limited}"
-    if waits or (state is PrimaryState.HOLDING and not heard):
-        off = f"make sure that its host is off, and run here: checkpointd standalone {shlex.quote(guest)} --force"
-        if fences:
-            return (
-                f"{why}. They do once the secondary at {secondary} is started, or --peer-fence-command has switched "
-                f"its host off. If it cannot, {off}"
-            )
-        return f"{why}. Start the secondary at {secondary}; or, if it will not come back, {off}"
-    return why
+        problem = combined(Problem(reason.code if reason else state.value, f"Not protected ({state})."), reason)
+        if not reachable and state is PrimaryState.SYNCING:  # a full sync has a longer timeout
+            problem = combined(problem, PEER_UNREACHABLE)
+    # The ack that began the state `protected` has released output, so only the delay since then counts.
+    delay_ns = min(waiting_ns, (now - since) * 1e9) if state is PrimaryState.PROTECTED else waiting_ns
+    blocked = delay_ns >= max(OUTPUT_BLOCKED_NS, 3 * interval_ns)
+    if blocked:
+        text = f"Network output has been blocked since {utc(now - waiting_ns / 1e9)}."
+        if reachable:
+            limit = ", or after --max-output-delay" if delay_limited else ""
+            text += f" It resumes when the secondary acknowledges a checkpoint{limit}."
+        problem = combined(Problem("output-blocked", text), problem)
+    if problem is None or reachable or not (blocked or state in INTERRUPTED):
+        return problem
+    if fences:
+        hint = f"Start the secondary at {secondary}, or wait for --peer-fence-command to fence its host. If both fail,"
+    else:
+        hint = f"Start the secondary at {secondary}. If that is impossible,"
+    hint += f" make sure that its host is powered off, then run `checkpointd standalone {shlex.quote(guest)} --force`."
+    return replace(problem, hint=f"{problem.hint} {hint}".strip())

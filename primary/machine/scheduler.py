@@ -1,8 +1,7 @@
-"""When the next epoch starts: an interval after the last one, or earlier if somebody asks for it. (Pure.)
+"""Decides when the next checkpoint starts. Pure; times are nanoseconds.
 
-The interval is the time from the start of one epoch to the start of the next. It is fixed (--interval TIME), chosen so
-that a target is kept (--interval auto), or ends as soon as output waits (--on-demand). All times are nanoseconds of the
-driver's clock.
+The interval is the time between the starts of two checkpoints. It is fixed (--interval TIME), adapts to a target
+(--interval auto), or ends as soon as output waits (--on-demand). A Trigger can start a checkpoint earlier.
 """
 
 from __future__ import annotations
@@ -17,80 +16,72 @@ if TYPE_CHECKING:
 # The bounds of --interval auto, which are those of --interval TIME.
 SHORTEST_NS = 5_000_000
 LONGEST_NS = 10_000_000_000
-INITIAL_NS = 100_000_000  # the first interval of --interval auto, before any epoch has told what it takes
-# --interval auto aims at this share of its target. Epochs vary about their mean, and the target is not to be passed.
-TARGET_MARGIN = 0.9
-# Weight of the newest epoch in what the next ones are expected to take. The last ten make up nine tenths of it.
-EWMA_WEIGHT = 0.2
-# --interval auto fills an arena up to this share. Pages that do not fit are copied in live rounds, and output is held
-# meanwhile. A burst may double the dirty pages.
+INITIAL_NS = 100_000_000  # the interval of --interval auto before the first measurement
+TARGET_MARGIN = 0.9  # --interval auto aims at this fraction of its target, because epochs vary around their mean
+EWMA_WEIGHT = 0.2  # of the newest sample in a moving average. The last ten samples make up 90%
+# --interval auto fills an arena up to this fraction. A burst may double the dirty set, and an overflow needs pre-copy
+# while output is buffered.
 MAX_FILL = 0.6
-# An epoch that starts late by up to this share of the interval does not move the next one. Threads always wake a little
-# late, and the mean interval would otherwise be longer than was asked for.
+# A checkpoint that is late by up to this fraction of the interval does not delay the next one. Threads always wake
+# slightly late, which would otherwise lengthen the mean interval.
 JITTER_TOLERANCE = 0.1
-# Linux tries for so long to freeze its tasks before it suspends (/sys/power/pm_freeze_timeout). The tasks stand still
-# meanwhile. If one cannot be frozen, all run again and the suspend request is forgotten.
+# Linux tries for this long to freeze its tasks before it suspends (/sys/power/pm_freeze_timeout). If one task cannot be
+# frozen, it thaws the others and drops the suspend request.
 FREEZE_NS = 20_000_000_000
-# --on-demand: each epoch makes the interval of an idle guest longer by at most this factor, because nobody knows how
-# much the guest writes in a longer one.
+# --on-demand: the most that one epoch lengthens an idle guest's interval. The dirty set of a longer one is unknown.
 GROWTH = 1.25
-# --on-demand: an epoch starts so long after the first packet. That packet is often only TCP's acknowledgement of a
-# request. The answer follows within a moment, and one epoch has both.
+# --on-demand: the delay after the first packet. That is often only a TCP ACK, and the reply then joins the same epoch.
 COALESCE_NS = 1_000_000
-# --on-demand: after a quiet time so many epochs may follow the first one at once. A new connection takes up to four
-# round trips until its first answer is there (TCP, TLS, the request). Each would otherwise take an interval.
+# --on-demand: after an idle period, this many checkpoints may follow the first without delay. A new connection needs up
+# to four round trips for its first reply (TCP, TLS, the request), each of which would otherwise take an interval.
 BURST_EPOCHS = 3
-# --interval auto leaves the interval alone if it would change by less than this share, or it would follow every chance.
-DEADBAND = 0.05
+DEADBAND = 0.05  # --interval auto ignores changes below this fraction as noise
 
 
 class Interval:
-    """The time from the start of one epoch to the next. Here it is fixed, and the methods do nothing.
-    `AdaptiveInterval` overrides them, and learns from what they are told.
-    """
+    """The time between the starts of two checkpoints. This base class is fixed; subclasses adapt it."""
 
     def __init__(self, ns: int) -> None:
         self.ns = ns
 
     @property
-    def least_ns(self) -> int:
-        """The time from the start of an epoch to the next one, if output waits or the epoch has failed."""
+    def min_ns(self) -> int:
+        """The interval that applies while output is waiting, or after a failed checkpoint."""
         return self.ns
 
     def paused(self, pause_ns: int, fill: float, after_ns: int) -> None:
-        """Learn from a pause of `pause_ns`. The dirty pages filled the share `fill` of an arena; 0: unknown.
-        `after_ns`: the time since the start of the epoch before.
+        """Record a pause. `fill`: the fraction of an arena that its pages took; 0: unknown. `after_ns`: the time since
+        the start of the previous checkpoint.
         """
 
     def overflowed(self, fill: float) -> None:
-        """Learn that the dirty pages did not fit an arena. They would have filled `fill` arenas."""
+        """Record that the dirty pages would have filled `fill` arenas."""
 
     def acked(self, ack_ns: int) -> None:
-        """Learn from an epoch that was acked `ack_ns` after it was taken."""
+        """Record the time from an epoch's capture to its ack."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """--interval TIME: every interval has the length that the user gave."""
+    """--interval TIME."""
 
     ns: int
 
-    def begin(self) -> Interval:
+    def create(self) -> Interval:
         return Interval(self.ns)
 
 
 @dataclass(frozen=True, slots=True)
 class MaxOverhead:
-    """--interval auto --max-overhead: the guest stands still for at most this share of the time.
+    """--interval auto --max-overhead: the guest is suspended for at most this fraction of the time.
 
-    The interval grows faster than it shrinks, because an interval that is too short takes processor time from the
-    guest.
+    The interval grows faster than it shrinks, because an interval that is too short takes CPU time from the guest.
     """
 
     share: float
     longest_ns: int = LONGEST_NS
 
-    def begin(self) -> Interval:
+    def create(self) -> Interval:
         return AdaptiveInterval(
             lambda pause, ack: pause / (TARGET_MARGIN * self.share), (1 / 1.1, 1.25), self.longest_ns
         )
@@ -98,17 +89,17 @@ class MaxOverhead:
 
 @dataclass(frozen=True, slots=True)
 class AddedLatency:
-    """--interval auto --added-latency: the guest's output is held for at most so long, on average.
+    """--interval auto --added-latency: output is buffered for at most this long, on average.
 
-    Output waits for half an interval until its epoch is taken, then for the pause and the ack. If pause and ack alone
-    take longer than the target, the interval is their sum: epochs that are taken faster only wait for each other. The
-    interval shrinks faster than it grows, because users wait while it is too long.
+    Output waits for half an interval, the pause and the ack. If pause and ack alone exceed the target, the interval is
+    their sum, because more frequent epochs would only queue. The interval shrinks faster than it grows, because an
+    interval that is too long delays clients.
     """
 
     latency_ns: int
     longest_ns: int = LONGEST_NS
 
-    def begin(self) -> Interval:
+    def create(self) -> Interval:
         return AdaptiveInterval(
             lambda pause, ack: max(2 * (TARGET_MARGIN * self.latency_ns - pause - ack), pause + ack),
             (1 / 1.5, 1.1),
@@ -118,39 +109,39 @@ class AddedLatency:
 
 @dataclass(frozen=True, slots=True)
 class OnDemand:
-    """--on-demand: an epoch starts as soon as output waits, and at the latest `longest_ns` after the last one.
-    There are no more epochs than at a fixed interval of `least_ns`.
+    """--on-demand: a checkpoint starts as soon as output waits, and at the latest `longest_ns` after the previous one.
+    Checkpoints are no more frequent than at a fixed interval of `min_ns`.
     """
 
-    least_ns: int
+    min_ns: int
     longest_ns: int
-    share: float | None = None  # --max-overhead, which makes both times longer if need be; None: no such bound
-    limit_ns: int = LONGEST_NS  # --max-overhead makes neither time longer than this
+    share: float | None = None  # --max-overhead, which lengthens both times if necessary
+    limit_ns: int = LONGEST_NS  # upper bound of that lengthening
 
-    def begin(self) -> Interval:
+    def create(self) -> Interval:
         return OnDemandInterval(self)
 
 
-IntervalPolicy: TypeAlias = Fixed | MaxOverhead | AddedLatency | OnDemand  # the user's choice about the interval
+IntervalPolicy: TypeAlias = Fixed | MaxOverhead | AddedLatency | OnDemand
 
 
 class AdaptiveInterval(Interval):
-    """An interval that changes in small steps, by how long the last epochs' pauses and acks took."""
+    """An interval that follows the recent pause and ack times in small steps."""
 
     def __init__(self, wanted: Callable[[float, float], float], steps: tuple[float, float], longest_ns: int) -> None:
-        """`wanted` returns the interval that suits epochs whose pause and ack take so long. `steps`: the least and the
-        greatest factor by which one epoch changes the interval.
+        """`wanted` maps the pause time and the ack time to the ideal interval. `steps`: the smallest and the largest
+        factor by which one epoch changes the interval.
         """
         super().__init__(min(INITIAL_NS, longest_ns))
         self._wanted = wanted
         self._shrink, self._grow = steps
         self._longest = longest_ns
         self._exact = float(self.ns)
-        self._pause: float | None = None  # how long the next pause is expected to take; None: there was none
-        self._ack = 0.0  # how long the next ack is expected to take; 0: there was none
+        self._pause: float | None = None  # moving average; None: no sample yet
+        self._ack = 0.0  # moving average; 0: no sample yet
 
     def paused(self, pause_ns: int, fill: float, after_ns: int) -> None:
-        self._pause = _follow(self._pause, pause_ns)
+        self._pause = _average(self._pause, pause_ns)
         wanted = self._wanted(self._pause, self._ack)
         if fill:
             wanted = min(wanted, self._exact * MAX_FILL / fill)
@@ -158,13 +149,11 @@ class AdaptiveInterval(Interval):
             self._move(min(max(wanted, self._exact * self._shrink), self._exact * self._grow))
 
     def overflowed(self, fill: float) -> None:
-        """Shrink the interval, but to no less than a quarter: all memory may be dirty for once, when the guest's map
-        changed.
-        """
+        """Shrink the interval, but at most to a quarter: a change of the guest's memory map dirties all pages once."""
         self._move(self._exact * max(MAX_FILL / max(fill, 1.0), 0.25))
 
     def acked(self, ack_ns: int) -> None:
-        self._ack = _follow(self._ack or None, ack_ns)
+        self._ack = _average(self._ack or None, ack_ns)
 
     def _move(self, ns: float) -> None:
         self._exact = min(max(ns, SHORTEST_NS), self._longest)
@@ -172,41 +161,40 @@ class AdaptiveInterval(Interval):
 
 
 class OnDemandInterval(Interval):
-    """The interval of a guest that is paused on demand: `ns` while nothing waits, `least_ns` while output does.
+    """The interval of --on-demand: `ns` while the guest sends nothing, `min_ns` while output waits.
 
-    What a guest writes in a long interval has to be sent before its next answer leaves. So `ns` grows from the shortest
-    interval on, until this would fill an arena or take more than half of the shortest one. With a fixed interval an
-    answer would wait for that half, on average.
+    The pages dirtied during a long interval must be sent before the next packet is released. So `ns` grows from
+    `min_ns` only until they would fill an arena, or take more than half of `min_ns` to send. That half is the mean
+    delay at a fixed interval.
     """
 
-    def __init__(self, pace: OnDemand) -> None:
-        super().__init__(pace.least_ns)
-        self._pace = pace
-        self._least = pace.least_ns
-        # What the next epoch is expected to take, its share of an arena, and the time since the one before. None: there
-        # was none.
+    def __init__(self, policy: OnDemand) -> None:
+        super().__init__(policy.min_ns)
+        self._policy = policy
+        self._min = policy.min_ns
+        # Moving averages of the pause time, the ack time, the arena's fill and the actual interval.
         self._pause: float | None = None
         self._ack: float | None = None
         self._fill: float | None = None
         self._after: float | None = None
-        self._fastest = LONGEST_NS  # the fastest ack: what an epoch takes however little the guest has written
+        self._fastest = LONGEST_NS  # the shortest ack time, which is the fixed cost of an epoch
 
     @property
-    def least_ns(self) -> int:
-        return self._least
+    def min_ns(self) -> int:
+        return self._min
 
     def paused(self, pause_ns: int, fill: float, after_ns: int) -> None:
-        self._pause = _follow(self._pause, pause_ns)
-        self._after = _follow(self._after, after_ns)
-        self._fill = _follow(self._fill, fill)
-        if self._pace.share is not None:
-            bound = min(self._pause / (TARGET_MARGIN * self._pace.share), self._pace.limit_ns)
-            self._least = max(self._pace.least_ns, round(bound))
-        wanted = min(self._pace.longest_ns, self.ns * GROWTH)
+        self._pause = _average(self._pause, pause_ns)
+        self._after = _average(self._after, after_ns)
+        self._fill = _average(self._fill, fill)
+        if self._policy.share is not None:
+            bound = min(self._pause / (TARGET_MARGIN * self._policy.share), self._policy.limit_ns)
+            self._min = max(self._policy.min_ns, round(bound))
+        wanted = min(self._policy.longest_ns, self.ns * GROWTH)
         if self._fill:
             wanted = min(wanted, self._after * MAX_FILL / self._fill)
         if self._ack is not None and self._ack > self._fastest:
-            wanted = min(wanted, self._after * self._pace.least_ns / 2 / (self._ack - self._fastest))
+            wanted = min(wanted, self._after * self._policy.min_ns / 2 / (self._ack - self._fastest))
         self._move(wanted)
 
     def overflowed(self, fill: float) -> None:
@@ -214,127 +202,122 @@ class OnDemandInterval(Interval):
 
     def acked(self, ack_ns: int) -> None:
         self._fastest = min(self._fastest, ack_ns)
-        self._ack = _follow(self._ack, ack_ns)
+        self._ack = _average(self._ack, ack_ns)
 
     def _move(self, ns: float) -> None:
-        self.ns = max(round(ns), self._least)
+        self.ns = max(round(ns), self._min)
 
 
-def _follow(expected: float | None, seen: float) -> float:
+def _average(expected: float | None, seen: float) -> float:
     return seen if expected is None else expected + EWMA_WEIGHT * (seen - expected)
 
 
 class Trigger(StrEnum):
-    """Why an epoch is wanted before the interval is over."""
+    """Why a checkpoint starts before the interval ends."""
 
-    TOO_LARGE = "too-large"  # the last one did not fit an arena, and live rounds have made it smaller
-    LATE_SUSPEND = "came-to-rest"  # the guest obeyed a suspend request late, and can be stopped again
-    OUTPUT_FULL = "output-full"  # the buffer of the guest's output is half full; what it cannot hold is dropped
-    DISKS_FULL = "disks-full"  # the recorder of writes to disks is half full; once it is full, the guest's writes wait
-    OUTPUT_WAITS = "output-waits"  # the guest has sent a packet, which leaves after the next epoch (--on-demand)
+    TOO_LARGE = "too-large"  # the last attempt overflowed its arena, and pre-copy has reduced the dirty set
+    LATE_SUSPEND = "late-suspend"  # the guest suspended late, and can be suspended again
+    OUTPUT_FULL = "output-full"  # the output buffer is half full; once it is full, packets are dropped
+    DISKS_FULL = "disks-full"  # the write log is half full; once it is full, the guest's writes block
+    OUTPUT_WAITS = "output-waits"  # the guest has sent a packet (--on-demand)
 
 
 class Scheduler:
-    """Decides when the next epoch starts. For each attempt at an epoch call start(), and then taken(), too_large() or
-    failed().
+    """Decides when the next checkpoint starts. For each attempt call start(), then taken(), overflowed() or failed().
 
-    An epoch that starts late moves the next one, so that lateness is never made up in a burst.
+    A checkpoint that starts late delays the following ones, so that there is no burst to catch up.
     """
 
-    def __init__(self, pace: IntervalPolicy, now: int) -> None:
-        self.interval = pace.begin()
+    def __init__(self, policy: IntervalPolicy, now: int) -> None:
+        self.interval = policy.create()
         self.next_start = now
-        # Since when an epoch has been due that could not be taken. Set by too_large(), failed() and blocked(), cleared
-        # by taken(); None: no epoch is overdue.
-        self.overdue_since: int | None = None
-        self.early = dict.fromkeys(Trigger, 0)  # how often ask() has moved an epoch forward, by reason
-        self._started = now  # the last attempt
-        self._after = 0  # how long after the attempt before it
-        self._runs_until = now  # ask() lets no epoch start earlier
-        self._answers_from = now  # the same for Early.OUTPUT_WAITS
-        # Early.OUTPUT_WAITS lets none start earlier than this either. Each epoch moves this time on by the least
-        # interval. While epochs are rarer it falls behind the clock, so that up to SAVED epochs may follow at once.
-        self._saved_from = now
-        # When the guest was asked to suspend by a pause that gave up waiting for it. Set by failed(), cleared by
-        # late_suspend() and by the next attempt; None: no such request is open.
-        self._unobeyed: int | None = None
+        self.overdue_since: int | None = None  # since when a checkpoint has been due that could not be taken
+        self.early = dict.fromkeys(Trigger, 0)  # how often request() has advanced a checkpoint
+        self._started = now  # start of the last attempt
+        self._after = 0  # time between the last two attempts
+        self._not_before = now  # request() schedules no checkpoint before this
+        self._output_not_before = now  # the same for OUTPUT_WAITS
+        # A token bucket for OUTPUT_WAITS. Each checkpoint advances this time by the minimum interval. It falls behind
+        # the clock while checkpoints are rarer, which allows a burst of BURST_EPOCHS.
+        self._bucket_ns = now
+        self._suspend_requested_ns: int | None = (
+            None  # time of a suspend request that has timed out and is still pending
+        )
 
-    def ask(self, why: Trigger, now: int) -> None:
-        """Start the next epoch early: now, or once the guest has run for as long as it last stood still. Epochs that
-        start only because output waits are at least `interval.least_ns` apart on average.
+    def request(self, trigger: Trigger, now: int) -> None:
+        """Advance the next checkpoint: to now, or to when the guest has run for as long as it was last suspended.
+        Checkpoints for OUTPUT_WAITS are at least `interval.min_ns` apart on average.
         """
-        earliest = max(now, self._runs_until)
-        if why is Trigger.OUTPUT_WAITS:
-            earliest = max(now + COALESCE_NS, self._answers_from, self._saved_from)
+        earliest = max(now, self._not_before)
+        if trigger is Trigger.OUTPUT_WAITS:
+            earliest = max(now + COALESCE_NS, self._output_not_before, self._bucket_ns)
         if earliest < self.next_start:
-            self.early[why] += 1
+            self.early[trigger] += 1
             self.next_start = earliest
 
     def start(self, now: int) -> None:
-        """Note that an attempt at an epoch begins, and plan the next one."""
+        """Record the start of an attempt, and schedule the next one."""
         self._after, self._started = now - self._started, now
-        self._unobeyed = None
-        punctual = now - self.next_start <= JITTER_TOLERANCE * self.interval.least_ns
+        self._suspend_requested_ns = None
+        punctual = now - self.next_start <= JITTER_TOLERANCE * self.interval.min_ns
         since = self.next_start if punctual else now
         self.next_start = since + self.interval.ns
-        least = self.interval.least_ns
-        self._saved_from = max(self._saved_from + least, now - (BURST_EPOCHS - 1) * least)
+        minimum = self.interval.min_ns
+        self._bucket_ns = max(self._bucket_ns + minimum, now - (BURST_EPOCHS - 1) * minimum)
 
     def taken(self, now: int, pause_ns: int, fill: float) -> None:
-        """Note that the epoch is taken, and let the guest run before the next one. `fill`: see Interval.paused()."""
+        """Record a successful checkpoint, and leave the guest time to run. `fill`: see Interval.paused()."""
         self.interval.paused(pause_ns, fill, self._after)
         self.overdue_since = None
-        self._runs_until = now + pause_ns
+        self._not_before = now + pause_ns
         self.next_start = self._let_run(self.next_start, self.interval.ns, now)
-        # The guest runs for as long as it stood still, but output waits no longer than at a fixed interval.
-        least = self.interval.least_ns
-        at_interval = self._let_run(self._started + least, least, now)
-        self._answers_from = min(self._runs_until, at_interval)
+        # The guest runs for as long as it was suspended, but output waits no longer than at a fixed interval.
+        minimum = self.interval.min_ns
+        at_interval = self._let_run(self._started + minimum, minimum, now)
+        self._output_not_before = min(self._not_before, at_interval)
 
-    def too_large(self, now: int, fill: float) -> None:
-        """Note that the epoch did not fit an arena. Live rounds copy most of it while the guest runs, and then the rest
-        is taken at once, before it grows again.
-        """
+    def overflowed(self, now: int, fill: float) -> None:
+        """Record an arena overflow. The next attempt follows pre-copy immediately, before the dirty set grows again."""
         self.interval.overflowed(fill)
         self._overdue(now)
-        self._runs_until = now
-        self.ask(Trigger.TOO_LARGE, now)
+        self._not_before = now
+        self.request(Trigger.TOO_LARGE, now)
 
     def failed(self, now: int, pause_ns: int = 0, trying_ns: int = 0) -> None:
-        """Plan the next attempt after one interval. This one took nothing, and the guest stood still for `pause_ns`.
+        """Retry after one interval. The failed attempt has suspended the guest for `pause_ns`.
 
-        `trying_ns`: the guest has been trying to suspend for so long, and still is. If it were asked again at once, it
-        would never run. So it gets as long to run as a vain attempt takes.
+        `trying_ns`: the guest has been trying to suspend for this long, and still is. An immediate retry would starve
+        it, so it may run for as long as a failed attempt takes.
         """
         if pause_ns:
             self.interval.paused(pause_ns, 0, self._after)
-        self.next_start = now + self.interval.least_ns  # output may wait
+        self.next_start = now + self.interval.min_ns  # output may be waiting
         self._overdue(now)
-        self._runs_until = now + pause_ns
+        self._not_before = now + pause_ns
         if trying_ns:
-            self._unobeyed = now - trying_ns
-            self.next_start = self._runs_until = max(self.next_start, self._unobeyed + 2 * FREEZE_NS)
-        self._answers_from = self.next_start
+            self._suspend_requested_ns = now - trying_ns
+            self.next_start = self._not_before = max(self.next_start, self._suspend_requested_ns + 2 * FREEZE_NS)
+        self._output_not_before = self.next_start
 
     def late_suspend(self, now: int) -> None:
-        """Plan an early epoch, because the guest has obeyed a suspend request late and can be stopped again. Before
-        that it runs for as long as it stood still.
-        """
-        asked, self._unobeyed = self._unobeyed, None
+        """Advance the next checkpoint after a late suspend. First the guest runs for as long as it was stalled."""
+        asked, self._suspend_requested_ns = self._suspend_requested_ns, None
         if asked is not None and now < self.next_start:
-            self._runs_until = now + (now - asked)
-            self.ask(Trigger.LATE_SUSPEND, now)
+            self._not_before = now + (now - asked)
+            self.request(Trigger.LATE_SUSPEND, now)
 
     def blocked(self, now: int) -> None:
-        """Note that no epoch can be taken now, because no arena is free."""
+        """Record that no arena is free for a checkpoint."""
         if now >= self.next_start:
             self._overdue(self.next_start)
 
     def _let_run(self, planned: int, interval: int, now: int) -> int:
-        """Return when the next epoch starts, which was planned for `planned`, now that the guest runs again."""
-        if now - self._started > interval // 2:  # a long pause makes up for no lateness
+        """Adjust the `planned` start of the next checkpoint when the guest is resumed."""
+        if now - self._started > interval // 2:  # do not catch up after a long pause
             planned = max(planned, self._started + interval)
-        return planned if now < planned else now + interval  # a pause longer than that leaves the guest one to run
+        return (
+            planned if now < planned else now + interval
+        )  # after a pause longer than the interval, run for a full one
 
     def _overdue(self, since: int) -> None:
         if self.overdue_since is None:

@@ -1,4 +1,4 @@
-"""The states of protection, and which facts have to hold in each of them."""
+"""The primary's states, the invariants of each state, and the output commit rule."""
 
 from __future__ import annotations
 
@@ -10,86 +10,73 @@ from checkpointd.primary.machine.events import UnplugOutput
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from checkpointd.util.problem import Problem
+
 
 class PrimaryState(StrEnum):
-    CONNECTING = "connecting"  # a new session was asked for, and no standby has taken it
-    SYNCING = "syncing"  # the standby has no epoch of this session, or its last one is old
-    PROTECTED = "protected"  # the standby can run the guest from a recent epoch
-    HOLDING = "holding"  # the standby is silent, acks nothing, or drops its replica: nothing is sent; output stays held
-    UNPROTECTED = (
-        "unprotected"  # the standby is proved gone, and the guest runs on without one (--on-peer-loss continue)
-    )
-    RETIRING = "retiring"  # the engine ends, and has told the standby to drop its replica
-    OVER = "over"
+    CONNECTING = "connecting"  # the secondary has not accepted the new session yet
+    SYNCING = "syncing"  # the secondary has no epoch of this session, or only an outdated one
+    PROTECTED = "protected"  # the secondary can run the guest from a recent epoch
+    DISCONNECTED = "disconnected"  # heartbeats or acks have timed out: nothing is sent, and output stays buffered
+    INVALIDATING = "invalidating"  # the secondary is invalidating its replica; a new session follows
+    UNPROTECTED = "unprotected"  # the secondary has exited or was fenced (--on-peer-loss continue)
+    STOPPING = "stopping"  # the engine exits once the secondary has invalidated its replica
+    STOPPED = "stopped"
 
 
-REPLICATING = (
-    PrimaryState.SYNCING,
-    PrimaryState.PROTECTED,
-)  # the states in which parts are staged and shipped; the standby is heard
+REPLICATING = (PrimaryState.SYNCING, PrimaryState.PROTECTED)  # parts are captured and sent
+INTERRUPTED = (PrimaryState.DISCONNECTED, PrimaryState.INVALIDATING)  # the session persists, but nothing is sent
 
-# What is so in each state; "." stands for either. The state machine checks this after every event.
-#                                         connecting syncing protected holding unprotected retiring over
+# The required value of each fact in each state; "." allows either. The state machine checks this after every event.
 _TABLE = {
-    "the standby is heard":              ".          yes     yes       .       .           .        .",
-    "the standby drops its replica":     "no         no      no        .       no          no       no",
-    "parts may be staged":               "no         .       yes       .       no          no       .",
-    "parts are in flight":               "no         .       .         .       no          no       .",
-    "an epoch of the session is acked":  ".          .       yes       .       .           .        .",
-    "a standby may have a replica":      ".          .       yes       .       no          .        .",
-    "output is held without a replica":  "no         no      no        no      no          no       .",
-    "the last word is said":             "no         no      no        no      no          yes      no",
+    #                          connecting syncing protected disconnected invalidating unprotected stopping stopped
+    "peer up":                 ".         yes     yes       no           yes          .           .        .",
+    "invalidation pending":    "no        no      no        .            yes          no          no       no",
+    "capture enabled":         "no        .       yes       .            .            no          no       .",
+    "parts in flight":         "no        .       .         .            .            no          no       .",
+    "epoch acknowledged":      ".         .       yes       .            .            .           .        .",
+    "replica may exist":       ".         .       yes       .            .            no          .        .",
+    "buffering, no replica":   "no        no      no        no           no           no          no       .",
+    "shutdown pending":        "no        no      no        no           no           no          yes      no",
 }  # fmt: skip
 FACTS = {
-    fact: {state: word == "yes" for state, word in zip(PrimaryState, row.split(), strict=True) if word != "."}
+    fact: {state: cell == "yes" for state, cell in zip(PrimaryState, row.split(), strict=True) if cell != "."}
     for fact, row in _TABLE.items()
 }
 
 
-def contradiction(state: PrimaryState, facts: Mapping[str, bool]) -> str:
-    """Return the first of `facts` that cannot be so in this state, as text; "" if there is none."""
-    for fact, so in facts.items():
-        if FACTS[fact].get(state, so) != so:
-            return f"{fact}: {'yes' if so else 'no'}, in state {state}"
-    return ""
-
-
-# -------------------------------------------------------------------- held_output
-# Knows whether the guest's output is held, and whether all of it may open. (Pure.)
+def violated_fact(state: PrimaryState, facts: Mapping[str, bool]) -> str | None:
+    """Return the first of `facts` whose value is not allowed in `state`."""
+    return next((fact for fact, value in facts.items() if FACTS[fact].get(state, value) != value), None)
 
 
 class OutputCommit:
-    """The guest's output, which is held until its epoch is acked.
+    """Tracks whether the guest's output is buffered, and whether buffering may end.
 
-    All of it may open only while no standby has a replica. Otherwise a failover would take back what the guest's users
-    have seen.
+    Buffering may end only while no replica exists. Otherwise a failover could roll back state that clients have seen.
     """
 
-    def __init__(self, *, shut: bool, replicated: bool) -> None:
-        """`shut`: an earlier engine left the output held. `replicated`: that engine may have left a replica."""
-        # Packets are held until their epoch is acked. Set by the first pause that closes the output, cleared by open().
-        self.shut = shut
-        # A standby may have a replica, and would start it if this engine fell silent. Set by the first whole epoch,
-        # whose ack may be lost; cleared by no_replica().
-        self.replicated = replicated or shut
+    def __init__(self, *, buffering: bool, replicated: bool) -> None:
+        """Both arguments describe what an earlier engine has left."""
+        self.buffering = buffering  # set by the first checkpoint that closes an output epoch, cleared by unplug()
+        # A secondary may have a replica to fail over to. Set when an epoch is staged, because its ack may be lost.
+        self.replicated = replicated or buffering
 
     def staged(self, *, closed: bool) -> None:
-        """Note that a whole epoch is on its way to the standby. `closed`: its pause has closed the output."""
+        """Record that a complete epoch is in flight. `closed`: its checkpoint has closed an output epoch."""
         self.replicated = True
-        self.shut |= closed
+        self.buffering |= closed
 
-    def distrust(self) -> None:
-        """Assume that output is held and that a standby has a replica. This is the safe assumption."""
-        self.shut = self.replicated = True
+    def assume_replicated(self) -> None:
+        """Make the safe assumption: output is buffered, and a replica exists."""
+        self.buffering = self.replicated = True
 
     def no_replica(self) -> None:
-        """Note that no standby has a replica: each one that had it has dropped it, is proved gone, or has begun a new
-        life without any.
-        """
+        """Record that the secondary has invalidated its replica, has exited, or has restarted without one."""
         self.replicated = False
 
-    def open(self, why: str) -> UnplugOutput:
-        """Return the instruction to let all output out. Call no_replica() first."""
-        assert not self.replicated, "a standby may have a replica, and would take back what now leaves"
-        self.shut = False
-        return UnplugOutput(why)
+    def unplug(self, reason: Problem) -> UnplugOutput:
+        """Return the instruction that ends buffering. Call no_replica() first."""
+        assert not self.replicated, "output must stay buffered while a replica may exist"
+        self.buffering = False
+        return UnplugOutput(reason)

@@ -1,6 +1,6 @@
-"""Takes epochs: stops the guest and copies its pages by a native call, and makes frames of what was copied.
+"""Copies a guest's dirty pages into arenas with one native call, and turns them into frames.
 
-Arenas, bitmaps and the mapping cache are made once, at start: the pause allocates nothing.
+Arenas, bitmaps and the mapping cache are allocated at startup, so that a pause allocates nothing.
 """
 
 from __future__ import annotations
@@ -23,27 +23,23 @@ if TYPE_CHECKING:
 
     from checkpointd.native import CaptureResult, DigestKey
 
-# Bytes of a frame that lists pfns: as large as a frame of pages, so that nothing needs a bigger limit.
+# Maximum size of a frame of pfns. It equals that of a frame of pages, so that no larger limit is needed.
 LIST_FRAME_BYTES = 1 << 20
-# What a part takes at the secondary beside its pages and its writes to disks: 24 bytes a page in the lists of pfns and
-# 0.6 KiB in each MiB for heads and frames, together less than a 64th; and context, devices and audit, less than 3 MiB.
-PART_SHARE = 64
-PART_TAIL = 3 << 20
+# A part's overhead on the secondary. The pfn lists take 24 bytes per page, and headers 0.6 KiB per MiB: together less
+# than 1/64. Context, devices and audit take less than 3 MiB.
+OVERHEAD_DIVISOR = 64
+TAIL_BYTES = 3 << 20
 
 
 def part_bytes(arena_pages: int, ring_bytes: int = 0) -> int:
-    """Return how many bytes of the secondary's memory one part may take. `ring_bytes`: of records of writes to disks
-    that there can be at a time.
-    """
-    most = arena_pages * PAGE_SIZE + ring_bytes
-    return most + most // PART_SHARE + PART_TAIL
+    """Return the most memory that one part takes on the secondary. `ring_bytes`: the capacity of the write log."""
+    payload = arena_pages * PAGE_SIZE + ring_bytes
+    return payload + payload // OVERHEAD_DIVISOR + TAIL_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One bulk frame. Its digest is taken as soon as the guest runs again, so that any later change of the arena is
-    noticed.
-    """
+    """One bulk frame. Its digest is computed right after the guest resumes, so that arena corruption is detected."""
 
     kind: Kind
     payload: memoryview
@@ -51,9 +47,7 @@ class Frame:
 
 
 class MemoryCapture:
-    """Copies one guest's dirty pages into arenas, in a pause or while it runs, and makes frames of them. Owns the
-    arenas, the dirty set and the mapping cache. Only the epoch loop's thread may use it.
-    """
+    """Owns one guest's arenas, dirty set and mapping cache, and captures its memory. Epoch loop thread only."""
 
     def __init__(
         self,
@@ -69,37 +63,33 @@ class MemoryCapture:
         sealed: bool = True,
         unlogged: Container[int] = (),
     ) -> None:
-        """`sealed`: frames have digests. `unlogged`: pfns of pages whose changes the dirty log misses
-        (Domain.unlogged).
-        """
+        """`sealed`: compute frame digests. `unlogged`: see Domain.unlogged."""
         self._table = table
         self._nr_pfns = nr_pfns
-        self.key = key  # for digests; each new session sets its own
+        self.key = key  # for digests; replaced with each session
         self._suspend_timeout_ns = suspend_timeout_ns
         self._with_digests = sealed
         self.mappings = native.Mappings(table, nr_pfns, mapping_budget)
-        self._helpers = native.CopyThreads(native.default_copy_threads())
+        self._copy_threads = native.CopyThreads(native.default_copy_threads())
         self.arenas = [native.Arena(arena_pages, nr_pfns, audit_pages=audit_pages) for _ in range(arenas)]
         self.dirty = DirtySet(nr_pfns, arenas)
-        # Digests of the pages that the secondary has. Set by the epoch loop for a first copy, whose live rounds leave
-        # out pages that match; cleared by the first pause, from when on the secondary gets other versions.
+        # Digests of the secondary's pages, which the pre-copy of a full sync skips. The first checkpoint clears them,
+        # because the secondary then receives newer versions.
         self.known: WriteableBuffer | None = None
         self._sealed: list[list[Frame]] = [[] for _ in range(arenas)]
         self._codec = ZstdCodec()
-        self._round_cursor = 0
+        self._precopy_cursor = 0
         self._audit = AuditQueue(nr_pfns, unlogged)
         self._audit_cursor = 0
-        # The guest may still obey a suspend that nobody waits for: that of a pause that was given up, or, at first, of
-        # an earlier engine that has died. maintain() clears it once the guest has stopped, or will not.
-        self._may_stop_yet = True
-        self._came = False  # the guest has stopped so, and maintain() has not returned True since
+        # A suspend request may be pending: one that has timed out, or, at startup, one of a crashed engine.
+        self._suspend_pending = True
+        self._suspended_late = False  # not yet reported by maintain()
 
     def take(
         self, index: int, outputs: Sequence[int] = (), *, stay: bool = False, timeout_ns: int | None = None
     ) -> CaptureResult:
-        """Pause the guest and copy all dirty pages into arena `index`. With `stay` the guest stays suspended.
-        `outputs` are closed at the same instant: addresses, as native.pause() takes them. `timeout_ns`: the guest has
-        to stop within this time, if it is shorter than the usual one.
+        """Suspend the guest, copy all dirty pages into arena `index`, and resume the guest unless `stay` is set.
+        `outputs` are closed while it is suspended (see native.pause()). `timeout_ns` can shorten the suspend timeout.
         """
         arena = self.arenas[index]
         self._sealed[index] = []
@@ -115,21 +105,21 @@ class MemoryCapture:
             suspend_timeout_ns=min(self._suspend_timeout_ns, timeout_ns or self._suspend_timeout_ns),
             outputs=outputs,
             keep_suspended=stay,
-            copy_threads=self._helpers,
+            copy_threads=self._copy_threads,
         )
-        self._may_stop_yet = outcome.step == "suspend"
+        self._suspend_pending = outcome.step == "suspend"
         if outcome.status == 0:
             self.known = None
             self._audit_cursor = outcome.cursor
             self._audit.changed(self.dirty.carried[index])
             due = self._audit.epoch(bytes(arena.audit), self.key, time.monotonic_ns())
-            # Most of a device model's state is zeros, and all of it is sent with each epoch.
+            # A device model's state is mostly zeros, and is sent in full with every epoch.
             devices = self._codec.compress(arena.devices) if arena.devices else b""
             tail = [(Kind.CONTEXT, arena.context), (Kind.DEVICES, memoryview(devices)), (Kind.AUDIT, memoryview(due))]
             self._seal(index, [(kind, content) for kind, content in tail if content])
         return outcome
 
-    def live_round(self, index: int) -> CaptureResult:
+    def precopy(self, index: int) -> CaptureResult:
         """Copy as many dirty pages into arena `index` as fit, while the guest runs."""
         self._sealed[index] = []
         outcome = native.precopy(
@@ -139,32 +129,31 @@ class MemoryCapture:
             self.dirty.carried[index],
             self.arenas[index],
             key=self.key,
-            cursor=self._round_cursor,
+            cursor=self._precopy_cursor,
             known=self.known,
         )
         if outcome.status == 0:
-            self._round_cursor = outcome.cursor
+            self._precopy_cursor = outcome.cursor
             self._audit.changed(self.dirty.carried[index])
             self._seal(index, [])
         return outcome
 
     def clear_frames(self, index: int) -> None:
-        """Leave arena `index` empty: its part has no memory."""
+        """Leave arena `index` empty, for a part that contains only disk writes."""
         self._sealed[index] = []
 
     def maintain(self) -> bool:
-        """Let a guest run on that has stopped too late, after its pause had given up: there may be no next pause. Then
-        unmap pages that the guest has ballooned out: as long as the engine maps them, Xen counts them as the guest's,
-        which then cannot grow. Call this now and then between pauses.
+        """Resume a guest that has suspended after the timeout, and return True if it has. Then unmap ballooned-out
+        pages: while they are mapped, Xen charges them to the guest, which then cannot grow.
 
-        Returns True if the guest has stopped too late and runs again. Raises HypervisorError; nothing is lost then.
+        Call this periodically between checkpoints. Raises HypervisorError; the call can be retried.
         """
-        late = native.resume_late(self._table) if self._may_stop_yet else native.LateSuspendState.GONE
-        self._may_stop_yet = late is native.LateSuspendState.PENDING
-        self._came |= late is native.LateSuspendState.RESUMED
+        late = native.resume_late(self._table) if self._suspend_pending else native.LateSuspendState.GONE
+        self._suspend_pending = late is native.LateSuspendState.PENDING
+        self._suspended_late |= late is native.LateSuspendState.RESUMED
         self.mappings.refresh()
-        came, self._came = self._came, False
-        return came
+        suspended_late, self._suspended_late = self._suspended_late, False
+        return suspended_late
 
     def frames(self, index: int) -> list[Frame]:
         """Return the frames of arena `index`, in the order of their sequence numbers."""
@@ -172,7 +161,7 @@ class MemoryCapture:
 
     def close(self) -> None:
         self._sealed = []
-        self._helpers.close()
+        self._copy_threads.close()
         for arena in self.arenas:
             arena.close()
         self.mappings.close()

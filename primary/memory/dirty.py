@@ -1,4 +1,4 @@
-"""The engine's dirty pages: who owns each dirty bit (invariant 3)."""
+"""The ownership of dirty bits (invariant 3)."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from checkpointd.native import Bitmap
 
 
 class DirtySet:
-    """Keeps each dirty bit that was cleared in the hypervisor until its epoch is acked, in at least one of these:
+    """Keeps each bit that was cleared in the hypervisor's dirty log until its epoch is acked, in at least one of:
 
     - `pending`: the page is still to be staged;
     - `carried[a]`: the page is staged in arena a, and its part is not acked;
-    - `unsettled`: the page is in an acked live part of an epoch that is not acked as a whole.
+    - `unsettled`: the page is in an acked pre-copy part of an epoch that is not acked yet.
 
-    No bit is lost, because the native call moves bits from `pending` to `carried` and undoes that if it fails; keep()
-    copies before it clears; settle() is called only at the ack of an epoch's final part, when `unsettled` holds nothing
-    of a later epoch, because parts are acked in the order they were staged; and requeue_all() collects all bits.
+    No bit is lost. The native call moves bits from `pending` to `carried`, and undoes that on failure. retain() copies
+    before it clears. complete_epoch() runs when `unsettled` has no bits of a later epoch, because parts are acked in
+    order. requeue_all() collects all bits.
     """
 
     def __init__(self, nr_pfns: int, arenas: int) -> None:
@@ -23,30 +23,26 @@ class DirtySet:
         self.unsettled = Bitmap(nr_pfns)
 
     def mark_all(self) -> None:
-        """Make every page pending, because no earlier dirty log is trusted."""
+        """Mark every page as pending, because no earlier dirty log is trusted."""
         self.pending.fill()
 
-    def keep(self, arena: int) -> None:
-        """Free `arena`, whose live part is acked. The dirty bits are kept as `unsettled` until the whole epoch is
-        acked.
-        """
+    def retain(self, arena: int) -> None:
+        """Free the arena of an acked pre-copy part, and keep its bits until the epoch is acked."""
         self.unsettled.update(self.carried[arena])
         self.carried[arena].clear()
 
     def requeue(self, arena: int) -> None:
-        """Make the pages in `arena` pending again, because their part will not be sent."""
+        """Mark the pages in `arena` as pending again, because their part will not be sent."""
         self.pending.update(self.carried[arena])
         self.carried[arena].clear()
 
-    def settle(self, arena: int) -> None:
-        """Drop all dirty bits of the epoch whose final part is in `arena`: it is acked, so the secondary has the pages
-        for good.
-        """
+    def complete_epoch(self, arena: int) -> None:
+        """Clear all bits of the acked epoch whose final part is in `arena`."""
         self.carried[arena].clear()
         self.unsettled.clear()
 
     def requeue_all(self) -> None:
-        """Make the pages of all parts in flight pending again, because none of these parts will be acked."""
+        """Mark the pages of all parts in flight as pending again, because these parts will never be acked."""
         for arena in range(len(self.carried)):
             self.requeue(arena)
         self.pending.update(self.unsettled)

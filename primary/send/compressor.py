@@ -1,11 +1,10 @@
-"""Makes frames smaller before they are sent, while the guest runs (docs/reference/wire-protocol.md, section 6).
+"""Compresses frames before they are sent, while the guest runs (docs/reference/wire-protocol.md, section 6).
 
-Only the shipper's thread uses this, frame by frame, so that libzmq sends one frame while the next is made smaller.
+The sender thread compresses one frame while libzmq sends the previous one.
 
-The history holds pages as the standby has them once everything that was shipped has arrived. That is certain, because a
-part is shipped only after the part before it was acked. Whatever else happens to a part, such as being abandoned or
-asked for again, leads to invalidate_cache(), which empties the history. If the history is wrong all the same, the
-standby sees that by the digest of the staged pages, which travels along, and asks for the part again.
+The page cache holds pages as the secondary has them once all sent parts have arrived. This holds because a part is sent
+only after the previous one was acked, and because a discarded or retransmitted part invalidates the cache. If the cache
+is nevertheless wrong, the secondary detects that by the digest of the original frame, and requests the part again.
 """
 
 from __future__ import annotations
@@ -26,84 +25,86 @@ if TYPE_CHECKING:
     from checkpointd.primary.send.compression_policy import CompressionPolicy
     from checkpointd.wire.frames import BytesLike
 
-LEAST_CODED = 512  # bytes; a smaller frame is one packet, compressed or not
-GAIN = 16  # a frame is reduced only if that saves at least one byte in so many, because the standby has to undo it
+MIN_CODEC_INPUT = 512  # bytes; a smaller frame is a single packet either way
+MIN_GAIN_DIVISOR = 16  # compression must save 1/16 of a frame to justify the secondary's decoding
 
 
-def create_compressor(mode: str, history: int) -> Compressor | None:
-    """Return the reducer that --compression asks for; None: off. `history`: how many bytes it may keep of what the
-    standby has (--delta-cache). Raises CheckpointdError if there is no memory for that.
+def create_compressor(mode: str, cache_bytes: int) -> Compressor | None:
+    """Return the compressor for --compression, or None for "off". `cache_bytes`: --delta-cache. Raises CheckpointdError
+    if out of memory.
     """
     if mode == "off":
         return None
-    return Compressor(AlwaysCompress() if mode == "always" else AdaptiveCompression(), history)
+    return Compressor(AlwaysCompress() if mode == "always" else AdaptiveCompression(), cache_bytes)
 
 
 class Compressor:
-    """Makes the frames of each part smaller before they are sent, as far as its policy wants that."""
+    """Compresses the frames of each part, as its policy directs."""
 
-    def __init__(self, policy: CompressionPolicy, history: int, clock: Callable[[], int] = time.monotonic_ns) -> None:
-        """`history`: how many bytes may be kept of pages as the standby has them. Memory is taken as pages come. Raises
-        CheckpointdError if there is no memory.
+    def __init__(
+        self, policy: CompressionPolicy, cache_bytes: int, clock: Callable[[], int] = time.monotonic_ns
+    ) -> None:
+        """`cache_bytes`: the page cache's limit; it is populated on demand. Raises CheckpointdError if out of
+        memory.
         """
         self.policy = policy
-        self._history = PageCache(history)
+        self._cache = PageCache(cache_bytes)
         self._out = bytearray(body_size(BULK_PAYLOAD_MAX))
         self._codec = ZstdCodec()
         self._clock = clock
-        # Of the part under way: ns that reducing took, bytes that were staged, and bytes that went out for them.
+        # For the current part: compression time in ns, input bytes and output bytes.
         self._spent = self._staged = self._left = 0
 
     def begin(self, *, final: bool) -> None:
-        """Begin a part. All of its frames have to follow. `final`: the part ends an epoch."""
+        """Start a part. All of its frames must follow. `final`: it ends an epoch."""
         self.policy.begin(final=final)
         self._spent = self._staged = self._left = 0
 
-    def reduce(self, frame: Frame) -> bytes | None:
-        """Return the payload of a COMPRESSED frame to send instead of this frame. None: send this frame unreduced."""
+    def compress(self, frame: Frame) -> bytes | None:
+        """Return the payload of a COMPRESSED frame that replaces this frame. None: send it uncompressed."""
         self._staged += frame.payload.nbytes
-        reduced, started = None, self._clock()
+        compressed, started = None, self._clock()
         if self.policy.skip:
-            pass  # the history is empty: invalidate_cache() came before, and nothing has been looked at since
+            pass  # the cache has been empty since refused()
         elif frame.kind is Kind.PAGES:
-            reduced = self._pages(frame)
+            compressed = self._pages(frame)
         elif frame.kind in (Kind.ZERO, Kind.UNPOPULATED):
-            self._history.invalidate(frame.payload)
+            self._cache.invalidate(frame.payload)
         self._spent += self._clock() - started
-        self._left += frame.payload.nbytes if reduced is None else len(reduced)
-        return reduced
+        self._left += frame.payload.nbytes if compressed is None else len(compressed)
+        return compressed
 
     def sent(self, ns: int) -> None:
-        """Note that the part has arrived, `ns` after begin()."""
+        """Record that the part has arrived, `ns` after begin()."""
         self.policy.sent(self._staged, self._left, ns - self._spent)
 
     def invalidate_cache(self) -> None:
-        """Forget which pages the standby has, because that is no longer certain."""
-        self._history.clear()
+        """Empty the page cache, because the secondary's pages are no longer known."""
+        self._cache.clear()
 
     def refused(self) -> None:
-        """Reduce nothing for some time, because the standby has asked for a whole part again."""
+        """Suspend compression, because the secondary has requested a complete part again."""
         self.invalidate_cache()
         self.policy.refused()
 
     def close(self) -> None:
-        self._history.close()
+        self._cache.close()
 
     def _pages(self, frame: Frame) -> bytes | None:
         policy, length = self.policy, frame.payload.nbytes
-        flags, body = self._changes(frame.payload)
+        flags, body = self._delta(frame.payload)
         content = body
-        if policy.compress and len(body) >= LEAST_CODED:
+        if policy.compress and len(body) >= MIN_CODEC_INPUT:
             content = self._compress(body)
             flags |= ZSTD if content is not body else 0
-        if not flags or policy.calibrating or len(content) > length - length // GAIN:
+        if not flags or policy.calibrating or len(content) > length - length // MIN_GAIN_DIVISOR:
             return None
         return CompressedPayload(frame.digest, length, len(body), flags, content).pack()
 
-    def _changes(self, record: memoryview) -> tuple[int, BytesLike]:
+    def _delta(self, record: memoryview) -> tuple[int, BytesLike]:
         every, started = self.policy.every, self._clock()
-        result = self._history.encode(record, self._out if every == 1 else None, every=every)
-        self.policy.changed(result.seen * PAGE_SIZE, result.nbytes, self._clock() - started)
+        result = self._cache.encode(record, self._out if every == 1 else None, every=every)
+        self.policy.delta_encoded(result.seen * PAGE_SIZE, result.nbytes, self._clock() - started)
         if not result.changes or not result.body:
             return 0, record
         return DELTA, memoryview(self._out)[: result.body]

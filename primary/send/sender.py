@@ -1,7 +1,7 @@
-"""The shipping thread sends staged parts to the standby, while the guest runs.
+"""The sender thread: sends staged parts to the secondary while the guest runs.
 
-The thread owns the bulk link. A part counts as shipped once the standby has confirmed the arrival of its end. libzmq
-copies each frame when it is sent, so an arena is not read any more as soon as its job is over or abandoned.
+The thread owns the bulk link. A part counts as sent once the secondary has confirmed the arrival of its PART_END.
+libzmq copies each frame, so an arena is no longer read once its job has finished or was discarded.
 """
 
 from __future__ import annotations
@@ -35,20 +35,17 @@ log = logging.getLogger(__name__)
 
 DIGEST_BYTES = len(NO_DIGEST)
 
-# s without a confirmation after which a part is reported as cut short. The control link notices a dead secondary long
-# before; this bounds one that lives and does not read.
+# s without a confirmation after which sending fails. The control link detects a dead secondary much earlier. This limit
+# is for a running one that does not read.
 SEND_TIMEOUT = 5.0
-# s without a connection after which a part is reported as cut short, too: one attempt to connect may take so long.
-CONNECT_TIMEOUT = REOPEN_MS / 1000
-# s; how often the thread looks, while it waits, whether its job has been abandoned.
-SLICE = 0.05
-# s without a frame of digests. The secondary computes each of 64 MiB of pages, which may have to come from a disk.
-DIGESTS_TIMEOUT = 30.0
+CONNECT_TIMEOUT = REOPEN_MS / 1000  # s without a connection after which sending fails: the time of one attempt
+POLL_INTERVAL = 0.05  # s; how often a waiting thread checks whether its job was discarded
+DIGESTS_TIMEOUT = 30.0  # s per frame of digests. Each covers 64 MiB of pages, which may have to be read from disk
 
 
 @dataclass(frozen=True, slots=True)
 class SendSession:
-    """What the shipper has to know of a session to make its frames."""
+    """The session's values for frame headers."""
 
     number: int
     term: int
@@ -69,26 +66,25 @@ class _Fetch:
 
 
 @dataclass(slots=True)
-class _Abandon:
+class _Discard:
     done: threading.Event = field(default_factory=threading.Event)
 
 
-class _AbandonedError(Exception):
+class _DiscardedError(Exception):
     pass
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDigests:
-    """The answer to fetch_digests(): what pages the secondary holds already."""
+    """The result of fetch_digests()."""
 
-    digests: mmap.mmap | None  # 16 bytes for each pfn, all zero where it has no page; None: it did not tell
+    digests: mmap.mmap | None  # 16 bytes per pfn, zero for a missing page; None: the request has failed
 
 
 class Sender:
-    """Runs the shipping thread, and gives it its jobs.
+    """Runs the sender thread, and queues its jobs.
 
-    On that thread `report` is called with the outcome of each job: Shipped, SendFailed or Known. `fatal` is called with
-    an error that must end the daemon.
+    That thread calls `report` with the result of each job, and `fatal` with an error that must end the daemon.
     """
 
     def __init__(
@@ -99,18 +95,18 @@ class Sender:
         count_sent: Callable[[int, int], None],
         compressor: Compressor | None = None,
     ) -> None:
-        """`count_sent` is called for each frame, with the bytes that were staged and those that went out for them."""
+        """`count_sent` is called for each frame with its size before and after compression."""
         self._link = link
         self._report = report
         self._fatal = fatal
         self._count_sent = count_sent
         self._compressor = compressor
-        # Bytes of payload, since the start: what went out, and what that was before it was reduced.
+        # Total payload bytes after and before compression.
         self.sent_bytes = self.staged_bytes = 0
-        self._jobs: queue.SimpleQueue[_Job | _Fetch | _Abandon | None] = queue.SimpleQueue()
-        self._abandoning = threading.Event()  # set by abandon(), cleared by the thread once it has obeyed
-        self._broken_off: tuple[int, int] | None = None  # epoch and part that abort_part() has named
-        self._thread = threading.Thread(target=self._run, name="shipper", daemon=True)
+        self._jobs: queue.SimpleQueue[_Job | _Fetch | _Discard | None] = queue.SimpleQueue()
+        self._discarding = threading.Event()  # set by discard(), cleared by the thread
+        self._aborted: tuple[int, int] | None = None  # (epoch, part) of abort_part()
+        self._thread = threading.Thread(target=self._run, name="sender", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
@@ -120,29 +116,29 @@ class Sender:
 
     @property
     def confirmed_bytes(self) -> int:
-        """How many bytes have arrived at the secondary since the engine's start. Any thread may read this."""
+        """Total bytes that have arrived at the secondary. Thread-safe."""
         return self._link.confirmed
 
     def abort_part(self, epoch: int, part: int) -> None:
-        """Send no more frames of this part, if it is being shipped, except the one that ends it."""
-        self._broken_off = (epoch, part)
+        """Skip the remaining frames of this part if it is being sent, except PART_END."""
+        self._aborted = (epoch, part)
 
     def fetch_digests(self, session: SendSession, nr_pfns: int) -> None:
         self._jobs.put(_Fetch(session, nr_pfns))
 
-    def abandon(self, timeout: float) -> bool:
-        """Stop the present job, drop those that wait, and close the link. Returns True once no arena is read any more,
-        and False if that takes longer than `timeout` seconds.
+    def discard(self, timeout: float) -> bool:
+        """Abort the current job, drop queued ones, and close the link. Return True once no arena is read any more, or
+        False after `timeout` seconds.
         """
-        order = _Abandon()
-        self._abandoning.set()
-        self._jobs.put(order)
-        return order.done.wait(timeout)
+        request = _Discard()
+        self._discarding.set()
+        self._jobs.put(request)
+        return request.done.wait(timeout)
 
     def close(self) -> None:
-        """End the thread. After that the arenas can be freed."""
-        self._abandoning.set()
-        self._jobs.put(_Abandon())
+        """Stop the thread. Afterwards the arenas can be freed."""
+        self._discarding.set()
+        self._jobs.put(_Discard())
         self._jobs.put(None)
         if self._thread.ident is None:  # it could not be started
             self._run()
@@ -154,22 +150,21 @@ class Sender:
     def _run(self) -> None:
         try:
             while (job := self._jobs.get()) is not None:
-                if isinstance(job, _Abandon):
+                if isinstance(job, _Discard):
                     self._link.close()
-                    self._distrust()
-                    self._abandoning.clear()
+                    self._invalidate_cache()
+                    self._discarding.clear()
                     job.done.set()
-                elif not self._abandoning.is_set():
+                elif not self._discarding.is_set():
                     self._perform(job)
-        except BaseException as error:  # noqa: BLE001 - the daemon must not go on without its shipper
+        except BaseException as error:  # noqa: BLE001 - the daemon cannot continue without this thread
             self._fatal(error)
         finally:
             self._link.close()
             if self._compressor is not None:
                 self._compressor.close()
 
-    def _distrust(self) -> None:
-        """Make the reducer forget which pages the standby has, because that is no longer certain."""
+    def _invalidate_cache(self) -> None:
         if self._compressor is not None:
             self._compressor.invalidate_cache()
 
@@ -178,72 +173,71 @@ class Sender:
             if isinstance(job, _Fetch):
                 self._report(ReplicaDigests(self._fetch(job)))
             else:
-                self._ship(job)
+                self._send_part(job)
                 self._report(Sent(job.send.epoch, job.send.part))
-        except _AbandonedError:
+        except _DiscardedError:
             pass
         except CheckpointdError as error:
-            self._link.close()  # the secondary will miss what is half sent, and say so
+            self._link.close()  # the secondary will report the missing frames
             if isinstance(job, _Fetch):
-                log.warning("no page digests from the secondary (%s): copying every page", error)
+                log.warning("Cannot fetch page digests from the secondary: %s. Sending every page.", error)
                 self._report(ReplicaDigests(None))
             else:
                 self._report(SendFailed(job.send.epoch, job.send.part, str(error)))
 
-    def _ship(self, job: _Job) -> None:
+    def _send_part(self, job: _Job) -> None:
         send, started = job.send, time.monotonic_ns()
-        self._broken_off = None  # abort_part() meant an earlier attempt
-        again = send.ranges is not None
-        if again:
-            self._distrust()
+        self._aborted = None  # an earlier abort_part() applied to an earlier attempt
+        retransmit = send.ranges is not None
+        if retransmit:
+            self._invalidate_cache()
             if send.ranges == EVERYTHING and self._compressor is not None:
                 self._compressor.refused()
         elif self._compressor is not None:
             self._compressor.begin(final=send.final)
         for sequence, frame in enumerate(job.frames):
-            if self._broken_off == (send.epoch, send.part):
+            if self._aborted == (send.epoch, send.part):
                 break
             if send.ranges is None or any(first <= sequence <= last for first, last in send.ranges):
-                self._check_abandoned()
-                failpoints.point("ship.frame")
-                self._ship_frame(job, frame, sequence, calibrating=again)
+                self._check_discarded()
+                failpoints.point("send.frame")
+                self._send_frame(job, frame, sequence, retransmit=retransmit)
         nbytes = sum(frame.payload.nbytes for frame in job.frames)
-        failpoints.point("ship.end")
+        failpoints.point("send.end")
         end = PartEnd(len(job.frames), send.final, nbytes).pack()
         self._send(seal(self._header(job, Kind.PART_END, len(job.frames)), end, job.session.key), end)
         self._wait_for(self._link.flush)
-        if self._compressor is not None and not again:
-            # A part waits for a round trip, whatever its size: that is no cost of its bytes.
+        if self._compressor is not None and not retransmit:
+            # Every part waits for one round trip, which is not a cost per byte.
             self._compressor.sent(max(0, time.monotonic_ns() - started - self._link.round_trip_ns))
-        failpoints.point("ship.shipped")
+        failpoints.point("send.done")
 
     def _wait_for(self, done: Callable[[float], bool]) -> None:
-        """Call `done` again and again until it returns True. Each call gets the seconds that it may take. Raises
-        CheckpointdError once the secondary has confirmed nothing for SEND_TIMEOUT, or there was no connection for
-        CONNECT_TIMEOUT. A slow link that still confirms bytes is not given up.
+        """Call `done` with a timeout until it returns True. Raises CheckpointdError after SEND_TIMEOUT without a
+        confirmation, or CONNECT_TIMEOUT without a connection. A slow link that confirms bytes never times out.
         """
         waited, confirmed = 0.0, self._link.confirmed
-        while not done(SLICE):
-            self._check_abandoned()
-            waited += SLICE
+        while not done(POLL_INTERVAL):
+            self._check_discarded()
+            waited += POLL_INTERVAL
             if self._link.confirmed != confirmed:
                 waited, confirmed = 0.0, self._link.confirmed
             elif waited >= (CONNECT_TIMEOUT if self._link.problem else SEND_TIMEOUT):
-                why = self._link.problem or "the secondary does not read"
-                raise CheckpointdError(f"nothing has arrived for {waited:.0f} s: {why}")
+                why = self._link.problem or "the secondary is not reading"
+                raise CheckpointdError(f"no data was delivered for {waited:.0f} s: {why}")
 
-    def _ship_frame(self, job: _Job, frame: Frame, sequence: int, *, calibrating: bool) -> None:
+    def _send_frame(self, job: _Job, frame: Frame, sequence: int, *, retransmit: bool) -> None:
         length = frame.payload.nbytes
-        reduced = None
-        if self._compressor is not None and not calibrating:
-            reduced = self._compressor.reduce(frame)
-        if reduced is None:
+        compressed = None
+        if self._compressor is not None and not retransmit:
+            compressed = self._compressor.compress(frame)
+        if compressed is None:
             header = self._header(job, frame.kind, sequence)
             header = replace(header, length=length, digest=frame.digest)
             self._send(header, frame.payload, staged=length)
         else:
             header = self._header(job, Kind.COMPRESSED, sequence)
-            self._send(seal(header, reduced, job.session.key), reduced, staged=length)
+            self._send(seal(header, compressed, job.session.key), compressed, staged=length)
 
     @staticmethod
     def _header(job: _Job, kind: Kind, sequence: int) -> Header:
@@ -251,31 +245,28 @@ class Sender:
         return Header(kind, session.number, session.term, send.epoch, send.part, sequence)
 
     def _send(self, header: Header, payload: bytes | memoryview, *, staged: int | None = None) -> None:
-        """Send one frame, and count its bytes. `staged`: how many bytes of an arena it stands for; None: as many as it
-        has.
-        """
+        """Send one frame, and count its bytes. `staged`: its size before compression, if it is compressed."""
         self._wait_for(lambda slice_s: self._link.send(header, payload, timeout_s=slice_s))
         before = header.length if staged is None else staged
         self.sent_bytes += header.length
         self.staged_bytes += before
         self._count_sent(before, header.length)
 
-    def _check_abandoned(self) -> None:
-        if self._abandoning.is_set():
-            raise _AbandonedError
+    def _check_discarded(self) -> None:
+        if self._discarding.is_set():
+            raise _DiscardedError
 
     def _fetch(self, job: _Fetch) -> mmap.mmap:
         session = job.session
-        # This memory is touched only where digests come. A bytearray would be zeroed while no other thread can run, and
-        # the watcher of a slow host took its engine for stuck.
+        # Mapped lazily. Zeroing a bytearray holds the GIL, which made the supervisor of a slow host report a stall.
         digests = reserve(job.nr_pfns * DIGEST_BYTES, "--checkpoint-buffer")
         self._send(Header(Kind.DIGESTS_REQUEST, session.number, session.term), b"")
         waited = 0.0
         while waited < DIGESTS_TIMEOUT:
-            received = self._link.receive(SLICE)
-            self._check_abandoned()
+            received = self._link.receive(POLL_INTERVAL)
+            self._check_discarded()
             if received is None:
-                waited += SLICE
+                waited += POLL_INTERVAL
                 continue
             header, payload = received
             if (header.kind, header.session, header.term) != (Kind.DIGESTS, session.number, session.term):
@@ -286,8 +277,8 @@ class Sender:
             waited = 0.0
             at = first * DIGEST_BYTES
             if at + len(body) > len(digests):
-                raise CheckpointdError("the secondary's page digests do not fit this guest")
+                raise CheckpointdError("the secondary's page digests exceed the guest's memory size")
             digests[at : at + len(body)] = body
             if header.flags:
                 return digests
-        raise CheckpointdError(f"nothing came for {DIGESTS_TIMEOUT:.0f} s")
+        raise CheckpointdError(f"no reply within {DIGESTS_TIMEOUT:.0f} s")

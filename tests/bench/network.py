@@ -235,4 +235,4 @@ class _Epochs(threading.Thread):
         waits = [self._output.fileno()] if self._on_demand else []
         if select.select(waits, [], [], min(seconds, 0.1))[0]:
             os.eventfd_read(waits[0])
-            self._pacer.ask(Trigger.OUTPUT_WAITS, time.monotonic_ns())
+            self._pacer.request(Trigger.OUTPUT_WAITS, time.monotonic_ns())

@@ -17,7 +17,7 @@ from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import SendPart, Sent
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.send import Sender, SendSession
-from checkpointd.primary.send.compression_policy import WARM, AdaptiveCompression
+from checkpointd.primary.send.compression_policy import WARM_UP, AdaptiveCompression
 from checkpointd.primary.send.compressor import Compressor
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.frames import Kind
@@ -37,7 +37,7 @@ TEXT = "the sender, compared with bare sockets that send frames of 1 MiB"
 SIZES = {Size.SMALL: (4, 2, 1), Size.FULL: (32, 32, 8)}
 PAGES = 256  # of a frame
 PAGE = 4096
-FIRST = WARM + 4  # parts that do not count
+FIRST = WARM_UP + 4  # parts that do not count
 PART_END = 16  # bytes that end each part
 TIMEOUT = 60.0  # s, for one part
 HISTORY = 64 << 20  # bytes; --delta-cache as it is by default

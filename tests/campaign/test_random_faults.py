@@ -67,7 +67,7 @@ class FaultInjector:
                 self._wait()
                 engine.gate.let_go()
             case "ship":
-                point = self._random.choice(["ship.frame", "ship.end"])
+                point = self._random.choice(["send.frame", "send.end"])
                 failpoints.arm(f"{point}@{self._random.randrange(1, 5)}=fail")
             case "lose acks" | "mute":
                 acks.lose, acks.mute = what == "lose acks", what == "mute"

@@ -201,10 +201,10 @@ def test_standalone_after_secondary_loss_releases_output(site: Site) -> None:
     primary, secondary = site.protect()
     site.client("user").set("key", "before")
     (entry,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
-    with pytest.raises(FenceError, match="is heard"):
+    with pytest.raises(FenceError, match="is reachable, so its host is running"):
         send_command(entry, "standalone", guest=site.info.uuid)
     secondary.kill()
-    primary.state("holding")
+    primary.state("disconnected")
     until(lambda: _accepts_standalone(entry, site.info), "the acceptance of the override")
     assert site.client("after").set("key", "alone").version == 2
     site.rig.secondary(*QUICK).ready().state("standby")
@@ -243,7 +243,7 @@ def test_primary_with_another_secondary_is_refused_while_a_replica_may_exist(sit
     primary.kill()
     elsewhere = site.rig.start("elsewhere", "primary", "--domid", str(DOMID), "--secondary", "127.0.0.1:1:2")
     assert elsewhere.wait() == UsageError.exit_code
-    assert "may have a replica" in elsewhere.tail()
+    assert "may still have a replica" in elsewhere.tail()
 
 
 def test_primary_after_failover_accepts_any_secondary(site: Site) -> None:
@@ -300,7 +300,7 @@ def test_secondary_loss_with_block_policy_buffers_output(site: Site) -> None:
     primary, secondary = site.protect("--on-peer-loss", "block", "--peer-timeout", "400ms")
     secondary.kill()
     since = primary.catch_up()
-    primary.state("holding")
+    primary.state("disconnected")
     site.send("writer 1 set key value")
     until(lambda: site.view().held, "a buffered reply")
     site.wait_step()
@@ -315,7 +315,7 @@ def test_secondary_loss_with_continue_policy_releases_output(site: Site) -> None
     """A heartbeat timeout is not enough. Output is released only once the secondary's process is known to be dead."""
     primary, secondary = site.protect("--on-peer-loss", "continue", "--peer-timeout", "400ms")
     os.kill(secondary.pid, signal.SIGSTOP)
-    primary.state("holding")
+    primary.state("disconnected")
     site.send("writer 1 set key value")
     until(lambda: site.view().held, "a buffered reply")
     assert site.view().shut
@@ -338,7 +338,7 @@ def test_secondary_frozen_beyond_its_timeout_does_not_fail_over(site: Site) -> N
     secondary.catch_up()
     before = len(secondary.notifications)
     os.kill(secondary.pid, signal.SIGSTOP)
-    primary.state("holding")  # after 2 s, twice the secondary's timeout
+    primary.state("disconnected")  # after 2 s, twice the secondary's timeout
     since = primary.catch_up()
     os.kill(secondary.pid, signal.SIGCONT)
     primary.state("protected", since=since)
@@ -368,7 +368,7 @@ def test_primary_with_dirty_rate_above_link_rate_aborts_protection(site: Site) -
     assert primary.wait() == ProtectionLostError.exit_code
     secondary.state("invalidated")
     assert not site.view().shut
-    assert "protection is given up" in primary.tail()
+    assert "Protection was aborted" in primary.tail()
     site.wait_step()
 
 

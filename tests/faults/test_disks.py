@@ -67,7 +67,7 @@ def test_resync_to_a_restarted_secondary_sends_only_changed_regions(pair: Pair, 
     engine = protected(pair.engine(store, standby))
     until(lambda: engine.domain.disks and engine.domain.disks.recorder.synced, "the synced epoch")
     before = engine.gate.disk_bytes
-    standby.owe_nobody()
+    standby.stop_without_waiting()
     standby.stop()
     control, bulk = standby.ports
     again = pair.standby(control_port=control, bulk_port=bulk)

@@ -229,6 +229,6 @@ def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> Non
         engine.wait("protected")
         engine.committed()
         assert standby.replica(guest).equal
-    assert "holding" in faulty.states
+    assert "disconnected" in faulty.states
     assert healthy.states == ["syncing", "protected"]
     assert not standby.alarm(guests[1])

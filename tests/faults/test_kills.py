@@ -35,7 +35,7 @@ PLANS = [
     steady("hv.output_close", ENGINE, SEED),
     # transmission and output release
     steady("primary.after-pause", MACHINE, SEED),
-    steady("ship.frame", MACHINE, SEED),
+    steady("send.frame", MACHINE, SEED),
     steady("primary.before-release", DAEMONS, SEED),
     # on the secondary
     steady("secondary.before-ack", GUEST, SEED),
@@ -54,9 +54,9 @@ PLANS = [
     steady("hv.resume", STALL, SEED),
     steady("secondary.before-commit", STALL, SEED),
     # initial sync and resync
-    Plan(SEED, Phase.INITIAL_SYNC, MACHINE, "ship.end"),
+    Plan(SEED, Phase.INITIAL_SYNC, MACHINE, "send.end"),
     Plan(SEED, Phase.INITIAL_SYNC, SECONDARY_ONLY, DISK_COPY, 20),
-    Plan(SEED, Phase.RESYNC, MACHINE, "ship.frame"),
+    Plan(SEED, Phase.RESYNC, MACHINE, "send.frame"),
     # during the failover
     during_failover("secondary.before-fence", ENGINE, SECONDARY_ONLY, SEED),
     during_failover("secondary.before-fence", ENGINE, STALL, SEED, returns=True),

@@ -222,7 +222,7 @@ def test_hypervisor_call_failing_while_disconnected_is_retried(pair: Pair, call:
     )
     acks = standby.acks(guest)
     acks.mute = True
-    engine.wait("holding")
+    engine.wait("disconnected")
     on.set()
     toolstack.balloon_out(guest.info, [300, 301])
     until(lambda: failing, f"a failure of {call}")
@@ -270,7 +270,7 @@ def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: 
     engine.acked_beyond(2048 // 64 + 1)
     shipper = engine.service._sender
     assert shipper._compressor is not None
-    assert shipper._compressor._history.capacity < 512
+    assert shipper._compressor._cache.capacity < 512
     assert shipper.sent_bytes < shipper.staged_bytes  # the ratio depends on the guest's steps per epoch
     assert standby.replica(guest).equal
     assert not standby.alarm(guest)
@@ -343,7 +343,7 @@ def test_failed_epoch_reservation_stops_protection_cleanly(pair: Pair) -> None:
     until(lambda: engine.thread.over, "the engine's exit")
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == ProtectionLostError.exit_code
-    assert "no space left" in engine.thread.ending.text
+    assert "no space left" in str(engine.thread.ending.reason)
     assert standby.state(guest) == "invalidated"
 
 
@@ -483,13 +483,13 @@ def test_status_before_protected_is_announced_shows_no_stale_duration(
 ) -> None:
     """The loop performs the instructions of a new state before it announces the state. `status` may run in between."""
     seen: list[tuple[float, dict[str, Any]]] = []
-    announce = service.PrimaryService._tell_state
+    announce = service.PrimaryService._publish_state
 
     def status_first(engine: service.PrimaryService, before: Any) -> None:
         seen.append((time.time(), engine.status()))
         announce(engine, before)
 
-    monkeypatch.setattr(service.PrimaryService, "_tell_state", status_first)
+    monkeypatch.setattr(service.PrimaryService, "_publish_state", status_first)
     pair.engine(pair.guest(), pair.standby())
     until(lambda: any(status["state"] == "protected" for _, status in seen), "protection")
     assert all(status["since"] >= now for now, status in seen)

@@ -27,7 +27,7 @@ def test_stalled_epochs_release_output_after_the_maximum_delay(pair: Pair) -> No
     engine.gate.hold(lambda header: True)
     assert client.set("key", "value").version == 1
     assert standby.state(guest) != "standby", "the replica must be invalid before the reply is released"
-    assert "holding" in engine.states
+    assert "invalidating" in engine.states
     engine.gate.let_go()
     engine.wait("protected")
     engine.committed()
@@ -42,8 +42,8 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     engine.committed()
     before = engine.service._sender.sent_bytes
     # The guest sends nothing, so simulate a buffered packet.
-    engine.service._stats.output_waiting = lambda: 0 if "holding" in engine.states else 10_000 * MS  # type: ignore[method-assign]
-    until(lambda: "holding" in engine.states, "the expiry of the maximum delay")
+    engine.service._stats.output_waiting = lambda: 0 if "invalidating" in engine.states else 10_000 * MS  # type: ignore[method-assign]
+    until(lambda: "invalidating" in engine.states, "the expiry of the maximum delay")
     engine.wait("protected")
     engine.committed()
     assert engine.service._sender.sent_bytes - before < sent / 10
@@ -89,7 +89,7 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair)
     until(lambda: engine.thread.over, "the engine's exit")
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == UnsupportedGuestError.exit_code
-    assert "on the network" in engine.thread.ending.text
+    assert "on the network" in str(engine.thread.ending.reason)
     assert not toolstack.look(guest.info).shut
     assert standby.driver(guest).machine.committed is None, "the replica must be invalid before the request is released"
 

@@ -104,7 +104,7 @@ def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, plante
     guest, standby, engine = pair.protected("dirty:64@50", compression="always")
     reducer = engine.service._sender._compressor
     assert reducer is not None
-    reduce = reducer.reduce
+    reduce = reducer.compress
 
     def twice(frame: Frame) -> bytes | None:
         """Update the cache with a frame that is never sent."""
@@ -113,7 +113,7 @@ def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, plante
 
     engine.committed()
     if planted:
-        reducer.reduce = twice  # type: ignore[method-assign]  # the plant
+        reducer.compress = twice  # type: ignore[method-assign]  # the plant
     engine.committed()
     engine.committed()
     assert standby.replica(guest).equal
@@ -132,8 +132,8 @@ def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monke
     acks = standby.acks(guest)
     delivered = InFlightParts.delivered
 
-    def too_early(self: InFlightParts, epoch: int, part: int, now: int, *, whole: bool = True) -> bool:
-        known = delivered(self, epoch, part, now, whole=whole)
+    def too_early(self: InFlightParts, epoch: int, part: int, now: int, *, complete: bool = True) -> bool:
+        known = delivered(self, epoch, part, now, complete=complete)
         if acks.lose:
             assert self.head is not None
             self._free.append(self.head.arena)
@@ -185,7 +185,7 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
     """An aborted epoch counts as sent, so its dirty bits are lost. The oracle or the audit detects the stale pages."""
     guest, standby, engine = pair.protected(audit_pages=audit_pages)
 
-    understand = PrimaryMachine._understand
+    understand = PrimaryMachine._dispatch
 
     def landed(self: PrimaryMachine, event: PrimaryEvent) -> None:
         if not isinstance(event, SendFailed):
@@ -194,14 +194,14 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
         head = self._in_flight.head
         assert head is not None
         head.acked = head.delivered = True
-        self._in_flight.land()
-        self.do(ClearDirty(head.arena, head.epoch))
+        self._in_flight.pop_complete()
+        self._emit(ClearDirty(head.arena, head.epoch))
 
     if planted:
-        monkeypatch.setattr(PrimaryMachine, "_understand", landed)
+        monkeypatch.setattr(PrimaryMachine, "_dispatch", landed)
     with engine.at_rest():
         guest.consume("writer 1 set key value")
-        failpoints.arm("ship.end=fail")
+        failpoints.arm("send.end=fail")
     engine.acked_beyond(2)
     assert failpoints.armed()[0].hits >= 1, "no send was aborted"
     if planted and audit_pages:
@@ -300,7 +300,7 @@ def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -
     client, checked = guest.client("writer"), "writer.key"
     checker.answer("set", checked, "old", client.set(checked, "old"))
     if planted:
-        pause = engine.service._checkpointer.pause
+        pause = engine.service._checkpointer.checkpoint
 
         def leaking(step: Checkpoint) -> PrimaryEvent:
             staged = pause(step)
@@ -308,7 +308,7 @@ def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -
                 engine.domain.output.release(staged.closed)
             return staged
 
-        engine.service._checkpointer.pause = leaking  # type: ignore[method-assign]  # the plant
+        engine.service._checkpointer.checkpoint = leaking  # type: ignore[method-assign]  # the plant
     with engine.at_rest():
         held = engine.epoch
         engine.gate.hold(lambda header: header.epoch >= held)
@@ -395,7 +395,7 @@ def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut
     if standby.state(guest) == "failed":
         found = standby.alarm(guest)
         assert "torn" in found
-        standby.owe_nobody()  # otherwise its shutdown would wait for the failover forever
+        standby.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
     else:
         began = inputlog.read(guest.logs[1]).base_step
         if began != steps[max(acks.sent)]:
@@ -423,7 +423,7 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     standby.wait(guest, "active", "failed")
     if standby.state(guest) == "failed":
         assert "its device does not fit its memory" in standby.alarm(guest)
-        standby.owe_nobody()  # otherwise its shutdown would wait for the failover forever
+        standby.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
     assert (standby.state(guest) == "failed") == bool(found)
     assert_detected(found, planted)
 

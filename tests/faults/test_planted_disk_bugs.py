@@ -169,7 +169,7 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     until(lambda: standby.state(guest) in ("failed", "active") or _has_no_replica(standby, guest), "a decision")
     found = standby.alarm(guest) if standby.state(guest) == "failed" else ""
     assert standby.state(guest) != "active"
-    standby.owe_nobody()
+    standby.stop_without_waiting()
     assert_detected(found, planted)
 
 

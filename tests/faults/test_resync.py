@@ -35,7 +35,7 @@ OPTIONS: dict[str, Any] = {"disk_journal": MIB, "peer_timeout": 3600 * 10**9}
 @pytest.fixture(autouse=True)
 def no_scrub(monkeypatch: pytest.MonkeyPatch) -> None:
     """The scrub reads the disks, too, and would be counted."""
-    monkeypatch.setattr(scrub.Scrub, "look", lambda *_: [])
+    monkeypatch.setattr(scrub.Scrub, "poll", lambda *_: [])
 
 
 def disk_of(guest: Guest) -> Path:
@@ -106,7 +106,7 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
         monkeypatch.setattr(owner, method, counting)
 
     if lost == "secondary":
-        standby.owe_nobody()
+        standby.stop_without_waiting()
         standby.stop()
     elif lost == "link":
         link = standby.acks(guest)
@@ -151,7 +151,7 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     volume = standby.volume(guest)
     host_dir = EmbeddedHypervisor("secondary", guest.run_dir).records(pair.directory / "state").host_dir
     guest.kill()
-    standby.owe_nobody()
+    standby.stop_without_waiting()
     standby.stop()
     standby = pair.standby(**OPTIONS)
 

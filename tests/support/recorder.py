@@ -37,7 +37,6 @@ def record(
             except CaptureFailedError as error:
                 sys.stderr.write(f"retrying: {error}\n")
             else:
-                capture.write_tail()
                 capture.seal()
                 ends.append(file.tell())
             if time.monotonic() >= due:  # let the guest run after a long pause

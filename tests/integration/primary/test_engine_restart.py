@@ -1,4 +1,4 @@
-"""A second engine for a guest: whose pages the secondary has already, or which has rebooted."""
+"""Engine restarts: with pages that the secondary already has, after a reboot, and after errors."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
-ARENA_PAGES = 512  # the whole guest
+ARENA_PAGES = 512  # all of the guest's memory
 
 
-def test_an_idle_guest_is_protected_again_without_sending_a_page(pair: Pair) -> None:
-    """Every page is known, so no live part comes to be: its dirty bits must not stay in the arena."""
+def test_restart_with_idle_guest_protects_without_sending_pages(pair: Pair) -> None:
+    """Every page is known, so pre-copy stages no part. Its dirty bits must not stay in the arena."""
     guest = pair.guest()
-    standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)  # no time without an engine is long
+    standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)  # no timeout between the engines
     first = pair.engine(guest, standby)
     first.wait("protected")
     first.committed()
     first.service._events.put(RuntimeError("the engine dies"))
     first.thread.join()
-    assert first.service.status()["role"] == "primary"  # the HTTP thread asks, and ends later
+    assert first.service.status()["role"] == "primary"  # the HTTP thread stops later, and may still call this
     first.stop()
     second = pair.engine(guest, standby)
     second.wait("protected")
@@ -51,8 +51,8 @@ def test_an_idle_guest_is_protected_again_without_sending_a_page(pair: Pair) -> 
     assert standby.replica(guest).equal
 
 
-def test_an_engine_that_has_just_attached_is_not_taken_for_one_that_is_stuck(pair: Pair, tmp_path: Path) -> None:
-    """The standby looks at the host after the new engine has attached, and before its Hello has come."""
+def test_newly_attached_engine_is_not_treated_as_stuck(pair: Pair, tmp_path: Path) -> None:
+    """The secondary probes the host after the new engine has attached, but before its HELLO arrives."""
     guest = pair.guest()
     standby = pair.standby(engine_restart_timeout=int(LIMIT) * 1000 * MS)
     engine = pair.engine(guest, standby)
@@ -66,15 +66,15 @@ def test_an_engine_that_has_just_attached_is_not_taken_for_one_that_is_stuck(pai
         assert standby.state(guest) == "engine-lost"
 
 
-def test_a_pause_voids_what_is_known(pair: Pair, tmp_path: Path) -> None:
-    """A page changes, is staged by the pause, and changes back. If the engine went on trusting the digests that it got
-    before, a later round would leave the page out, while the secondary has the version in between.
+def test_checkpoint_clears_replica_digests(pair: Pair, tmp_path: Path) -> None:
+    """A page changes, is checkpointed, and changes back. With the old digests, a later pre-copy would skip the page,
+    although the secondary has the intermediate version.
     """
     guest = pair.guest()
     hypervisor = EmbeddedHypervisor("primary", tmp_path / "run")
     with closing(hypervisor.attach(guest.info.domid)) as domain:
         nr_pfns = domain.info.nr_pfns
-        taker = MemoryCapture(
+        capture = MemoryCapture(
             domain.table,
             nr_pfns,
             native.DigestKey(bytes(32)),
@@ -84,16 +84,16 @@ def test_a_pause_voids_what_is_known(pair: Pair, tmp_path: Path) -> None:
             audit_pages=0,
             suspend_timeout_ns=int(LIMIT * 1e9),
         )
-        with closing(taker):
+        with closing(capture):
             domain.enable_dirty_log()
-            taker.dirty.mark_all()
-            taker.known = bytearray(nr_pfns * native.DIGEST_SIZE)
-            assert taker.take(0).status == 0
-            assert taker.known is None
+            capture.dirty.mark_all()
+            capture.known = bytearray(nr_pfns * native.DIGEST_SIZE)
+            assert capture.take(0).status == 0
+            assert capture.known is None
 
 
-def test_a_reboot_is_followed_to_the_new_domain(pair: Pair, tmp_path: Path) -> None:
-    """The new domain is not there yet when the old one ends."""
+def test_after_reboot_returns_new_domain(pair: Pair, tmp_path: Path) -> None:
+    """The new domain does not exist yet when the old one ends."""
     guest = pair.guest()
     standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)
     engine = pair.engine(guest, standby)
@@ -108,10 +108,8 @@ def test_a_reboot_is_followed_to_the_new_domain(pair: Pair, tmp_path: Path) -> N
     assert (found.uuid, found.domid) == (guest.info.uuid, guest.info.domid + 1)
 
 
-def test_a_guest_that_was_taken_over_is_left_to_the_other_side(pair: Pair, tmp_path: Path) -> None:
-    """The toolstack here is not asked to see to the guest's end, because it might start the guest anew. The operator is
-    not asked to protect it again.
-    """
+def test_refusal_after_failover_skips_toolstack_and_records_peer_as_owner(pair: Pair, tmp_path: Path) -> None:
+    """The local toolstack's shutdown action is skipped, because it might restart the guest."""
     guest = pair.guest()
     uuid, records = guest.info.uuid, OwnershipStore(tmp_path / "state", "primary")
     old = records.update(uuid, lambda record: start_gate.adopted(record, guest.info, []))
@@ -133,17 +131,15 @@ def test_a_guest_that_was_taken_over_is_left_to_the_other_side(pair: Pair, tmp_p
     assert records.load(uuid).owner is Side.PEER
 
 
-def test_a_reboot_that_comes_to_nothing_is_said(pair: Pair, tmp_path: Path) -> None:
+def test_after_reboot_without_new_domain_raises(pair: Pair, tmp_path: Path) -> None:
     guest = pair.guest()  # it has not rebooted
-    with pytest.raises(NoSuchDomainError, match="said that it reboots"):
+    with pytest.raises(NoSuchDomainError, match="shut down for a reboot"):
         main._after_reboot(EmbeddedHypervisor("primary", tmp_path / "run"), guest.info, lambda: False, 0.1)
 
 
-def test_words_of_a_session_that_was_given_up_are_not_about_the_next(
-    pair: Pair, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Words wait in the loop's queue while the loop is busy. One failed audit, told twice, must not end two sessions,
-    and a welcome of the old session must not begin the copy in the new one.
+def test_messages_of_discarded_session_are_ignored(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
+    """Messages queue up while the loop is busy. One failed audit that is reported twice must not end two sessions, and
+    a HELLO_ACK of the old session must not start the full sync in the new one.
     """
     guest = pair.guest()
     standby = pair.standby()
@@ -168,22 +164,26 @@ def test_words_of_a_session_that_was_given_up_are_not_about_the_next(
     engine.wait("connecting", "syncing")
     engine.wait("protected")
     engine.committed()
-    assert sum("retired its replica" in record.message for record in caplog.records) == 1
+    assert (
+        sum(record.message.startswith("The secondary invalidated its replica: audit") for record in caplog.records) == 1
+    )
     assert standby.replica(guest).equal
 
 
-def test_an_arena_that_just_does_not_fit_the_secondary_is_refused_at_once(pair: Pair) -> None:
-    """A full arena and all that goes with its pages would be larger than the secondary takes, each time it is sent."""
+def test_arena_larger_than_receive_buffer_aborts_protection(pair: Pair) -> None:
+    """A full arena with its overhead would exceed the receive buffer at every attempt."""
     guest = pair.guest(memory=8 << 20)
     standby = pair.standby(receive_buffer=4 << 20)
     engine = pair.engine(guest, standby, checkpoint_buffer=4 << 20)
     engine.thread.join()
     assert engine.thread.ending is not None
-    assert "--receive-buffer" in engine.thread.ending.text
+    assert engine.thread.ending.reason.code == "receive-buffer-too-small"
 
 
-def test_an_engine_whose_arena_does_not_fit_retires_the_replica_of_the_one_before(pair: Pair) -> None:
-    """The engine has the session by then. If it just left, the standby would activate a guest that is well."""
+def test_arena_larger_than_receive_buffer_invalidates_previous_replica(pair: Pair) -> None:
+    """The session has been accepted by then. If the engine just exited, the secondary would fail over a healthy
+    guest.
+    """
     guest = pair.guest(memory=8 << 20)
     standby = pair.standby(receive_buffer=5 << 20, peer_timeout=int(LIMIT) * 1000 * MS)
     first = pair.engine(guest, standby, checkpoint_buffer=1 << 20)
@@ -196,8 +196,8 @@ def test_an_engine_whose_arena_does_not_fit_retires_the_replica_of_the_one_befor
     standby.wait(guest, "invalidated")
 
 
-def test_an_engine_that_has_no_thread_to_spare_ends_and_says_so(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such an engine once hung, because it never closed its links."""
+def test_thread_start_failure_ends_engine_with_error(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the engine hung, because it never closed its links."""
     monkeypatch.setattr(Watchdog, "start", Mock(side_effect=RuntimeError("can't start new thread")))
     engine = pair.engine(pair.guest(), pair.standby())
     engine.thread.join()
@@ -205,8 +205,8 @@ def test_an_engine_that_has_no_thread_to_spare_ends_and_says_so(pair: Pair, monk
     engine.thread.error = None
 
 
-def test_what_ends_the_shipper_is_what_the_engine_ends_with(pair: Pair) -> None:
-    """The error's traceback holds frames, so their arena cannot be freed. The engine must not report that instead."""
+def test_sender_error_is_the_engines_error(pair: Pair) -> None:
+    """The traceback references an arena, which therefore cannot be freed. That must not mask the original error."""
     guest = pair.guest()
     standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)
     engine = pair.engine(guest, standby)
@@ -215,15 +215,15 @@ def test_what_ends_the_shipper_is_what_the_engine_ends_with(pair: Pair) -> None:
     def broken(header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
         raise ValueError("broken")
 
-    engine.gate.send = broken  # type: ignore[method-assign]  # as no link should be
+    engine.gate.send = broken  # type: ignore[method-assign]  # fault injection
     guest.transport().send(b"one 1 set k v")
     engine.thread.join()
     assert isinstance(engine.thread.error, ValueError)
     engine.thread.error = None
 
 
-def test_the_watchdog_waits_longer_than_an_idle_loop(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An idle loop turns once a heartbeat. With rare ones and a short --stall-timeout idle engines were once killed."""
+def test_watchdog_timeout_exceeds_idle_loop_period(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: with a long heartbeat period and a short --stall-timeout, idle engines were killed."""
     limits: list[float] = []
 
     class Watched(Watchdog):

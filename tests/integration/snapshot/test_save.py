@@ -150,7 +150,7 @@ def test_a_guest_that_has_grown_beyond_its_configuration_is_not_saved(
     """No domain could be built from the image, and the guest would be gone."""
     info = primary.guest("dirty:200@50", pages=1024)
     monkeypatch.setattr(EmbeddedDomain, "configuration", lambda _: SavedConfig("{}", 100))
-    with pytest.raises(HypervisorError, match=r"has grown .* save it once more"):
+    with pytest.raises(HypervisorError, match=r"has grown .* Save the guest again"):
         save(info, after=AfterSave.DESTROY)
     assert left(run_dir) == []
     assert not toolstack.look(info).paused

@@ -30,9 +30,9 @@ ENGINE_POINTS = (
     "hv.output_close",
     "hv.resume",
     "primary.after-pause",
-    "ship.frame",
-    "ship.end",
-    "ship.shipped",
+    "send.frame",
+    "send.end",
+    "send.done",
     "primary.before-release",
     "primary.after-release",
 )
@@ -55,7 +55,7 @@ HOST_POINTS = (*REQUEST_POINTS, "host.suspended")
 DISK_COPY = "disk.copy"  # in the guest's host process, during the initial sync
 EPOCH_POINTS = ENGINE_POINTS + SECONDARY_POINTS + HOST_POINTS
 # Hit during pre-copy: before the first epoch, and after an engine restart.
-PRECOPY_POINTS = ("primary.before-round", "hv.harvest", "hv.types", "ship.frame", "ship.end")
+PRECOPY_POINTS = ("primary.before-precopy", "hv.harvest", "hv.types", "send.frame", "send.end")
 BEFORE_FENCE = ("secondary.before-probe", "secondary.before-fence")
 # From host.before-bind on, the guest starts and keeps running even if the secondary dies.
 GUEST_INDEPENDENT = ("host.before-bind", "host.started", "secondary.after-start")

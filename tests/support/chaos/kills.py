@@ -271,7 +271,7 @@ class _EpochScenario(_Scenario):
                 self.check(code in left, f"the resumed engine exited with {code}, not {left}")
                 self.expect_failover()
             case "secondary":
-                self.on.process_of(PRIMARY).state("holding", since=self._since)
+                self.on.process_of(PRIMARY).state("disconnected", since=self._since)
                 self.check(self.on.clients.no_replies_for(0.3), "output was released while the secondary was stopped")
                 resume(target.pid)
                 self.expect_protected(self.on.process_of(PRIMARY).catch_up())

@@ -122,7 +122,7 @@ class FakeReader:
     def __init__(self) -> None:
         self.calls: list[Callable[[], LocalChecksums | None]] = []
 
-    def do(self, call: Callable[[], LocalChecksums | None]) -> None:
+    def submit(self, call: Callable[[], LocalChecksums | None]) -> None:
         self.calls.append(call)
 
     def close(self) -> None:
@@ -152,9 +152,9 @@ class FakeComparison(RegionComparer):
             there = volumes[wanted.disk][region * REGION_BYTES : (region + 1) * REGION_BYTES]
             late = (wanted.disk, region) in waiting
             digests.append(IN_MEMORY if late else self._key.digest(there))
-        self.heard(RegionsReply(wanted.number, epoch, b"".join(digests)), self._key)
+        self.on_remote(RegionsReply(wanted.number, epoch, b"".join(digests)), self._key)
 
     def read_some(self) -> None:
         """Let the engine read the regions of one answer."""
         if self.reader.calls and (read := self.reader.calls.pop(0)()):
-            self.read(read)
+            self.on_local(read)

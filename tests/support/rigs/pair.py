@@ -1,8 +1,8 @@
-"""Both services in threads of the test's own process, against a real embedded host and over real sockets, so that
-code can be replaced (a bug be planted) between any two parts of them.
+"""Runs both services in threads of the test process, with a real embedded host and real sockets, so that a bug can be
+planted between any two components.
 
-What can be hooked into without patching: the native table (`Table`), the bulk link (`Gate`), the acks (`Standby.acks`)
-and the moment of the next epoch (`Engine.no_epochs`).
+Hooks that need no patching: the native table (`Table`), the bulk link (`Gate`), the acks (`Secondary.acks`) and the
+time of the next checkpoint (`Engine.no_epochs`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import Context
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.primary import machine as protection
-from checkpointd.primary.service import ExitStatus, PrimaryService
+from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.service import PrimaryService
 from checkpointd.secondary import machine as standby
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
@@ -63,7 +64,7 @@ POLL = 0.002  # s
 
 
 class Guest:
-    """A fresh embedded guest in a host process of its own."""
+    """A newly booted embedded guest in a separate host process."""
 
     def __init__(self, run_dir: Path, program: str, memory: int, domid: int = 4, disk: int = 0) -> None:
         """`memory` and `disk` in bytes; 0: it has no disk."""
@@ -90,7 +91,7 @@ class Guest:
 
     @property
     def logs(self) -> list[Path]:
-        """The input logs that explain the guest, wherever it runs: its first host's, and that of its activation."""
+        """The guest's input logs: that of its first host, and that after a failover."""
         places = [self.run_dir / "embedded" / side for side in ("primary", "secondary")]
         paths = [place / str(self.info.domid) / "input.log" for place in places]
         return [path for path in paths if path.exists()]
@@ -104,7 +105,7 @@ class Guest:
         return KvClient(self.transport(), name, patience=LIMIT)
 
     def consume(self, datagram: str) -> None:
-        """Send it, and wait until the guest has executed it; its answer may be held."""
+        """Send a datagram, and wait until the guest has processed it. Its reply may still be buffered."""
         before = self.step
         self.transport().send(datagram.encode())
         until(lambda: self.step > before, f"a step that consumes {datagram!r}")
@@ -122,8 +123,8 @@ class Guest:
 
 
 class Table:
-    """A copy of a domain's native table, some of whose functions are Python's: where bugs are planted below the
-    engine. Replacements get the original as their first argument.
+    """A copy of a domain's native table whose functions can be replaced in Python, to plant bugs below the engine. A
+    replacement gets the original as its first argument.
     """
 
     def __init__(self, domain: EmbeddedDomain) -> None:
@@ -145,7 +146,7 @@ class Table:
 
 
 class Tapped:
-    """A domain whose table, or description, is another; all else is its own."""
+    """A proxy for a domain, with a different table or description."""
 
     def __init__(self, domain: EmbeddedDomain, table: int, info: DomainInfo) -> None:
         self._domain = domain
@@ -157,9 +158,9 @@ class Tapped:
 
 
 class Gate(BulkLink):
-    """A bulk link that can hold frames back as a dead peer would: by letting send() wait in vain."""
+    """A bulk link that can block frames like a dead peer: send() times out."""
 
-    disk_bytes = 0  # sent of what the guest has written to its disk
+    disk_bytes = 0  # bytes of WRITES frames sent
     _held: Callable[[Header], bool] | None = None
     waiting: Header | None = None  # the frame that waits at the gate
 
@@ -182,10 +183,10 @@ class Gate(BulkLink):
 
 
 class Acks:
-    """Sees every word of one standby's driver, and can lose its acks, or all it says, on the way."""
+    """Intercepts the messages of one guest's driver on the secondary, and can drop its acks or all of them."""
 
     def __init__(self, driver: GuestDriver) -> None:
-        self.sent: list[int] = []  # epochs acked in whole, in order
+        self.sent: list[int] = []  # epochs whose final part was acked, in order
         self.lose = False
         self.mute = False
         self._driver = driver
@@ -193,7 +194,7 @@ class Acks:
         driver._send = self  # type: ignore[method-assign]  # the tap
 
     def stop(self) -> None:
-        """Let everything through again, and be gone."""
+        """Remove the interception."""
         self._driver._send = self._send  # type: ignore[method-assign]  # the tap
 
     def __call__(self, message: messages.FromSecondary) -> None:
@@ -208,7 +209,7 @@ class Acks:
 
 
 class _Thread:
-    """A service in a thread of its own: its states, and what became of it."""
+    """Runs a service in a thread, and keeps its result."""
 
     def __init__(self, name: str, run: Callable[[], ExitStatus | None]) -> None:
         self._run = run
@@ -219,7 +220,7 @@ class _Thread:
     def _main(self) -> None:
         try:
             self.ending = self._run()
-        except BaseException as error:  # noqa: BLE001 - a planted bug may raise anything; the test looks at it
+        except BaseException as error:  # noqa: BLE001 - a planted bug may raise anything; the test checks it
             self.error = error
 
     def start(self) -> None:
@@ -238,7 +239,7 @@ class Standby:
     """A SecondaryService in a thread."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
-        """`options` are SecondaryOptions'; state and run directories and free ports are given."""
+        """`options` are those of SecondaryOptions. Directories and free ports are filled in."""
         self._stack = ExitStack()
         self._run_dir = directory / "run"
         with ExitStack() as stack:
@@ -284,14 +285,14 @@ class Standby:
     def wait(self, guest: Guest, *states: str) -> None:
         until(
             lambda: guest.info.uuid in self.service._drivers and self.state(guest) in states,
-            f"the standby in {' or '.join(states)}; it was in {self.states}",
+            f"the secondary in {' or '.join(states)}; it was in {self.states}",
         )
 
     def alarm(self, guest: Guest) -> str:
         return str(self.driver(guest).status()["alarm"] or "")
 
     def volume(self, guest: Guest) -> Path:
-        """The file in which this side has the guest's disk."""
+        """The file that holds the guest's disk on the secondary."""
         return self.service._hypervisor.volumes(guest.info)[DISK]
 
     def journal(self, guest: Guest) -> Path:
@@ -299,7 +300,7 @@ class Standby:
         return journal_of(self.service._hypervisor.records(self._run_dir.with_name("state")).host_dir, guest.info.uuid)
 
     def replica(self, guest: Guest) -> Verdict:
-        """The committed replica, memory and disk, against the oracle of its own step."""
+        """Compare the committed replica, memory and disk, with the oracle at the same step."""
         driver = self.driver(guest)
         volume = self._run_dir / "disk-to-compare" if guest.info.disks else None
 
@@ -318,15 +319,15 @@ class Standby:
             snapshot.devices = replica.devices
             return snapshot, Context.parse(replica.context).step
 
-        # On the one thread that may touch it, and so between two commits.
+        # On the replica's thread, and therefore between two commits.
         snapshot, step = driver._replica_jobs._thread.submit(copy).result(LIMIT)
         try:
             return snapshot.against(guest.logs[:1], step, volume)
         finally:
             snapshot.close()
 
-    def owe_nobody(self) -> None:
-        """stop() is like SIGKILL from now on: neither a primary nor a fenced guest is waited for."""
+    def stop_without_waiting(self) -> None:
+        """Make stop() act like SIGKILL: wait for neither a primary nor a pending failover."""
         for driver in self.service._drivers.values():
             driver.may_exit = lambda *, may_request: True  # type: ignore[method-assign]
 
@@ -365,7 +366,7 @@ class Engine:
                 "checkpoint_buffer": 4 << 20,
                 "mapping_budget": 64 << 20,
                 "peer_timeout": 1000 * MS,
-                "max_output_delay": 0,  # a machine that is busy for seconds must not cost a guest its replica
+                "max_output_delay": 0,  # a busy test machine must not invalidate the replica
                 "metrics": ListenAddress("127.0.0.1", 0),
                 **options,
             }
@@ -433,20 +434,20 @@ class Engine:
 
     @contextmanager
     def no_epochs(self) -> Iterator[None]:
-        """Take no pause while the block runs, so that all it does is in one epoch."""
+        """Block checkpoints, so that everything in the `with` block falls into one epoch."""
         with self._between:
             yield
 
     @contextmanager
     def at_rest(self) -> Iterator[None]:
-        """While the block runs no pause is taken and no epoch is in flight. The acks are awaited before the block, for
-        a loop that stands before its next pause takes in none. Meanwhile the machine finds no arena for a new epoch.
+        """Block checkpoints, with no epoch in flight. The acks are awaited first, because a blocked loop processes
+        none. Meanwhile the machine is offered no arena.
         """
         deadline = time.monotonic() + LIMIT
         self.machine._next_arena = lambda: None  # type: ignore[method-assign]  # the tap
         while True:
             with self.no_epochs():
-                time.sleep(POLL)  # an epoch that has just been taken is in flight a moment later
+                time.sleep(POLL)  # a captured epoch is in flight a moment later
                 if self.machine.in_flight == 0:
                     del self.machine._next_arena
                     yield
@@ -460,7 +461,7 @@ class Engine:
 
     @property
     def epoch(self) -> int:
-        """The epoch in the making."""
+        """The epoch that is being captured."""
         return self.machine.epoch
 
     @property
@@ -475,8 +476,8 @@ class Engine:
         assert self.machine.state in states, f"the engine ended instead: {self.thread.ending or self.thread.error!r}"
 
     def committed(self) -> None:
-        """Wait until all that the guest has done until now is in the replica."""
-        wanted = self.epoch + 1  # the one in the making may have been harvested already
+        """Wait until the replica includes the guest's current state."""
+        wanted = self.epoch + 1  # the current epoch's dirty log may have been read already
         until(
             lambda: (self.service._stats.committed or 0) >= wanted or self.thread.over,
             f"the commit of epoch {wanted}; {self.service.status()}",
@@ -484,12 +485,12 @@ class Engine:
         assert not self.thread.over, f"the engine ended: {self.thread.ending or self.thread.error!r}"
 
     def acked_beyond(self, epochs: int) -> None:
-        """Wait for the acks of so many more epochs."""
+        """Wait for the acks of `epochs` more epochs."""
         wanted = self.acked + epochs
         until(lambda: self.acked >= wanted, f"the ack of epoch {wanted}")
 
     def stop(self) -> None:
-        """SIGTERM's way; what a planted bug raised is in `thread.error`."""
+        """Stop as on SIGTERM. An error that a planted bug has raised is in `thread.error`."""
         self.gate.let_go()
         self.service.stop()
         self.thread.join()
@@ -497,7 +498,7 @@ class Engine:
 
 
 class Pair:
-    """A guest, a standby and engines in one directory. Everything it made ends with it."""
+    """Guests, secondaries and engines in one directory. close() stops all of them."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -511,11 +512,11 @@ class Pair:
     def standby(self, **options: Any) -> Standby:
         made = Standby(self.directory, **options)
         self._stack.callback(made.stop)
-        self._stack.callback(made.owe_nobody)  # before that: a test may leave an engine that answers nothing
+        self._stack.callback(made.stop_without_waiting)  # runs first: a test may leave an unresponsive engine
         return made
 
     def engine(self, guest: Guest, to: Standby, *, via: tuple[int, int] | None = None, **options: Any) -> Engine:
-        """`via`: other ports than the standby's own, of proxies before it."""
+        """`via`: the ports of proxies in front of the secondary."""
         made = Engine(self.directory, guest, via or to.ports, **options)
         self._stack.callback(made.stop)
         return made
@@ -523,7 +524,7 @@ class Pair:
     def protected(
         self, program: str = "kv", memory: int = 2 << 20, domid: int = 4, disk: int = 0, **options: Any
     ) -> tuple[Guest, Standby, Engine]:
-        """A guest with a standby that has all of it, and its engine, which gets the `options`."""
+        """Return a protected guest, its secondary, and its engine, which gets the `options`."""
         guest, standby = self.guest(program, memory, domid, disk), self.standby()
         engine = self.engine(guest, standby, **options)
         engine.wait("protected")
@@ -543,7 +544,7 @@ class Pair:
 
 
 def _end(info: DomainInfo) -> None:
-    """End the host of an activated guest: it outlives the standby, as it should."""
+    """Kill the host process of a promoted guest, which outlives the secondary."""
     kill(info.host)
     until(lambda: start_time(info.host.pid) != info.host.start_time, "the end of its host")
 

@@ -16,7 +16,7 @@ ARENA_PAGES = 3
 
 
 BASE = PrimaryPolicy(
-    pace=Fixed(100 * MS),
+    interval=Fixed(100 * MS),
     arenas=2,
     arena_pages=ARENA_PAGES,
     ram_pages=PAGES,
@@ -57,6 +57,10 @@ def ship_next(machine: p.PrimaryMachine) -> e.Checkpoint:
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
     machine.handle(e.Sent(pause.epoch, pause.part), 100 * MS)
     return pause
+
+
+def reason_code(machine: p.PrimaryMachine) -> str | None:
+    return machine.reason.code if machine.reason else None
 
 
 def kinds(steps: list[e.Instruction]) -> list[type]:

@@ -14,7 +14,7 @@ from tests.support.lab.rig import Rig, RunningGuest
 SMALL_GUEST = Guest("kept", pages=512, rate=100)
 # Failpoints of an epoch on each host (checkpointd/util/failpoints.py). This guest has no network, so the failpoints
 # of output release are omitted.
-PRIMARY_STEPS = ["primary.before-pause", "primary.after-pause", "ship.frame", "ship.end", "ship.shipped"]
+PRIMARY_STEPS = ["primary.before-pause", "primary.after-pause", "send.frame", "send.end", "send.done"]
 SECONDARY_STEPS = [
     "secondary.frame",
     "secondary.part-complete",
@@ -79,7 +79,7 @@ def check_secondary_lost(rig: Rig, running: RunningGuest, primary: Daemon) -> No
     assert rig.check_not_started_on_b(running) == "paused"
     rig.check_runs_on_a(running)
     assert primary.alive(), primary.read_log()
-    assert rig.domain(rig.a, "primary")["state"] == "holding"
+    assert rig.domain(rig.a, "primary")["state"] == "disconnected"
 
 
 @pytest.mark.campaign

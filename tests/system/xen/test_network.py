@@ -94,7 +94,7 @@ def lose_host_a(rig: Rig, wire: Wire, delay: float) -> FailoverTiming:
         runs = rig.announce_guest_start(rig.b)
         # Replies do not prove protection: if an emulated host stalls, output is released after the maximum delay.
         rig.protected(running, primary)
-        assert "beginning again" not in primary.read_log(), "an audit or an invariant has failed"
+        assert "A full sync follows" not in primary.read_log(), "an audit or an invariant has failed"
         time.sleep(delay)
         pulled = time.monotonic()
         rig.a.pull_plug()

@@ -205,7 +205,7 @@ def test_every_state_is_classified() -> None:
     known = {str(state) for state in (*PrimaryState, *SecondaryState)}
     assert known >= PROTECTED | NOT_EXPECTED
     assert known - PROTECTED - NOT_EXPECTED == {
-        *("connecting", "syncing", "holding", "unprotected"),
+        *("connecting", "syncing", "disconnected", "invalidating", "unprotected"),
         *("probing", "engine-lost", "fencing", "promoting", "active", "failed", "failover-interrupted"),
     }
 
@@ -219,7 +219,7 @@ def test_state_timestamps_follow_protection(role: str) -> None:
         role
     ]
     good, lost, worse, over = {
-        "primary": ("protected", "holding", "connecting", "retiring"),
+        "primary": ("protected", "disconnected", "connecting", "stopping"),
         "secondary": ("standby", "probing", "active", "invalidated"),
     }[role]
 

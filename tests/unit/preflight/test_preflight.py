@@ -663,7 +663,7 @@ def test_judge_protected_guest_passes_although_its_memory_is_taken() -> None:
 
 
 def test_judge_engine_without_protection_is_refused_with_its_reason() -> None:
-    engine = Engine(4711, alive=True, secondary=WANTED.secondary, problem="holding: no heartbeat")
+    engine = Engine(4711, alive=True, secondary=WANTED.secondary, problem="disconnected: no heartbeat")
     assert "no heartbeat" in is_refused(with_guest(engine=engine), "engine", DomainBusyError).text
 
 

@@ -1,4 +1,4 @@
-"""A pause holds the output before the native call, and makes the disks a part of the epoch after it."""
+"""A checkpoint plugs the output before the native call, and adds the disk writes after it."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.parametrize("held", [False, True])
-def test_output_is_held_before_a_pause_closes_it(*, held: bool) -> None:
-    """Also if the state machine counts it as held already, as it does after an error of its own. Only hold() notes on
-    disk that nobody may open the output behind a dead engine.
+def test_checkpoint_plugs_output_before_capture(*, held: bool) -> None:
+    """Also if the state machine assumes buffering, as after an internal error. Only plug() writes the state file that
+    keeps output blocked after a crash of the engine.
     """
-    order = Mock()
-    order.take.return_value = Mock(resume_status=0, status=0, closed=[7], pages=1, zeros=0, gone=0)
-    order.output.table = 1
-    stager = Checkpointer(Mock(output=order.output), order, None, Mock(), Mock(), Mock(), max_output_delay_ns=0)
-    staged = stager.pause(e.Checkpoint(0, 1, 0, close_output=True, held=held))
+    calls = Mock()
+    calls.take.return_value = Mock(resume_status=0, status=0, closed=[7], pages=1, zeros=0, gone=0)
+    calls.output.table = 1
+    checkpointer = Checkpointer(Mock(output=calls.output), calls, None, Mock(), Mock(), Mock())
+    staged = checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=True, buffering=held))
     assert isinstance(staged, e.Staged)
     assert staged.closed == 7
-    assert order.mock_calls[0] == call.output.plug()
-    assert order.mock_calls[1][0] == "take"
+    assert calls.mock_calls[0] == call.output.plug()
+    assert calls.mock_calls[1][0] == "take"
 
 
 @pytest.fixture
@@ -43,12 +43,12 @@ def disks() -> Iterator[FakeDisks]:
 def staged_with(
     disks: FakeDisks, output_closed: list[int], *, status: int = 0
 ) -> tuple[e.PrimaryEvent, Mock, Checkpointer]:
-    """Take an epoch of a guest with this disk, whose output was open. Returns what came of it, and all calls."""
-    order = Mock()
-    order.key = DigestKey(bytes(32))
-    order.frames.return_value = []
-    taker = DiskCapture(disks, 1, Mock(), Mock())
-    taker.copy()
+    """Take a checkpoint of a guest with this disk and unbuffered output. Return the result and all calls."""
+    calls = Mock()
+    calls.key = DigestKey(bytes(32))
+    calls.frames.return_value = []
+    capture = DiskCapture(disks, 1, Mock(), Mock())
+    capture.start_resync()
     disks.write(0, 0, b"x" * 4096)
 
     def take(*_: object, **__: object) -> Mock:
@@ -57,48 +57,40 @@ def staged_with(
             resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, downtime_ns=0, suspend_pending_ns=0
         )
 
-    order.take = take
-    domain = Mock(output=order.output)
+    calls.take = take
+    domain = Mock(output=calls.output)
     domain.ended.return_value = None
-    stager = Checkpointer(domain, order, taker, Mock(), Mock(), Mock(), max_output_delay_ns=0)
-    return stager.pause(e.Checkpoint(0, 1, 0, close_output=bool(output_closed))), order, stager
+    checkpointer = Checkpointer(domain, calls, capture, Mock(), Mock(), Mock())
+    return checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=bool(output_closed))), calls, checkpointer
 
 
 @pytest.mark.parametrize("output_closed", [[7], []], ids=["held", "cannot-be-held"])
-def test_an_epoch_has_its_writes_to_disks_whether_or_not_its_output_was_closed(
-    disks: FakeDisks, output_closed: list[int]
-) -> None:
-    staged, _, stager = staged_with(disks, output_closed)
+def test_checkpoint_includes_disk_writes_with_or_without_output(disks: FakeDisks, output_closed: list[int]) -> None:
+    staged, _, checkpointer = staged_with(disks, output_closed)
     assert isinstance(staged, e.Staged)
     assert staged.closed == (output_closed[0] if output_closed else None)
-    assert records([frame.payload for frame in stager.frames(0)]) == [(0, 0, b"x" * 4096)]
+    assert records([frame.payload for frame in checkpointer.frames(0)]) == [(0, 0, b"x" * 4096)]
     assert staged.writes == 4096 + 32
 
 
-def test_an_epoch_whose_writes_are_lost_is_undone(disks: FakeDisks) -> None:
-    """No standby has an epoch, and this one was to be the first. So the guest's output leaves at once."""
+def test_checkpoint_with_write_log_overflow_is_undone(disks: FakeDisks) -> None:
+    """This would have been the first epoch, so no replica exists, and the output is unplugged."""
     disks.recorder.start()
     for _ in range(3):
         disks.write(0, 0, b"x" * (1 << 20))
-        disks.recorder.close_epoch()  # else the next write takes this one's place
+        disks.recorder.close_epoch()  # otherwise the next write replaces this one
     assert disks.recorder.lost
-    order = Mock()
-    order.take.return_value = Mock(resume_status=0, status=0, closed=(disks.recorder.close_epoch(), 7), downtime_ns=0)
-    stager = Checkpointer(
-        Mock(output=order.output),
-        order,
-        DiskCapture(disks, 1, Mock(), Mock()),
-        Mock(),
-        Mock(),
-        Mock(),
-        max_output_delay_ns=0,
+    calls = Mock()
+    calls.take.return_value = Mock(resume_status=0, status=0, closed=(disks.recorder.close_epoch(), 7), downtime_ns=0)
+    checkpointer = Checkpointer(
+        Mock(output=calls.output), calls, DiskCapture(disks, 1, Mock(), Mock()), Mock(), Mock(), Mock()
     )
-    assert stager.pause(e.Checkpoint(0, 1, 0, close_output=True)) == e.WriteLogOverflow()
-    assert order.mock_calls[-2:] == [call.dirty.requeue(0), call.output.unplug()]
+    assert checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=True)) == e.WriteLogOverflow()
+    assert calls.mock_calls[-2:] == [call.dirty.requeue(0), call.output.unplug()]
 
 
-def test_a_failed_pause_that_has_closed_only_the_disks_leaves_the_output_open(disks: FakeDisks) -> None:
-    failed, order, _ = staged_with(disks, [], status=-5)
+def test_failed_checkpoint_with_only_disks_closed_leaves_output_alone(disks: FakeDisks) -> None:
+    failed, calls, _ = staged_with(disks, [], status=-5)
     assert isinstance(failed, e.StageFailed)
-    assert not failed.shut
-    assert call.output.unplug() not in order.mock_calls, "it was not held"
+    assert not failed.output_closed
+    assert call.output.unplug() not in calls.mock_calls, "it was never plugged"

@@ -1,6 +1,4 @@
-"""An engine begins with the key of its secondary, and with its guest's term. A guest that came here by an activation
-has that activation's term.
-"""
+"""The primary's process: finding the guest, its term and ownership record, and the secondary's key."""
 
 from __future__ import annotations
 
@@ -39,8 +37,8 @@ def records(tmp_path: Path) -> OwnershipStore:
 
 
 class Toolstack:
-    """A hypervisor whose guest has ended (`reason`), or is just being created anew (None). Once somebody has seen to
-    that, and after `gap` looks more, it runs as another domain if it `returns`.
+    """A hypervisor whose guest has ended (`reason`), or is being recreated (None). If the guest `returns`, its new
+    domain appears after handle_shutdown() and `gap` further polls.
     """
 
     name = "xen"
@@ -72,9 +70,9 @@ class Toolstack:
 
 @pytest.fixture
 def find(tmp_path: Path, records: OwnershipStore, monkeypatch: pytest.MonkeyPatch) -> Callable[..., DomainInfo]:
-    """Find the guest as an engine does that comes after one that died."""
+    """Find the guest as an engine does whose predecessor has crashed."""
     records.update(UUID, lambda old: replace(old, term=1, secondary=Side.PEER))
-    monkeypatch.setattr(main, "GAP", 0.5)
+    monkeypatch.setattr(main, "RECREATE_TIMEOUT", 0.5)
 
     def find(hypervisor: Any, **whom: Any) -> DomainInfo:
         whom = whom or {"uuid": UUID}
@@ -85,7 +83,7 @@ def find(tmp_path: Path, records: OwnershipStore, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("reason", [EndReason.REBOOT, EndReason.CRASH])
-def test_a_guest_that_came_back_without_an_engine_is_followed(
+def test_find_guest_restarted_without_engine_returns_new_domain(
     find: Callable[..., DomainInfo], reason: EndReason
 ) -> None:
     hypervisor = Toolstack(reason, returns=True)
@@ -93,12 +91,12 @@ def test_a_guest_that_came_back_without_an_engine_is_followed(
     assert hypervisor.settled == [(4, reason)]
 
 
-def test_one_that_a_toolstack_is_just_creating_anew_is_waited_for(find: Callable[..., DomainInfo]) -> None:
+def test_find_guest_being_recreated_waits(find: Callable[..., DomainInfo]) -> None:
     assert find(Toolstack(None, returns=True, gap=3)).domid == 5
 
 
 @pytest.mark.parametrize(("reason", "settled"), [(EndReason.POWEROFF, 1), (None, 0)])
-def test_one_that_has_ended_is_seen_to_and_not_there(
+def test_find_ended_guest_handles_shutdown_and_raises(
     find: Callable[..., DomainInfo], reason: EndReason | None, settled: int
 ) -> None:
     hypervisor = Toolstack(reason, returns=False)
@@ -107,17 +105,13 @@ def test_one_that_has_ended_is_seen_to_and_not_there(
     assert len(hypervisor.settled) == settled
 
 
-def test_one_whose_protection_had_ended_in_order_is_seen_to_as_well(
-    find: Callable[..., DomainInfo], records: OwnershipStore
-) -> None:
-    """xl's own process had gone by then, and nobody was left to see it reboot."""
+def test_find_after_clean_stop_still_handles_reboot(find: Callable[..., DomainInfo], records: OwnershipStore) -> None:
+    """xl's monitor process has exited by then, so no other process handles the reboot."""
     records.update(UUID, lambda old: replace(old, secondary=None))
     assert find(Toolstack(EndReason.REBOOT, returns=True)).domid == 5
 
 
-def test_one_that_is_named_by_its_number_or_was_never_protected_is_nobodys_business(
-    find: Callable[..., DomainInfo],
-) -> None:
+def test_find_by_domid_or_never_protected_handles_no_shutdown(find: Callable[..., DomainInfo]) -> None:
     hypervisor = Toolstack(EndReason.REBOOT, returns=True)
     with pytest.raises(NoSuchDomainError):
         find(hypervisor, domid=4)
@@ -127,7 +121,7 @@ def test_one_that_is_named_by_its_number_or_was_never_protected_is_nobodys_busin
 
 
 def attached(tmp_path: Path, *unsafe: str, before: Ownership | None = None) -> Any:
-    """Attach an engine that ends before its HELLO, and return its domain. `before`: the record that it finds."""
+    """Attach an engine that stops before its HELLO, and return its domain. `before`: the existing record."""
     hypervisor, nothing = Mock(), Mock()
     hypervisor.attach.return_value.unsafe = list(unsafe)
     hypervisor.attach.return_value.info = guest("xen")
@@ -142,19 +136,19 @@ def attached(tmp_path: Path, *unsafe: str, before: Ownership | None = None) -> A
         patch("checkpointd.primary.service.PrimaryService"),
         pytest.raises(StateError, match="here the test ends"),
     ):
-        main._protect(options, hypervisor, guest("xen"), *others, alone="")
+        main._protect(options, hypervisor, guest("xen"), *others, None)
     hypervisor.attach.assert_called_with(4, output_limit=options.output_buffer)
     return hypervisor.attach.return_value
 
 
-def test_the_first_term_is_one(records: OwnershipStore, tmp_path: Path) -> None:
+def test_protect_new_guest_starts_in_term_one(records: OwnershipStore, tmp_path: Path) -> None:
     attached(tmp_path)
     record = records.load(UUID)
     assert (record.term, record.owner, record.secondary) == (1, Side.LOCAL, Side.PEER)
     assert (record.domain, len(record.generations)) == (identity_of(guest("xen")), 1)
 
 
-def test_a_guest_activated_here_goes_on_in_its_term(records: OwnershipStore, tmp_path: Path) -> None:
+def test_protect_promoted_guest_keeps_failover_term(records: OwnershipStore, tmp_path: Path) -> None:
     before = Ownership(UUID, 1, Side.PEER, Side.LOCAL, 20_001, generations=("old",)).failed_over(2)
     attached(tmp_path, before=before)
     record = records.load(UUID)
@@ -175,31 +169,30 @@ def test_protect_another_secondary_while_one_may_have_a_replica_is_refused(tmp_p
 
 
 @pytest.mark.parametrize(
-    ("standby", "domain", "held"),
+    ("secondary", "domain", "held"),
     [
         (Side.PEER, "the domain before the reboot", True),
-        (Side.PEER, identity_of(guest("xen")), False),  # its engine has died, and the output is as that left it
+        (Side.PEER, identity_of(guest("xen")), False),  # its engine has crashed, and the output is unchanged
         (Side.PEER, "", True),  # the record was restored
-        (None, "the domain before the reboot", False),  # it gets its address by DHCP as it boots
+        (None, "the domain before the reboot", False),  # it needs DHCP while it boots
     ],
 )
-def test_a_guest_that_has_rebooted_is_silent_while_a_standby_may_start_the_old_one(
-    tmp_path: Path, standby: Side | None, domain: str, *, held: bool
+def test_protect_rebooted_guest_blocks_output_while_replica_may_exist(
+    tmp_path: Path, secondary: Side | None, domain: str, *, held: bool
 ) -> None:
-    before = Ownership(UUID, 1, secondary=standby, next_epoch=10_001, domain=domain)
+    before = Ownership(UUID, 1, secondary=secondary, next_epoch=10_001, domain=domain)
     assert attached(tmp_path, before=before).output.plug.called == held
 
 
-def test_what_an_unsafe_option_lets_pass_is_said_at_the_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """The warning comes before anything else can go wrong."""
+def test_protect_logs_unsafe_risks_first(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     attached(tmp_path, "xvda: a writable disk is not replicated")
     assert [(record.levelname, record.message) for record in caplog.records] == [
         ("WARNING", "xvda: a writable disk is not replicated")
     ]
 
 
-def test_the_key_of_this_machines_own_secondary_is_none_of_another_ones(tmp_path: Path) -> None:
-    """An operator who tried both daemons on one machine goes on with two, and may call the other one by any name."""
+def test_client_keys_ignore_loopback_key_for_remote_secondary(tmp_path: Path) -> None:
+    """After a trial on one machine, the only other trusted key is used, whatever its name."""
     loopback_pair(tmp_path / "keys")
     options = PrimaryOptions(
         domid=4, state_dir=tmp_path, run_dir=tmp_path, secondary=SecondaryAddress("standby.lan", 1, 2)
@@ -211,8 +204,8 @@ def test_the_key_of_this_machines_own_secondary_is_none_of_another_ones(tmp_path
     assert main.client_keys(options)[1].key == key
 
 
-def test_a_metrics_port_that_nobody_asked_for_costs_no_protection(tmp_path: Path) -> None:
-    """The domain's own is in use, as one may be after a reboot."""
+def test_serve_default_metrics_port_in_use_picks_another(tmp_path: Path) -> None:
+    """The domain's default port may be in use after a reboot."""
     options = PrimaryOptions(secondary=SecondaryAddress("b", 1, 2), run_dir=tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as taken, ExitStack() as stack:
         address = taken.getsockname()

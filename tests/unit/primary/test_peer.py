@@ -1,4 +1,4 @@
-"""The engine understands its secondary's words."""
+"""The translation of the secondary's messages into events."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ def new_peer(synced: Callable[[int], None] = NOTHING) -> SecondaryPeer:
         0,
         watch=NOTHING,
         introduce=lambda session: None,
-        figures=NOTHING,
+        stats=NOTHING,
         synced=synced,
-        told=NOTHING,
+        on_checksums=NOTHING,
         fences=False,
     )
 
@@ -35,37 +35,37 @@ def echo(committed: int | None, synced: int = 0) -> m.HeartbeatAck:
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("messages", "drops"),
     [
         ([echo(None), echo(None)], 0),  # nothing is committed yet
         ([m.Ack(1, 0, final=True), echo(None), m.Committed(1, 1, 0), echo(1)], 0),
         ([m.Committed(1, 1, 0), echo(None), echo(None)], 1),
-        ([m.Committed(1, 1, 0), m.Ack(1, 0, final=True), echo(1), echo(None)], 1),  # an ack that was asked for again
+        ([m.Committed(1, 1, 0), m.Ack(1, 0, final=True), echo(1), echo(None)], 1),  # a repeated ack
         ([m.Committed(1, 1, 0), echo(None), m.Ack(2, 0, final=True), echo(None), m.Committed(2, 1, 0)], 1),
     ],
 )
-def test_an_epoch_that_was_given_up_is_told_once(words: list[m.Message], told: int) -> None:
+def test_receive_reports_dropped_replica_once(messages: list[m.Message], drops: int) -> None:
     peer = new_peer()
     session = peer.session.number
-    news = [word for word in words if peer.hear(session, word)]
-    assert sum(isinstance(word, m.HeartbeatAck) for word in news) == told
-    assert [word for word in words if not isinstance(word, m.HeartbeatAck)] == [
-        word for word in news if not isinstance(word, m.HeartbeatAck)
+    forwarded = [message for message in messages if peer.receive(session, message)]
+    assert sum(isinstance(message, m.HeartbeatAck) for message in forwarded) == drops
+    assert [message for message in messages if not isinstance(message, m.HeartbeatAck)] == [
+        message for message in forwarded if not isinstance(message, m.HeartbeatAck)
     ]
 
 
-def test_an_epoch_that_is_synced_is_told_once_and_gives_nothing_up() -> None:
-    told: list[int] = []
-    peer = new_peer(told.append)
+def test_receive_reports_synced_epoch_once_without_dropping_replica() -> None:
+    synced: list[int] = []
+    peer = new_peer(synced.append)
     session = peer.session.number
     for message in echo(None), echo(7), echo(8, 7), echo(9, 7), echo(9, 9), echo(None, 9):
-        word = peer.hear(session, message)
-        given_up = word and peer.understand(word)
-        assert (given_up == e.ReplicaDropped()) == (message.committed_epoch is None and bool(told))
-    assert told[:2] == [7, 9]
+        received = peer.receive(session, message)
+        event = received and peer.to_event(received)
+        assert (event == e.ReplicaDropped()) == (message.committed_epoch is None and bool(synced))
+    assert synced[:2] == [7, 9]
 
 
-def test_another_session_has_nothing_to_give_up() -> None:
+def test_receive_in_new_session_reports_no_dropped_replica() -> None:
     peer = new_peer()
-    peer.hear(1, m.Committed(1, 1, 0))
-    assert not peer.hear(2, echo(None))
+    peer.receive(1, m.Committed(1, 1, 0))
+    assert not peer.receive(2, echo(None))

@@ -1,4 +1,4 @@
-"""The thread that asks for an epoch as soon as one is wanted."""
+"""The thread that requests early checkpoints."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ def waits() -> Iterator[int]:
     os.close(fd)
 
 
-def test_each_signal_asks_for_one_epoch(waits: int) -> None:
+def test_each_signal_requests_one_checkpoint(waits: int) -> None:
     reported: queue.SimpleQueue[CheckpointRequested | OSError] = queue.SimpleQueue()
-    os.eventfd_write(waits, 1)  # before anybody looks
+    os.eventfd_write(waits, 1)  # before the thread starts
     watch = TriggerThread({waits: Trigger.OUTPUT_WAITS}, reported.put)
     watch.start()
     for _ in range(3):
@@ -35,8 +35,8 @@ def test_each_signal_asks_for_one_epoch(waits: int) -> None:
     assert reported.empty()
 
 
-def test_an_output_that_cannot_be_watched_is_told(waits: int) -> None:
-    """Without this error answers would wait for the longest interval, and nobody would know why."""
+def test_unreadable_fd_reports_error(waits: int) -> None:
+    """Otherwise output would wait for the longest interval, without any indication of the cause."""
     reported: queue.SimpleQueue[CheckpointRequested | OSError] = queue.SimpleQueue()
     file = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     watch = TriggerThread({file: Trigger.OUTPUT_WAITS}, reported.put)
@@ -46,11 +46,11 @@ def test_an_output_that_cannot_be_watched_is_told(waits: int) -> None:
     os.close(file)
 
 
-def test_it_can_be_closed_before_it_has_started(waits: int) -> None:
+def test_close_before_start_succeeds(waits: int) -> None:
     TriggerThread({waits: Trigger.OUTPUT_WAITS}, print).close()
 
 
-def test_it_tells_which_signal_has_come(waits: int) -> None:
+def test_event_names_its_trigger(waits: int) -> None:
     reported: queue.SimpleQueue[CheckpointRequested | OSError] = queue.SimpleQueue()
     disks = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
     watch = TriggerThread({waits: Trigger.OUTPUT_WAITS, disks: Trigger.DISKS_FULL}, reported.put)

@@ -26,6 +26,7 @@ from checkpointd.primary.memory.dirty import DirtySet
 from checkpointd.primary.send import ReplicaDigests, Sender, SendSession, sender
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util.errors import CheckpointdError, EngineStalledError
+from checkpointd.util.problem import Problem
 from checkpointd.wire import frames
 from checkpointd.wire.frames import AUDIT_ENTRY, NO_DIGEST, Header, Kind, PartEnd
 from checkpointd.wire.messages import EVERYTHING
@@ -66,7 +67,7 @@ def test_clean_pages_are_audited_unless_a_later_log_has_them(
             guest.write(pfn, text(pfn, now))
         assert taker.take(0).status == 0
         audits = [frame.payload for frame in taker.frames(0) if frame.kind is Kind.AUDIT]
-        taker.dirty.settle(0)
+        taker.dirty.complete_epoch(0)
         return {pfn for part in audits for pfn, _ in AUDIT_ENTRY.iter_unpack(part)}
 
     assert take(1, 2, 3) == set()
@@ -121,10 +122,10 @@ def test_a_bit_is_somewhere_until_its_epoch_is_settled(steps: list[tuple[str, se
                 carried.update(dirty.pending)
                 dirty.pending.clear()
             case "keep":
-                dirty.keep(0)
+                dirty.retain(0)
             case "settle":
                 owed -= set(carried) | set(dirty.unsettled)
-                dirty.settle(0)
+                dirty.complete_epoch(0)
             case "requeue_all":
                 dirty.requeue_all()
                 assert set(dirty.pending) == owed
@@ -142,20 +143,20 @@ def test_beginning_anew_owes_every_page() -> None:
 
 def test_rounds_go_on_while_they_gain_and_until_half_an_arena_is_left() -> None:
     rounds = PrecopyBudget(800, 10_000)
-    assert [rounds.enough(800, left) for left in (4000, 2000, 600, 401, 400)] == [False, False, False, False, True]
+    assert [rounds.converged(800, left) for left in (4000, 2000, 600, 401, 400)] == [False, False, False, False, True]
 
 
 def test_a_guest_that_writes_as_fast_as_it_is_copied_is_stopped_for_what_fits() -> None:
     rounds = PrecopyBudget(800, 100_000)
-    assert [rounds.enough(800, left) for left in (4000, 701, 705, 690, 690)] == [False, False, False, False, True]
-    assert not rounds.used_up
+    assert [rounds.converged(800, left) for left in (4000, 701, 705, 690, 690)] == [False, False, False, False, True]
+    assert not rounds.exhausted
 
 
 def test_a_guest_that_writes_faster_than_it_is_copied_uses_the_rounds_up() -> None:
     rounds = PrecopyBudget(800, 2000)
     for used_up in (False, False, True):
-        assert not rounds.enough(800, 900)
-        assert rounds.used_up is used_up
+        assert not rounds.converged(800, 900)
+        assert rounds.exhausted is used_up
 
 
 # -------------------------------------------------------------------- shipping
@@ -174,7 +175,7 @@ class FakeLink:
         self.waiting = threading.Event()
         self.closed = 0
         self.confirmed = self.round_trip_ns = 0
-        self.trouble = ""
+        self.problem: Problem | None = None
         self.answers: list[tuple[Header, bytes]] = []
 
     def send(self, header: Header, payload: bytes | memoryview = b"", *, timeout_s: float) -> bool:
@@ -273,11 +274,11 @@ def test_a_part_is_not_reported_before_all_of_it_has_arrived(bench: Bench) -> No
     assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
 
 
-def test_abandoning_interrupts_a_stuck_send_and_reports_nothing(bench: Bench) -> None:
+def test_discarding_interrupts_a_stuck_send_and_reports_nothing(bench: Bench) -> None:
     bench.link.room.clear()
     bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     assert bench.link.tried.wait(PATIENCE)
-    assert bench.shipper.abandon(PATIENCE)
+    assert bench.shipper.discard(PATIENCE)
     assert bench.link.closed == 1
     assert bench.reports.empty()
     bench.link.room.set()
@@ -294,18 +295,18 @@ def test_a_part_that_cannot_go_on_is_reported_and_its_connection_ends(bench: Ben
 
 def test_a_part_of_which_nothing_arrives_any_more_is_cut_short(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next connection is a new one, on which the secondary says what it misses."""
-    monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.SLICE)
+    monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.POLL_INTERVAL)
     bench.link.free.clear()
     bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     failed = bench.reports.get(timeout=PATIENCE)
     assert isinstance(failed, SendFailed)
-    assert "the secondary does not read" in failed.why
+    assert "the secondary is not reading" in failed.error
     assert bench.link.closed == 1
 
 
 def test_a_slow_link_is_no_dead_one(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody gives a part up while something of it still arrives."""
-    monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.SLICE)
+    monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.POLL_INTERVAL)
     flushes = iter([False] * 10 + [True])
 
     def slowly(timeout_s: float) -> bool:
@@ -320,19 +321,19 @@ def test_a_slow_link_is_no_dead_one(bench: Bench, monkeypatch: pytest.MonkeyPatc
 
 def test_a_connection_may_take_as_long_as_its_handshake_may(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a link that is slow enough would be dialled again and again."""
-    monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.SLICE)
+    monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.POLL_INTERVAL)
     send, tries = bench.link.send, iter(range(10))
 
     def connecting(header: Header, payload: bytes | memoryview = b"", *, timeout_s: float) -> bool:
-        bench.link.trouble = "" if next(tries, None) is None else "no connection"
-        return not bench.link.trouble and send(header, payload, timeout_s=timeout_s)
+        bench.link.problem = None if next(tries, None) is None else Problem("unreachable", "no connection")
+        return not bench.link.problem and send(header, payload, timeout_s=timeout_s)
 
     bench.link.send = connecting  # type: ignore[method-assign]
     bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     assert bench.reports.get(timeout=PATIENCE) == Sent(5, 0)
 
 
-def test_abandoning_does_not_wait_for_the_rest_of_a_part(bench: Bench) -> None:
+def test_discarding_does_not_wait_for_the_rest_of_a_part(bench: Bench) -> None:
     """A large part takes longer than the engine waits, also if the link always has room."""
     seen = threading.Event()
     more = threading.Event()
@@ -346,9 +347,9 @@ def test_abandoning_does_not_wait_for_the_rest_of_a_part(bench: Bench) -> None:
     bench.link.send = one  # type: ignore[method-assign]
     bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
     assert seen.wait(PATIENCE)
-    bench.shipper._abandoning.set()  # as abandon() begins
+    bench.shipper._discarding.set()  # as abandon() begins
     more.set()
-    assert bench.shipper.abandon(PATIENCE)
+    assert bench.shipper.discard(PATIENCE)
     assert len(bench.link.sent) == 1
     assert bench.reports.empty()
 
@@ -407,7 +408,7 @@ def test_a_mistake_on_its_thread_is_fatal_not_silent() -> None:
 def test_the_watchdog_ends_a_process_without_progress() -> None:
     ended: queue.Queue[int] = queue.Queue()
     told = threading.Event()
-    watchdog = Watchdog(lambda: 0.01, lambda: 1, ended.put, look=0.001, last_words=told.set)
+    watchdog = Watchdog(lambda: 0.01, lambda: 1, ended.put, poll_interval=0.001, write_report=told.set)
     watchdog.start()
     assert ended.get(timeout=PATIENCE) == EngineStalledError.exit_code
     assert told.wait(PATIENCE)
@@ -416,7 +417,7 @@ def test_the_watchdog_ends_a_process_without_progress() -> None:
 
 def test_the_watchdog_ends_a_process_that_has_no_thread_left_for_last_words(monkeypatch: pytest.MonkeyPatch) -> None:
     ended: queue.Queue[int] = queue.Queue()
-    watchdog = Watchdog(lambda: 0.01, lambda: 1, ended.put, look=0.001)
+    watchdog = Watchdog(lambda: 0.01, lambda: 1, ended.put, poll_interval=0.001)
     start = threading.Thread.start
 
     def only_the_watchdog(thread: threading.Thread) -> None:
@@ -441,7 +442,7 @@ def test_the_watchdog_leaves_progress_alone() -> None:
             seen.set()
         return look
 
-    watchdog = Watchdog(lambda: 0.001, progress, ended.put, look=0.001)
+    watchdog = Watchdog(lambda: 0.001, progress, ended.put, poll_interval=0.001)
     watchdog.start()
     assert seen.wait(PATIENCE)
     watchdog.stop()
@@ -464,15 +465,15 @@ class Reduced:
     def begin(self, *, final: bool) -> None:
         self.told.append("begin")
 
-    def reduce(self, frame: Frame) -> bytes | None:
-        self.told.append("reduce")
+    def compress(self, frame: Frame) -> bytes | None:
+        self.told.append("compress")
         return bytes(40) if frame.kind is Kind.PAGES else None
 
     def sent(self, ns: int) -> None:
         assert ns > 0
         self.told.append("sent")
 
-    def distrust(self) -> None:
+    def invalidate_cache(self) -> None:
         self.told.append("distrust")
 
     def refused(self) -> None:
@@ -507,7 +508,7 @@ def test_a_reduced_part_counts_as_what_it_stands_for(bench: Bench, reducing: Red
     assert PartEnd.unpack(*bench.link.sent[-1]) == PartEnd(2, True, 880)
     assert all(bench.session.key.digest(payload) == header.digest for header, payload in bench.link.sent)
     assert (bench.staged, bench.nbytes) == (880 + 16, 120 + 16)
-    assert reducing.told == ["begin", "reduce", "reduce", "sent"]
+    assert reducing.told == ["begin", "compress", "compress", "sent"]
 
 
 @pytest.mark.parametrize(
@@ -527,8 +528,8 @@ def test_an_abandoned_part_is_forgotten(bench: Bench, reducing: Reduced) -> None
     bench.link.free.clear()
     bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), large(bench))
     assert bench.link.waiting.wait(PATIENCE)
-    assert bench.shipper.abandon(PATIENCE)
-    assert reducing.told == ["begin", "reduce", "reduce", "distrust"]
+    assert bench.shipper.discard(PATIENCE)
+    assert reducing.told == ["begin", "compress", "compress", "distrust"]
 
 
 def test_a_part_that_was_cut_short_teaches_nothing(
@@ -538,4 +539,4 @@ def test_a_part_that_was_cut_short_teaches_nothing(
     bench.link.free.clear()
     bench.shipper.send(bench.session, SendPart(0, 5, 0, final=True), large(bench))
     assert isinstance(bench.reports.get(timeout=PATIENCE), SendFailed)
-    assert reducing.told == ["begin", "reduce", "reduce"]
+    assert reducing.told == ["begin", "compress", "compress"]

@@ -125,7 +125,7 @@ STORIES: dict[str, tuple[Story, dict[float, set[str]]]] = {
         {9: {"Unprotected"}, 10: set(), 19: set()},
     ),
     "the standby is lost, and comes back": (
-        states(ENGINE, (5, "protected"), (5, "holding"), (10, "protected"))
+        states(ENGINE, (5, "protected"), (5, "disconnected"), (10, "protected"))
         | series("interval_seconds", ENGINE, (20, 0.1))
         | held_for_long(20)
         | series("output_waiting_seconds", ENGINE, (5, 0.1), (5, lambda now: now - 299), (10, 0.1)),

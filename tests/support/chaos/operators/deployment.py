@@ -42,7 +42,7 @@ POLL_INTERVAL = 0.1  # s between two recovery steps
 # s without a running or starting guest until it counts as lost: with a surviving copy, and without one. The heartbeat
 # timeout is at most 2.5 s, and a failover in progress shows in the status.
 LOST_AFTER = (10.0, 4.0)
-WRITES_MISSING = "lacks what it has written last"  # in the primary's log after the guest has shut down
+WRITES_MISSING = "does not have its last disk writes"  # in the primary's log after the guest has shut down
 RETRY_AFTER = 1.0  # s between two starts of the same daemon, or two overrides
 
 

@@ -245,7 +245,7 @@ class StorageCampaign:
         for _ in range(3):
             site.write()
         before = site.keys(peer)
-        primary = site.start_primary(host, faults=f"ship.frame@{self._random.randint(2, RESYNC_FRAMES)}=stop")
+        primary = site.start_primary(host, faults=f"send.frame@{self._random.randint(2, RESYNC_FRAMES)}=stop")
         wait(lambda: primary.code is not None or primary.state(), START_TIMEOUT)
         wait(lambda: primary.code is not None or state_of(primary.pid) == "T")
         site.counts["kills that hit a resync"] += primary.state() == "syncing" and state_of(primary.pid) == "T"

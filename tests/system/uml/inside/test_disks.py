@@ -138,13 +138,13 @@ class Guest:
         comparison = FakeComparison(self.disks, KEY)
         copy = DiskResync(self.disks, comparison, lambda _: None)
         self.disks.recorder.start()
-        copy.begin(0)
+        copy.start(0)
         shipped = 0
         deadline = time.monotonic() + 60
         while copy.left:
             comparison.answer([self.shadow.path.read_bytes()])
             comparison.read_some()
-            copy.go_on()
+            copy.advance()
             shipped += self.epoch()
             assert time.monotonic() < deadline
         return shipped + self.epoch()

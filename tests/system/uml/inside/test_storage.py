@@ -89,12 +89,12 @@ class Host:
             shadow, comparison = ShadowDisk(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
             copy = DiskResync(disks, comparison, lambda _: None)
             disks.recorder.start()
-            copy.begin(0)
+            copy.start(0)
 
             def copied() -> bool:
                 comparison.answer([shadow.path.read_bytes()])
                 comparison.read_some()
-                copy.go_on()
+                copy.advance()
                 left = copy.left
                 shadow.take(disks.recorder, disks.recorder.close_epoch())
                 return not left

@@ -50,14 +50,14 @@ def begun(guest: FakeDisks, there: SyncedDisks | None = NOTHING) -> DiskCapture:
     """An engine that has begun a session, and copied what there was to copy."""
     comparison = FakeComparison(guest, KEY)
     taker = DiskCapture(guest, 2, comparison, Mock())
-    taker.meet(there)
-    taker.copy()
+    taker.start_session(there)
+    taker.start_resync()
     while taker.to_copy:
         comparison.answer([bytes(len(disk)) for disk in guest.content])
         comparison.read_some()
         guest.copy_some()
         taker.take(0, KEY)
-        taker.settle(0)
+        taker.release(0)
     return taker
 
 
@@ -70,7 +70,7 @@ def test_a_part_without_writes_frees_no_records_of_an_earlier_one(guest: FakeDis
     guest.write(0, 0, b"a" * BLOCK)
     assert taker.take(0, KEY) > BLOCK
     assert taker.take(1, KEY) == 0
-    taker.settle(1)
+    taker.release(1)
     for _ in range(3):  # would write over what the shipper still reads
         for at in range(0, REGION_BYTES, BLOCK):
             guest.write(1, at, b"b" * BLOCK)
@@ -82,9 +82,9 @@ def test_the_next_engine_copies_only_what_the_standby_has_not_synced(guest: Fake
     for epoch in (10, 11, 12):
         guest.write(0, (epoch % 2) * REGION_BYTES, b"x" * BLOCK)
         taker.take(0, KEY, guest.recorder.close_epoch(), epoch)
-        taker.settle(0)
+        taker.release(0)
     taker.synced(11)
-    taker.drop()
+    taker.discard()
     guest.write(1, 0, b"y" * BLOCK)
     noted = guest.recorder.synced
     assert noted is not None
@@ -93,8 +93,8 @@ def test_the_next_engine_copies_only_what_the_standby_has_not_synced(guest: Fake
     def asks(there: SyncedDisks | None) -> int:
         guest.detach()
         taker = DiskCapture(guest, 2, FakeComparison(guest, KEY), Mock())
-        taker.meet(there)
-        taker.copy()
+        taker.start_session(there)
+        taker.start_resync()
         return taker.to_copy // REGION_BYTES
 
     assert asks(replica(11)) == 2
@@ -108,12 +108,12 @@ def test_the_next_engine_copies_only_what_the_standby_has_not_synced(guest: Fake
 def test_a_standby_that_syncs_nothing_for_long_costs_little_memory(
     guest: FakeDisks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(capture, "UNSYNCED", 8)
+    monkeypatch.setattr(capture, "MAX_UNSYNCED", 8)
     taker = begun(guest)
     for epoch in range(1, 101):
         guest.write(0, 0, b"x" * BLOCK)
         taker.take(0, KEY, guest.recorder.close_epoch(), epoch)
-        taker.settle(0)
+        taker.release(0)
     assert len(taker._unsynced) <= 8
     taker.synced(60)
     noted = guest.recorder.synced
@@ -129,8 +129,8 @@ def test_regions_that_the_standby_has_already_are_named_and_not_sent(guest: Fake
     there[0][REGION_BYTES] ^= 1
     comparison = FakeComparison(guest, KEY)
     taker = DiskCapture(guest, 2, comparison, Mock())
-    taker.meet(NOTHING)
-    taker.copy()
+    taker.start_session(NOTHING)
+    taker.start_resync()
     assert taker.to_copy == sum(SIZES)
     for _ in range(2):
         comparison.answer(there)
@@ -155,7 +155,7 @@ def large() -> Iterator[FakeDisks]:
     taker = begun(made)
     taker.take(0, KEY, made.recorder.close_epoch(), 1)
     taker.synced(1)
-    taker.drop()
+    taker.discard()
     for disk in (0, 1):
         made.recorder.mark(disk, range(0, 20, 2))
     yield made
@@ -166,15 +166,15 @@ def interrupted(guest: FakeDisks, there: SyncedDisks, parts: int) -> tuple[int, 
     """Run a new engine for some parts of one region. Return how many regions it had to copy, and the next HELLO_ACK."""
     guest.detach()
     taker = DiskCapture(guest, 2, FakeComparison(guest, KEY), Mock())
-    taker.meet(there)
-    taker.copy()
+    taker.start_session(there)
+    taker.start_resync()
     left = taker.to_copy // REGION_BYTES
     for _ in range(parts):
         guest.copy_some()
         taker.take(0, KEY)
         there = SyncedDisks(SESSION, 0, resume=point_of(taker, 0))
-        taker.settle(0)
-    taker.drop()
+        taker.release(0)
+    taker.discard()
     return left, there
 
 
@@ -229,7 +229,7 @@ class Model(RuleBasedStateMachine):
         self.guest.detach()
         self.comparison = FakeComparison(self.guest, KEY)
         self.taker = DiskCapture(self.guest, 2, self.comparison, Mock())
-        self.taker.meet(self.there)
+        self.taker.start_session(self.there)
         self.copies = True  # copy() has to come next
         # The arena of each part in flight; for a final part its epoch, and the guest's disks at that moment.
         self.flights: list[tuple[int, int | None, list[bytearray]]] = []
@@ -287,7 +287,7 @@ class Model(RuleBasedStateMachine):
         if self.copies and self.flights:
             return
         if self.copies:
-            self.taker.copy()
+            self.taker.start_resync()
             self.copies = False
         arena = self.arena
         if self.take(arena):
@@ -311,7 +311,7 @@ class Model(RuleBasedStateMachine):
         arena, epoch, then = self.flights.pop(0)
         self.arrived += written(self.taker, arena)
         self.point = point_of(self.taker, arena) or self.point
-        self.taker.settle(arena)
+        self.taker.release(arena)
         if epoch is None:
             return
         self.apply()
@@ -348,7 +348,7 @@ class Model(RuleBasedStateMachine):
         standby has kept its resume point.
         """
         if not dies:
-            self.taker.drop()
+            self.taker.discard()
         if not whole:
             self.apply()
             self.there = SyncedDisks(SESSION, 0, resume=self.point if resumes else None)
@@ -357,7 +357,7 @@ class Model(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         self.flights = []
-        self.taker.drop()
+        self.taker.discard()
         self.guest.close()
 
 
@@ -439,17 +439,17 @@ def interrupted_copy(model: Model) -> None:
     model.engine_follows(dies=True, whole=False, resumes=True)
 
 
-_begin = DiskResync.begin
+_begin = DiskResync.start
 PLANTED = {
     "a resume point counts regions that are only requested": Planted(
         WriteLog, "copy_from", property(lambda _: 3), interrupted_copy
     ),
     "a copy that was cut short counts as whole": Planted(
-        DiskResync, "begin", lambda self, _: _begin(self, self._recorder.close_epoch()), writes_of_before
+        DiskResync, "start", lambda self, _: _begin(self, self._write_log.close_epoch()), writes_of_before
     ),
     "regions are read before all writes are recorded": Planted(FakeDisks, "watch", lambda _: None, write_on_its_way),
     "digests count that came before records were lost": Planted(
-        FakeComparison, "forget", lambda _: None, answers_of_before
+        FakeComparison, "cancel", lambda _: None, answers_of_before
     ),
     "a digest lacks what the standby still has in memory": Planted(
         Model, "standby_answers", lambda self: self.comparison.answer(self.volumes), writes_in_memory

@@ -20,16 +20,16 @@ class Copy:
         self.left, self.now = size, 7 * SECOND
         self._piece = piece
         self._rate = ResyncRateLimit(rate)
-        self._rate.begin(size, self.now)
+        self._rate.start(size, self.now)
         self.figures = ResyncProgress(size, rate)
 
-    def run(self, ns: int, *, hurry: bool = False, stands: bool = False) -> int:
+    def run(self, ns: int, *, unthrottled: bool = False, stands: bool = False) -> int:
         """Copy for so long, and return how many bytes that were. `stands`: the link takes nothing."""
         before, until = self.left, self.now + ns
         while self.left and self.now < until:
-            pause_copy_at = self._rate.pause_copy_at(self.left, self.now, hurry=hurry)
+            pause_at = self._rate.pause_at(self.left, self.now, unthrottled=unthrottled)
             for _ in range(100):  # as many as the link takes meanwhile
-                if not stands and self.left - pause_copy_at >= min(self._piece, self.left):
+                if not stands and self.left - pause_at >= min(self._piece, self.left):
                     self.left -= min(self._piece, self.left)
             self.figures.seen(self.left, self.now)
             self.now += LOOK_NS
@@ -55,14 +55,14 @@ def test_a_copy_that_was_held_up_does_not_take_the_whole_link_after_that() -> No
 def test_a_copy_for_which_users_wait_is_as_fast_as_it_goes() -> None:
     copy = Copy(100_000 * MIB, MIB)
     copy.run(SECOND)
-    assert copy.run(SECOND, hurry=True) > 50 * RATE
+    assert copy.run(SECOND, unthrottled=True) > 50 * RATE
     assert copy.run(SECOND) == pytest.approx(RATE, rel=0.25), "the rate counts again"
 
 
 def test_status_knows_how_long_a_copy_takes_also_after_its_speed_has_changed() -> None:
     copy = Copy(20_000 * MIB, MIB)
     copy.run(2 * SECOND)
-    copy.run(SECOND // 2, hurry=True)
+    copy.run(SECOND // 2, unthrottled=True)
     copy.run(25 * SECOND)
     said = copy.figures.status(copy.now)
     assert said

@@ -10,7 +10,7 @@ import pytest
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
-from checkpointd.primary.disk.scrub import EVERY, LOOK_AGAIN, DurableEpoch, Region, Scrub
+from checkpointd.primary.disk.scrub import INTERVAL, RECHECK_DELAY, DurableEpoch, Region, Scrub
 from checkpointd.wire.messages import UNREADABLE, RegionsReply
 from tests.support.fakes.disks import FakeComparison, FakeDisks
 
@@ -21,7 +21,7 @@ KEY = DigestKey(bytes(32))
 BLOCK = 4096
 SIZES = (10 * REGION_BYTES, REGION_BYTES)
 TURN = 4  # looks after which each region was compared
-SETTLES = LOOK_AGAIN / 2  # s; the longest time in which a write comes to the guest's disk
+SETTLES = RECHECK_DELAY / 2  # s; the longest time in which a write comes to the guest's disk
 
 
 class Hosts:
@@ -48,16 +48,16 @@ class Hosts:
         self.guest.write(disk, at, data, late=late)
         self.there[disk][at : at + len(data)] = data
 
-    def look(self, seconds: float = EVERY) -> list[Region]:
+    def poll(self, seconds: float = INTERVAL) -> list[Region]:
         """Let so much time pass, and return the regions that were to be sent again."""
         found: list[Region] = []
         until = self.now + seconds
         while self.now < until:
-            self.now += EVERY
-            found += self.scrub.look(self.synced, self.now)
+            self.now += INTERVAL
+            found += self.scrub.poll(self.synced, self.now)
             self.comparison.answer(self.there, self.epoch)
             self.comparison.read_some()
-        return found + self.scrub.look(self.synced, self.now)
+        return found + self.scrub.poll(self.synced, self.now)
 
 
 @pytest.fixture
@@ -68,17 +68,17 @@ def hosts() -> Iterator[Hosts]:
 
 
 def test_what_a_broken_disk_has_changed_is_sent_again_and_the_second_time_it_is_an_alarm(hosts: Hosts) -> None:
-    assert hosts.look(2 * LOOK_AGAIN) == []
+    assert hosts.poll(2 * RECHECK_DELAY) == []
     hosts.there[0][7 * REGION_BYTES + 5] ^= 1
-    assert hosts.look(LOOK_AGAIN + 2 * TURN) == [(0, 7)]
+    assert hosts.poll(RECHECK_DELAY + 2 * TURN) == [(0, 7)]
     hosts.guest.recorder.mark(0, [7])
     hosts.sync()
     assert hosts.scrub.status() | {"compared": 0} == {"compared": 0, "differences": 1, "damaged": 0, "unreadable": 0}
     # It is sent again, and the disk there breaks it once more.
-    assert hosts.look(2 * LOOK_AGAIN + TURN) == [(0, 7)]
+    assert hosts.poll(2 * RECHECK_DELAY + TURN) == [(0, 7)]
     assert (hosts.scrub.differences, hosts.scrub.damaged) == (2, {(0, 7)})
     hosts.there[0][7 * REGION_BYTES + 5] ^= 1
-    assert hosts.look(3 * LOOK_AGAIN) == []
+    assert hosts.poll(3 * RECHECK_DELAY) == []
 
 
 def test_a_guest_that_changes_what_it_is_writing_is_no_alarm(hosts: Hosts) -> None:
@@ -87,18 +87,18 @@ def test_a_guest_that_changes_what_it_is_writing_is_no_alarm(hosts: Hosts) -> No
         hosts.write(0, 7 * REGION_BYTES, bytes([sent]) * BLOCK)
         hosts.there[0][7 * REGION_BYTES] ^= 0xFF
         hosts.sync()
-        assert hosts.look(LOOK_AGAIN + 2 * TURN) == [(0, 7)]
+        assert hosts.poll(RECHECK_DELAY + 2 * TURN) == [(0, 7)]
         hosts.there[0][7 * REGION_BYTES] ^= 0xFF
         hosts.guest.recorder.mark(0, [7])
         hosts.sync()
-        assert hosts.look(2 * LOOK_AGAIN) == []
+        assert hosts.poll(2 * RECHECK_DELAY) == []
         assert (hosts.scrub.differences, hosts.scrub.damaged) == (sent, set())
 
 
 def test_a_region_that_cannot_be_read_is_no_difference(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     digests = [KEY.digest(bytes(REGION_BYTES))] * 8
     digests[3] = UNREADABLE
-    hosts.scrub.look(hosts.synced, EVERY)
+    hosts.scrub.poll(hosts.synced, INTERVAL)
     read = hosts.guest.read
 
     def reads(disk: int, region: int) -> bytes:
@@ -108,10 +108,10 @@ def test_a_region_that_cannot_be_read_is_no_difference(hosts: Hosts, monkeypatch
 
     with monkeypatch.context() as broken:
         broken.setattr(hosts.guest, "read", reads)
-        hosts.comparison.heard(RegionsReply(hosts.comparison.asked.pop().number, 1, b"".join(digests)), KEY)
+        hosts.comparison.on_remote(RegionsReply(hosts.comparison.asked.pop().number, 1, b"".join(digests)), KEY)
         hosts.comparison.read_some()
     assert hosts.scrub.unreadable == {(0, 3), (0, 4)}
-    assert hosts.look(3 * LOOK_AGAIN) == []
+    assert hosts.poll(3 * RECHECK_DELAY) == []
     assert not hosts.scrub.unreadable
 
 
@@ -129,7 +129,7 @@ def differences(hosts: Hosts, seed: int) -> int:
             hosts.write(disk, at, chance.randbytes(8) * (BLOCK // 8), late=chance.random() < 0.5)
         if chance.random() < 0.7:
             hosts.sync()
-        hosts.look()
+        hosts.poll()
     return hosts.scrub.differences
 
 
@@ -142,5 +142,5 @@ def test_a_write_on_its_way_to_the_disk_is_taken_for_a_difference_without_the_se
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A planted mistake, by which the test above is seen to find something."""
-    monkeypatch.setattr(scrub, "LOOK_AGAIN", 0.0)
+    monkeypatch.setattr(scrub, "RECHECK_DELAY", 0.0)
     assert differences(hosts, 1) > 0

@@ -9,7 +9,7 @@ from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.machine import LAST_WRITES_NS
 from checkpointd.primary.machine.scheduler import Trigger
-from tests.support.rigs.primary_machine import BASE, MS, kinds, protected
+from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, reason_code
 
 GIB = 1 << 30
 SECOND = 1000 * MS
@@ -34,11 +34,11 @@ def copying() -> tuple[p.PrimaryMachine, e.CaptureDisks]:
 
 def test_the_disks_are_copied_before_the_memory() -> None:
     machine, step = copying()
-    assert step.copy
+    assert step.start_resync
     assert kinds(machine.handle(e.Staged(step.arena, 0, to_copy=2 * GIB), 0)) == [e.RetainDirty], "nothing to send"
     assert machine.deadline() == 10 * MS, "the copy has recorded nothing so far"
     step = only(machine.handle(e.Tick(), 10 * MS))
-    assert not step.copy
+    assert not step.start_resync
     steps = machine.handle(e.Staged(step.arena, 0, writes=1 << 20, to_copy=GIB), 10 * MS)
     assert kinds(steps) == [e.SendPart, e.CaptureDisks], "the other arena takes what was recorded meanwhile"
     steps = machine.handle(e.Staged(1, 0, writes=1 << 20, to_copy=0), 11 * MS)
@@ -48,10 +48,10 @@ def test_the_disks_are_copied_before_the_memory() -> None:
 
 def test_a_copy_keeps_to_the_users_rate_unless_the_guests_users_wait_for_it() -> None:
     machine, step = copying()
-    assert not step.hurry, "its output is open, since no standby has a replica"
+    assert not step.unthrottled, "its output is open, since no standby has a replica"
     machine = protected(disks=True)
     machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert only(machine.handle(e.WriteLogOverflow(), 100 * MS)).hurry
+    assert only(machine.handle(e.WriteLogOverflow(), 100 * MS)).unthrottled
 
 
 def test_an_hour_of_copying_is_no_stall_but_a_copy_that_stands_still_is() -> None:
@@ -67,7 +67,7 @@ def test_an_hour_of_copying_is_no_stall_but_a_copy_that_stands_still_is() -> Non
         if machine.state is not p.PrimaryState.SYNCING:
             break
         machine.handle(e.Staged(0, 0, to_copy=GIB), now)
-    assert "no progress" in machine.reason
+    assert reason_code(machine) == "stalled"
 
 
 def test_lost_records_cost_a_copy_of_regions_and_no_copy_of_the_memory() -> None:
@@ -79,9 +79,9 @@ def test_lost_records_cost_a_copy_of_regions_and_no_copy_of_the_memory() -> None
     assert isinstance(lost, e.Checkpoint)
     assert kinds(machine.handle(e.WriteLogOverflow(), 200 * MS)) == [e.Alarm], "the copy waits for what is in flight"
     assert machine.state is p.PrimaryState.SYNCING
-    assert "faster than the secondary took it" in machine.reason
+    assert reason_code(machine) == "write-log-overflow"
     copy = only(land(machine, pause, 210 * MS))
-    assert copy.copy
+    assert copy.start_resync
     steps = machine.handle(e.Staged(copy.arena, 0, writes=1, to_copy=0), 210 * MS)
     assert kinds(steps) == [e.SendPart]
     assert kinds(machine.handle(e.Tick(210 * MS), 210 * MS)) == [e.Precopy]
@@ -108,7 +108,7 @@ def test_a_guest_that_cannot_stop_because_it_waits_for_room_gets_some() -> None:
     assert waits, "it is asked again"
     assert waits > 10_000 * MS, "it may be trying to stop until then"
     step = only(machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), 2200 * MS))
-    assert not step.copy
+    assert not step.start_resync
     machine.handle(e.Staged(step.arena, 0, writes=1 << 20), 2200 * MS)
     assert e.RetainDirty in kinds(land(machine, step, 2201 * MS))
     assert machine.deadline() == waits
@@ -135,7 +135,7 @@ def test_a_standby_that_does_not_take_the_last_writes_is_not_waited_for() -> Non
     steps = machine.handle(e.GuestEnded(EndReason.REBOOT), 50 * MS + LAST_WRITES_NS)
     assert e.SendEnd(EndReason.REBOOT, disks=False) in steps
     (end,) = [s for s in machine.handle(e.Invalidated(), 50 * MS + LAST_WRITES_NS) if isinstance(s, e.Exit)]
-    assert "start it on this host" in end.text
+    assert "Start the guest on this host" in str(end.status.reason)
 
 
 def test_a_guest_that_ends_while_its_writes_wait_for_an_arena_is_waited_for() -> None:
@@ -160,13 +160,13 @@ def test_a_guest_that_ends_while_its_disks_are_copied_is_not_copied_to_the_end()
 
 
 def test_refusal_for_storage_opens_output_and_retries_with_backoff() -> None:
-    machine = p.PrimaryMachine(replace(BASE, disks=True), 1, 0, output_shut=True, replicated=True)
+    machine = p.PrimaryMachine(replace(BASE, disks=True), 1, 0, buffering=True, replicated=True)
     refusal = e.Refused("storage", "/dev/vg/web is too small", 1)
     assert e.UnplugOutput in kinds(machine.handle(refusal, 0))
     assert machine.state is p.PrimaryState.CONNECTING
-    assert refusal.text in machine.reason
+    assert refusal.text in str(machine.reason)
     for now, retries in ((SECOND - 1, False), (SECOND, True), (3 * SECOND - 1, False), (3 * SECOND, True)):
         assert (e.NewSession in kinds(machine.handle(e.Tick(now), now))) == retries
         assert e.Exit not in kinds(machine.handle(refusal, now))
-    assert only(machine.handle(e.HelloAcked(same_process=False, has_image=False), 4 * SECOND)).copy
+    assert only(machine.handle(e.HelloAcked(same_process=False, has_image=False), 4 * SECOND)).start_resync
     assert e.NewSession not in kinds(machine.handle(e.Tick(8 * SECOND), 8 * SECOND))

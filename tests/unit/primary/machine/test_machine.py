@@ -10,13 +10,27 @@ from checkpointd.ha.fencing.windows import FenceWindows
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.machine import FULL_SYNC_TIMEOUT_FACTOR
 from checkpointd.primary.machine.peer_fencing import FenceSchedule
 from checkpointd.primary.machine.scheduler import AddedLatency, OnDemand, Trigger
 from checkpointd.primary.machine.states import FACTS
 from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError
+from checkpointd.util.problem import Problem
 from checkpointd.wire.contact import LastContact
-from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES, kinds, protected, ship_next, welcomed
+from tests.support.rigs.primary_machine import (
+    ARENA_PAGES,
+    BASE,
+    MS,
+    PAGES,
+    kinds,
+    protected,
+    reason_code,
+    ship_next,
+    welcomed,
+)
+
+NEW_VIF = Problem("device-changed", "The output of vif0 is not buffered.")
 
 
 def fill_arenas(machine: p.PrimaryMachine) -> None:
@@ -33,14 +47,14 @@ def test_a_state_that_contradicts_its_table_begins_a_new_session_and_opens_nothi
     assert protected()._facts().keys() == FACTS.keys()
     machine = protected()
     machine.output.replicated = False
-    with pytest.raises(AssertionError, match="a standby may have a replica: no, in state protected"):
+    with pytest.raises(AssertionError, match="'replica may exist' is False in state protected"):
         machine.handle(e.Tick(MS), MS)
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     steps = machine.handle(e.Tick(MS), MS)
     assert kinds(steps) == [e.Alarm, e.DiscardInFlight, e.NewSession]
     steps = machine.handle(e.HelloAcked(same_process=True, has_image=True), MS)
     assert kinds(steps) == [e.DiscardInFlight, e.StartFullSync, e.FetchDigests]
-    assert machine.output.shut
+    assert machine.output.buffering
 
 
 def test_a_new_engine_sends_everything() -> None:
@@ -68,24 +82,24 @@ def test_abandoning_frees_every_arena() -> None:
 def test_a_guest_that_cannot_be_protected_any_longer_is_let_go_in_order() -> None:
     """A device was attached, for one. The replica is retired before the output opens, and only once."""
     machine = protected()
-    steps = machine.handle(e.Unprotectable("vif0: its output is not held"), 0)
+    steps = machine.handle(e.Unprotectable(NEW_VIF), 0)
     assert kinds(steps) == [e.Alarm, e.DiscardInFlight, e.SendInvalidate]
     assert "vif0" in str(steps[0])
     assert not any(
         isinstance(step, e.Alarm | e.SendInvalidate | e.UnplugOutput)
-        for step in machine.handle(e.Unprotectable("vif0: its output is not held"), 1)
+        for step in machine.handle(e.Unprotectable(NEW_VIF), 1)
     )
     steps = machine.handle(e.Invalidated(), 2)
     assert kinds(steps) == [e.UnplugOutput, e.Exit]
     assert isinstance(steps[1], e.Exit)
-    assert steps[1].exit_code == ProtectionLostError.exit_code
+    assert steps[1].status.exit_code == ProtectionLostError.exit_code
 
 
 def test_output_that_a_failed_pause_has_closed_is_opened_at_the_end() -> None:
     machine = welcomed()
-    machine.handle(e.StageFailed("output", shut=True), 0)
-    assert machine.output.shut
-    machine.handle(e.Unprotectable("vif0: its output is not held"), 1)
+    machine.handle(e.StageFailed("output", output_closed=True), 0)
+    assert machine.output.buffering
+    machine.handle(e.Unprotectable(NEW_VIF), 1)
     assert kinds(machine.handle(e.Invalidated(), 2)) == [e.UnplugOutput, e.Exit]
 
 
@@ -107,60 +121,60 @@ def test_the_guest_is_heard_while_a_standby_that_began_anew_gets_its_first_copy(
     machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=False), 0)
     assert machine.state is p.PrimaryState.CONNECTING
     assert machine.handle(e.ReplicaRejected("its earlier epochs are not here"), 0) == []
-    assert machine.output.shut, "only the answer to the new session tells"
+    assert machine.output.buffering, "only the answer to the new session tells"
     steps = machine.handle(e.HelloAcked(same_process=True, has_image=True, has_replica=False), 0)
     assert e.UnplugOutput in kinds(steps)
-    assert not machine.output.shut
+    assert not machine.output.buffering
     assert not machine.output.replicated
 
 
 def test_a_standby_with_a_replica_keeps_the_output_of_a_new_engine_shut() -> None:
-    machine = p.PrimaryMachine(BASE, 7, 0, output_shut=True)
+    machine = p.PrimaryMachine(BASE, 7, 0, buffering=True)
     steps = machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=True), 0)
     assert e.UnplugOutput not in kinds(steps)
-    assert machine.output.shut
+    assert machine.output.buffering
 
 
 def test_a_standby_that_ends_in_order_costs_the_guest_no_answer() -> None:
     machine = protected()
     assert kinds(machine.handle(e.PeerShutdownRequested(), 10 * MS)) == [e.SendInvalidate]
     assert machine.handle(e.Tick(100 * MS), 100 * MS) == [], "no epoch for a replica that goes"
-    assert machine.output.shut, "until it has gone"
+    assert machine.output.buffering, "until it has gone"
     assert machine.handle(e.HelloAcked(same_process=True, has_image=True), 110 * MS) == []
     assert kinds(machine.handle(e.PeerShutdownRequested(), 120 * MS)) == [e.SendInvalidate], "the first may be lost"
     assert kinds(machine.handle(e.Invalidated(), 130 * MS)) == [e.UnplugOutput, e.DiscardInFlight, e.NewSession]
     assert machine.state is p.PrimaryState.CONNECTING
     (finish,) = machine.handle(e.StopRequested(), 140 * MS)
     assert isinstance(finish, e.Exit)
-    assert finish.exit_code == 0, "nobody has a replica that would have to be retired"
+    assert finish.status.exit_code == 0, "nobody has a replica that would have to be retired"
 
 
 def test_a_standby_that_dies_while_it_ends_is_silent_like_any_other() -> None:
     machine = protected()
     machine.handle(e.PeerShutdownRequested(), 10 * MS)
     machine.handle(e.Tick(10 * MS), 5000 * MS)
-    assert machine.state is p.PrimaryState.HOLDING
-    assert machine.output.shut
+    assert machine.state is p.PrimaryState.DISCONNECTED
+    assert machine.output.buffering
 
 
 def test_an_operator_s_word_counts_only_while_the_standby_is_silent() -> None:
     machine = protected()
     assert machine.handle(e.PeerFenced(3, last_contact_ns=10 * MS), 20 * MS) == []
     machine.handle(e.Tick(10 * MS), 1200 * MS)
-    assert machine.state is p.PrimaryState.HOLDING
+    assert machine.state is p.PrimaryState.DISCONNECTED
     assert machine.handle(e.PeerFenced(3, last_contact_ns=1100 * MS), 1200 * MS) == [], "heard since"
     (finish,) = machine.handle(e.PeerFenced(3, last_contact_ns=10 * MS), 1300 * MS)
     assert isinstance(finish, e.Exit)
-    assert (finish.exit_code, finish.later_term) == (0, 3)
+    assert (finish.status.exit_code, finish.status.later_term) == (0, 3)
     assert not machine.output.replicated
 
 
 def test_it_counts_for_an_engine_that_has_never_met_the_standby() -> None:
-    machine = p.PrimaryMachine(BASE, 10_001, 0, output_shut=True)
+    machine = p.PrimaryMachine(BASE, 10_001, 0, buffering=True)
     assert kinds(machine.handle(e.PeerFenced(3), 2000 * MS)) == [e.Exit]
 
 
-def standoff(now_ms: int) -> FenceSchedule:
+def schedule(now_ms: int) -> FenceSchedule:
     """The last contact was at 0. The standby listens for 1 s, and a command may take 5 s."""
     return FenceSchedule(LastContact(0, 0), FenceWindows(1000 * MS, 5000 * MS), now_ms * MS)
 
@@ -168,45 +182,43 @@ def standoff(now_ms: int) -> FenceSchedule:
 def test_a_silent_standbys_host_is_switched_off_before_output_opens() -> None:
     machine = protected(continue_on_peer_loss=True)
     steps = {
-        at: machine.handle(e.Tick(1, waiting_ns=1, standoff=standoff(at)), at * MS) for at in range(100, 9000, 100)
+        at: machine.handle(e.Tick(1, waiting_ns=1, fence_schedule=schedule(at)), at * MS)
+        for at in range(100, 9000, 100)
     }
     due = [at for at, given in steps.items() if e.FenceSecondary() in given]
     assert due[0] == 8100
     assert not any(isinstance(step, e.UnplugOutput | e.Exit) for given in steps.values() for step in given)
     alarms = machine.handle(e.FenceFailed("the switch does not answer"), 9000 * MS)
     assert kinds(alarms) == [e.Alarm]
-    assert "the switch does not answer" in machine.reason
-    assert machine.output.shut
+    assert "the switch does not answer" in str(machine.reason)
+    assert machine.output.buffering
     assert machine.handle(e.FenceFailed("the switch does not answer"), 9000 * MS) == [], "one alarm is enough"
     (finish,) = machine.handle(e.PeerFenced(3, 1, "as fence-b says"), 9100 * MS)
     assert isinstance(finish, e.Exit)
-    assert (finish.exit_code, finish.later_term) == (0, 3)
-    assert "as fence-b says" in finish.text
+    assert (finish.status.exit_code, finish.status.later_term) == (0, 3)
+    assert "as fence-b says" in str(finish.status.reason)
 
 
 def test_a_standby_that_was_heard_while_its_host_was_switched_off_still_counts() -> None:
     """The standby that was heard may be another one, which has a replica."""
     machine = protected(continue_on_peer_loss=True)
     for at in range(100, 8200, 100):
-        machine.handle(e.Tick(1, waiting_ns=1, standoff=standoff(at)), at * MS)
+        machine.handle(e.Tick(1, waiting_ns=1, fence_schedule=schedule(at)), at * MS)
     assert machine.handle(e.PeerFenced(3, 8100 * MS, "as fence-b says"), 8200 * MS) == []
-    assert machine.output.shut
+    assert machine.output.buffering
 
 
 def test_nobody_is_switched_off_for_a_guest_for_which_nobody_waits() -> None:
     """Such as one without a network."""
     machine = protected(continue_on_peer_loss=True)
-    assert machine.output.shut
+    assert machine.output.buffering
     for at in range(100, 30_000, 100):
-        assert e.FenceSecondary() not in machine.handle(e.Tick(1, standoff=standoff(at)), at * MS)
+        assert e.FenceSecondary() not in machine.handle(e.Tick(1, fence_schedule=schedule(at)), at * MS)
 
 
 def test_an_engine_that_follows_one_whose_standby_is_off_says_so_and_waits_for_the_next_standby() -> None:
-    machine = p.PrimaryMachine(BASE, 7, 0, alone="the secondary's host is off, as fence-b says", term=3)
-    assert (machine.state, machine.reason) == (
-        p.PrimaryState.UNPROTECTED,
-        "the secondary's host is off, as fence-b says",
-    )
+    machine = p.PrimaryMachine(BASE, 7, 0, unprotected=problems.peer_fenced("fence-b"), term=3)
+    assert (machine.state, machine.reason) == (p.PrimaryState.UNPROTECTED, problems.peer_fenced("fence-b"))
     assert kinds(machine.handle(e.HelloAcked(same_process=False, has_image=False), 0)) == [
         e.DiscardInFlight,
         e.NewSession,
@@ -299,7 +311,7 @@ def test_one_that_comes_to_rest_late_is_asked_again_soon() -> None:
 def test_one_that_always_comes_to_rest_late_is_not_protected() -> None:
     machine = protected()
     now = 0
-    while str(machine.state) != "over":
+    while str(machine.state) != "stopped":
         now = max(machine.deadline() or 0, now)
         assert now < 10 * BASE.stall_timeout_ns, "tried for ever"
         machine.handle(e.Tick(now), now)
@@ -339,7 +351,7 @@ def test_a_standby_without_an_epoch_protects_nobody_until_it_has_one() -> None:
     assert "--receive-buffer" in str(alarm)
     assert (str(machine.state), machine.acked_epoch) == ("syncing", None)
     machine.handle(e.Tick(1), 2000 * MS)
-    assert str(machine.state) == "holding"
+    assert str(machine.state) == "disconnected"
     machine.handle(e.HelloAcked(same_process=True, has_image=True), 2100 * MS)
     assert str(machine.state) == "syncing", "its return gives it none"
     ack_next(machine, 2200 * MS)
@@ -356,7 +368,7 @@ def test_an_epoch_that_does_not_come_to_be_is_told() -> None:
     assert str(machine.state) == "protected"
     machine.handle(e.Tick(5200 * MS), 5200 * MS)
     assert str(machine.state) == "syncing"
-    assert f"since epoch {machine.acked_epoch}" in machine.reason
+    assert f"since epoch {machine.acked_epoch}" in str(machine.reason)
     machine.handle(e.Staged(0, 0, 0), 5300 * MS)
     ack_next(machine, 5400 * MS)
     machine.handle(e.Tick(5500 * MS), 5500 * MS)
@@ -379,7 +391,7 @@ def test_a_standby_that_takes_no_parts_does_not_come_and_go() -> None:
     fill_arenas(machine)
     machine.handle(e.SendFailed(first, 0, "cut"), 5200 * MS)
     machine.handle(e.Tick(10_300 * MS), 10_300 * MS)
-    assert str(machine.state) == "holding"
+    assert str(machine.state) == "disconnected"
     machine.handle(e.HelloAcked(same_process=True, has_image=True), 10_400 * MS)
     assert str(machine.state) == "syncing", "the last epoch is old"
 
@@ -435,11 +447,11 @@ def test_a_part_that_takes_its_time_on_a_slow_link_is_progress() -> None:
     machine.handle(e.FramesMissing(machine.epoch, 0, None), late)
     for now in range(late, 3 * late, 1000 * MS):  # what is sent again and again is none
         machine.handle(e.Tick(now, sent=now), now)
-    assert str(machine.state) == "over", "given up"
+    assert str(machine.state) == "stopped", "given up"
 
 
 def test_an_interval_is_chosen_by_what_epochs_take() -> None:
-    machine = protected(pace=AddedLatency(1000 * MS))
+    machine = protected(interval=AddedLatency(1000 * MS))
     before = machine.scheduler.interval.ns
     (pause,) = machine.handle(e.Tick(before), before)
     assert isinstance(pause, e.Checkpoint)
@@ -448,12 +460,12 @@ def test_an_interval_is_chosen_by_what_epochs_take() -> None:
 
 
 def test_a_time_without_a_standby_is_no_ack_that_took_so_long() -> None:
-    machine = protected(pace=AddedLatency(200 * MS))
+    machine = protected(interval=AddedLatency(200 * MS))
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
     assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 0, 0, closed=2, pause_ns=MS), 100 * MS)
     machine.handle(e.Tick(100 * MS), 1200 * MS)
-    assert machine.state is p.PrimaryState.HOLDING
+    assert machine.state is p.PrimaryState.DISCONNECTED
     machine.handle(e.HelloAcked(same_process=True, has_image=True), 60_000 * MS)
     machine.handle(e.Sent(pause.epoch, pause.part), 60_010 * MS)
     machine.handle(e.Acked(pause.epoch, pause.part), 60_010 * MS)
@@ -471,7 +483,7 @@ def test_no_arena_no_epoch() -> None:
 
 
 def test_output_that_waits_while_no_arena_is_free_has_its_epoch_as_soon_as_one_is() -> None:
-    machine = protected(pace=OnDemand(100 * MS, 1000 * MS))
+    machine = protected(interval=OnDemand(100 * MS, 1000 * MS))
     waits = e.CheckpointRequested(Trigger.OUTPUT_WAITS)
     taken = []
     for at in (150, 250):
@@ -499,7 +511,7 @@ def test_silence_holds_and_the_standby_returns_with_its_memory() -> None:
     assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
     assert kinds(machine.handle(e.Tick(100 * MS), 1200 * MS)) == [e.Alarm]
-    assert machine.state is p.PrimaryState.HOLDING
+    assert machine.state is p.PrimaryState.DISCONNECTED
     steps = machine.handle(e.HelloAcked(same_process=True, has_image=True), 1300 * MS)
     assert e.QueryMissing(pause.epoch, pause.part) in steps
     assert machine.state.value == "protected"
@@ -512,14 +524,14 @@ def test_giving_up_waits_for_the_replica_to_be_retired() -> None:
         machine.handle(e.Sent(machine.epoch, machine._next.part - 1), 0)
         machine.handle(e.Acked(machine.epoch, machine._next.part - 1), 0)
         steps = machine.handle(e.ArenaOverflow(PAGES), 0)
-        if machine.state is p.PrimaryState.RETIRING:
+        if machine.state is p.PrimaryState.STOPPING:
             break
     assert e.SendInvalidate in kinds(steps)
     assert e.UnplugOutput not in kinds(steps)
     steps = machine.handle(e.Invalidated(), 1)
     assert kinds(steps) == [e.UnplugOutput, e.Exit]
     assert isinstance(steps[1], e.Exit)
-    assert steps[1].exit_code == ProtectionLostError.exit_code
+    assert steps[1].status.exit_code == ProtectionLostError.exit_code
 
 
 def test_the_next_life_of_a_standby_answers_for_the_one_before() -> None:
@@ -536,9 +548,9 @@ def test_unconfirmed_retirement_leaves_the_output_shut() -> None:
     steps = machine.handle(e.Tick(10 * MS), 6000 * MS)
     assert kinds(steps) == [e.Exit]
     assert isinstance(steps[0], e.Exit)
-    assert steps[0].exit_code == 1
-    assert "stays shut" in steps[0].text
-    assert steps[0].unanswered == e.SendInvalidate("stopped by its operator"), "others say it on"
+    assert steps[0].status.exit_code == 1
+    assert "stays blocked" in str(steps[0].status.reason)
+    assert steps[0].unanswered == e.SendInvalidate(problems.STOP_REQUESTED), "others say it on"
 
 
 @pytest.mark.parametrize("reason", [reason for reason in EndReason if reason is not EndReason.HOST_LOST])
@@ -553,14 +565,14 @@ def test_a_guest_that_ends_on_purpose_is_announced(reason: EndReason) -> None:
 def test_a_lost_host_is_met_with_silence() -> None:
     (finish,) = protected().handle(e.GuestEnded(EndReason.HOST_LOST), 0)
     assert isinstance(finish, e.Exit)
-    assert finish.exit_code == HostLostError.exit_code
+    assert finish.status.exit_code == HostLostError.exit_code
 
 
 def test_where_the_other_side_runs_the_guest_it_stays_paused_here() -> None:
     steps = protected().handle(e.Refused("active", "term 2 runs it", 2), 0)
     assert kinds(steps) == [e.PauseGuest, e.Exit]
     assert isinstance(steps[1], e.Exit)
-    assert steps[1].exit_code == RefusedError.exit_code
+    assert steps[1].status.exit_code == RefusedError.exit_code
 
 
 @pytest.mark.parametrize("code", ["active", "term", "busy", "memory", "state", "a later release's"])
@@ -570,16 +582,16 @@ def test_no_refusal_stops_a_guest_that_was_started_here_in_as_late_a_term(code: 
     machine = p.PrimaryMachine(BASE, 1, 0, term=2)
     (finish,) = machine.handle(e.Refused(code, "it was taken over", known), 0)
     assert isinstance(finish, e.Exit)
-    assert finish.exit_code == RefusedError.exit_code
-    assert "runs on here" in finish.text
+    assert finish.status.exit_code == RefusedError.exit_code
+    assert "keeps running here" in str(finish.status.reason)
 
 
 def test_a_guest_that_has_come_back_is_protected_in_a_later_term() -> None:
     machine = p.PrimaryMachine(BASE, 1, 0)
     (finish,) = machine.handle(e.Refused("returned", "it is yours", 2), 0)
     assert isinstance(finish, e.Exit)
-    assert (finish.exit_code, finish.later_term) == (0, 3)
-    assert machine.state is p.PrimaryState.OVER
+    assert (finish.status.exit_code, finish.status.later_term) == (0, 3)
+    assert machine.state is p.PrimaryState.STOPPED
 
 
 def test_digests_that_come_while_the_standby_is_silent_are_not_lost() -> None:
@@ -590,7 +602,7 @@ def test_digests_that_come_while_the_standby_is_silent_are_not_lost() -> None:
     machine.handle(e.Tick(1), 1 + silent)
     assert str(machine.state) == "syncing", "a standby that is slow to answer still takes a first copy"
     machine.handle(e.Tick(1), 2 + silent)
-    assert machine.state is p.PrimaryState.HOLDING
+    assert machine.state is p.PrimaryState.DISCONNECTED
     machine.handle(e.DigestsReceived(), silent + 100 * MS)
     steps = machine.handle(e.HelloAcked(same_process=True, has_image=True), silent + 200 * MS)
     assert kinds(steps) == [e.Precopy]
@@ -610,8 +622,8 @@ def test_a_first_copy_is_not_given_up_for_a_silence_and_goes_on_after_a_lost_ack
     machine.handle(e.Sent(live.epoch, live.part), long)
     late = long + policy.ack_timeout_ns + MS
     machine.handle(e.Tick(late), late)
-    assert machine.reason.startswith("no ack")
-    assert str(machine.state) == "holding"
+    assert reason_code(machine) == "ack-timeout"
+    assert str(machine.state) == "disconnected"
 
 
 def test_a_standby_that_lives_and_never_acks_does_not_hold_the_output_for_ever() -> None:
@@ -619,7 +631,7 @@ def test_a_standby_that_lives_and_never_acks_does_not_hold_the_output_for_ever()
     machine = protected()
     ship_next(machine)
     now = 100 * MS
-    while machine.state is not p.PrimaryState.RETIRING:
+    while machine.state is not p.PrimaryState.STOPPING:
         now += 100 * MS
         assert now < 2 * BASE.stall_timeout_ns, "never given up"
         steps = machine.handle(e.Tick(now), now)
@@ -633,7 +645,7 @@ def test_a_first_copy_waits_for_those_of_other_guests() -> None:
     machine.handle(e.Staged(0, ARENA_PAGES, PAGES), 0)
     epoch = machine.epoch
     assert kinds(machine.handle(e.Deferred(epoch, 0), 0)) == [e.AbortSend, e.Alarm]
-    assert "--receive-buffer" in machine.reason
+    assert "--receive-buffer" in str(machine.reason)
     machine.handle(e.Sent(epoch, 0), MS)
     for now in range(MS, 2 * BASE.stall_timeout_ns, 600 * MS):
         if e.QueryMissing(epoch, 0) in machine.handle(e.Tick(now), now):
@@ -648,7 +660,7 @@ def test_an_epoch_of_a_protected_guest_is_not_put_off_for_ever() -> None:
     for now in range(100 * MS, 2 * BASE.stall_timeout_ns, 600 * MS):
         if e.QueryMissing(pause.epoch, pause.part) in machine.handle(e.Tick(now), now):
             machine.handle(e.Deferred(pause.epoch, pause.part), now)
-    assert str(machine.state) == "over"
+    assert str(machine.state) == "stopped"
 
 
 def test_what_is_put_off_late_changes_nothing() -> None:
@@ -660,7 +672,7 @@ def test_the_time_of_a_silence_does_not_count_as_lack_of_progress() -> None:
     machine = protected()
     silent = 2 * BASE.stall_timeout_ns
     machine.handle(e.Tick(1), 1200 * MS)
-    assert machine.state.value == "holding"
+    assert machine.state.value == "disconnected"
     machine.handle(e.HelloAcked(same_process=True, has_image=True), silent)
     machine.handle(e.Tick(silent), silent)
     assert machine.state is p.PrimaryState.PROTECTED
@@ -673,7 +685,7 @@ def test_nor_does_a_silence_that_came_while_an_ack_was_awaited_in_vain() -> None
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
     machine.handle(e.Sent(pause.epoch, pause.part), 100 * MS)
     machine.handle(e.Tick(5200 * MS), 5200 * MS)
-    assert machine.reason.startswith("no ack")
+    assert reason_code(machine) == "ack-timeout"
     silent = 2 * BASE.stall_timeout_ns
     machine.handle(e.Tick(5200 * MS), 7000 * MS)
     machine.handle(e.HelloAcked(same_process=True, has_image=True), silent)
@@ -686,19 +698,19 @@ def test_the_end_of_a_guest_is_said_to_a_silent_standby_too(reason: EndReason) -
     """The standby may be back in a moment with its replica, and would run a guest that was switched off."""
     machine = protected()
     machine.handle(e.Tick(1), 1200 * MS)
-    assert machine.state is p.PrimaryState.HOLDING
+    assert machine.state is p.PrimaryState.DISCONNECTED
     assert e.SendEnd(reason) in machine.handle(e.GuestEnded(reason), 1300 * MS)
     assert e.SendEnd(reason) in machine.handle(e.Tick(1), 2000 * MS)
     (finish,) = machine.handle(e.Tick(1), 9000 * MS)
     assert isinstance(finish, e.Exit)
-    assert finish.exit_code == 1
+    assert finish.status.exit_code == 1
 
 
 def test_where_nobody_has_a_replica_the_end_of_the_guest_is_the_end() -> None:
     (finish,) = p.PrimaryMachine(BASE, 1, 0).handle(e.GuestEnded(EndReason.POWEROFF), 0)
     assert isinstance(finish, e.Exit)
-    assert finish.exit_code == 0
-    earlier = p.PrimaryMachine(BASE, 1, 0, output_shut=True)  # by an engine whose standby may have one
+    assert finish.status.exit_code == 0
+    earlier = p.PrimaryMachine(BASE, 1, 0, buffering=True)  # by an engine whose standby may have one
     assert e.SendEnd(EndReason.POWEROFF) in earlier.handle(e.GuestEnded(EndReason.POWEROFF), 0)
 
 
@@ -706,12 +718,12 @@ def test_a_silent_standby_is_looked_for_until_it_is_gone_or_back() -> None:
     """The standby may be stopped first and killed later."""
     machine = protected(continue_on_peer_loss=True)
     assert e.CheckPeerExit() in machine.handle(e.Tick(1), 1200 * MS)
-    alarms = kinds(machine.handle(e.PeerExitChecked(proved=False, detail="stopped"), 1300 * MS))
+    alarms = kinds(machine.handle(e.PeerExitChecked(exited=False, detail="stopped"), 1300 * MS))
     assert alarms == [e.Alarm]
     asked = [at for at in range(1300, 20_000, 100) if machine.handle(e.Tick(1), at * MS) == [e.CheckPeerExit()]]
     assert len(asked) in (3, 4)
-    assert machine.handle(e.PeerExitChecked(proved=False, detail="stopped"), 20_000 * MS) == []
-    assert e.UnplugOutput in kinds(machine.handle(e.PeerExitChecked(proved=True, detail="gone"), 21_000 * MS))
+    assert machine.handle(e.PeerExitChecked(exited=False, detail="stopped"), 20_000 * MS) == []
+    assert e.UnplugOutput in kinds(machine.handle(e.PeerExitChecked(exited=True, detail="gone"), 21_000 * MS))
 
 
 def test_a_new_standby_that_dies_before_it_takes_the_session_is_looked_for_too() -> None:
@@ -723,8 +735,23 @@ def test_a_new_standby_that_dies_before_it_takes_the_session_is_looked_for_too()
     assert machine.state is p.PrimaryState.CONNECTING
     asked = [at for at in range(100, 20_000, 100) if machine.handle(e.Tick(10 * MS), at * MS) == [e.CheckPeerExit()]]
     assert len(asked) in (3, 4)
-    assert e.UnplugOutput in kinds(machine.handle(e.PeerExitChecked(proved=True, detail="gone"), 20_000 * MS))
+    assert e.UnplugOutput in kinds(machine.handle(e.PeerExitChecked(exited=True, detail="gone"), 20_000 * MS))
     assert str(machine.state) == "unprotected"
+
+
+def test_tick_with_long_round_trip_raises_peer_timeout_and_warns_once() -> None:
+    machine = protected()
+    assert kinds(machine.handle(e.Tick(MS, round_trip_ns=700 * MS), MS)) == [e.Warn]
+    assert machine.policy.peer_timeout_ns == 2100 * MS
+    assert machine.handle(e.Tick(2 * MS, round_trip_ns=700 * MS), 2 * MS) == []
+
+
+def test_checkpoint_limits_suspend_time_only_if_output_is_buffered() -> None:
+    assert ship_next(protected()).timeout_ns == 2000 * MS
+    assert ship_next(protected(max_output_delay_ns=0)).timeout_ns is None
+    first = welcomed(buffers_output=False).handle(e.Staged(0, 0, 0), 0)[-1]
+    assert isinstance(first, e.Checkpoint)
+    assert first.timeout_ns is None
 
 
 def test_a_secondary_that_is_far_away_is_not_silent_for_a_packet_that_was_lost() -> None:

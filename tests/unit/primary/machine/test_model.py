@@ -18,6 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from checkpointd.ha.fencing.windows import FenceWindows
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.next_epoch import CapturePhase
 from checkpointd.primary.machine.peer_fencing import FenceSchedule
 from checkpointd.primary.machine.scheduler import Trigger
@@ -150,7 +151,7 @@ class Driver(RuleBasedStateMachine):
 
     def stage_disks(self, step: e.CaptureDisks) -> e.PrimaryEvent:
         assert not self.in_use[step.arena], "staged into an arena that is in use"
-        if step.copy:
+        if step.start_resync:
             assert self.in_use == [False, False], "the records of a part in flight are dropped"
             self.to_copy, self.record, self.records_lost, self.copied = set(self.disk), {}, False, True
         if self.records_lost:
@@ -232,7 +233,7 @@ class Driver(RuleBasedStateMachine):
             case e.SendInvalidate() | e.SendEnd():
                 self.said_last = True
             case e.Exit():
-                confirmed = step.later_term is not None
+                confirmed = step.status.later_term is not None
                 assert not confirmed or self.now - self.heard > BASE.peer_timeout_ns, "it was heard"
                 self.finished = step
         return None
@@ -248,7 +249,7 @@ class Driver(RuleBasedStateMachine):
     def meet(self, image: bool) -> None:
         if image:  # of an engine before us
             self.standby.committed = dict(self.guest)
-            self.machine.output.distrust()
+            self.machine.output.assume_replicated()
             self.shut = True
         self.feed(e.HelloAcked(same_process=False, has_image=image, has_replica=image))
 
@@ -261,7 +262,7 @@ class Driver(RuleBasedStateMachine):
     @precondition(lambda self: self.has_disks)
     @rule(again=st.booleans())
     def scrub_finds_a_difference(self, again: bool) -> None:
-        self.feed(e.DisksDiffer("some regions differ", again))
+        self.feed(e.DisksDiffer(problems.disks_differ(1, "xvda", 0, again), again))
 
     @precondition(lambda self: self.has_disks)
     @rule(blocks=st.sets(st.integers(0, BLOCKS - 1), min_size=1), full=st.booleans())
@@ -278,8 +279,8 @@ class Driver(RuleBasedStateMachine):
         self.now += ms * MS
         if heard and self.standby_alive:
             self.heard = self.now
-        standoff = FenceSchedule(LastContact(self.heard, self.heard), TURNS, self.now) if self.run_without else None
-        self.feed(e.Tick(self.heard, waiting_ns=1, standoff=standoff))
+        schedule = FenceSchedule(LastContact(self.heard, self.heard), TURNS, self.now) if self.run_without else None
+        self.feed(e.Tick(self.heard, waiting_ns=1, fence_schedule=schedule))
 
     @rule(ms=st.sampled_from([1000, 6000]))
     def users_wait(self, ms: int) -> None:
@@ -395,7 +396,7 @@ class Driver(RuleBasedStateMachine):
     @rule()
     def standby_is_looked_for(self) -> None:
         self.prove_gone = 0
-        self.feed(e.PeerExitChecked(proved=not self.standby_alive, detail="looked"))
+        self.feed(e.PeerExitChecked(exited=not self.standby_alive, detail="looked"))
 
     @precondition(lambda self: self.fencing)
     @rule(works=st.booleans())
@@ -438,7 +439,7 @@ class Driver(RuleBasedStateMachine):
     @rule()
     def guest_does_not_stop(self) -> None:
         """Let the guest try in vain to stop for an epoch, while its users may wait for an answer."""
-        self.feed(e.StageFailed("suspend", trying_ns=2000 * MS, waits=self.shut))
+        self.feed(e.StageFailed("suspend", trying_ns=2000 * MS, output_waiting=self.shut))
 
     @precondition(lambda self: self.version > 12)
     @rule()
@@ -505,16 +506,16 @@ class Punctual(WithDisks):
         if wanted is not None and wanted <= self.now:
             self.feed(e.Tick(self.heard))
             wanted = self.machine.deadline()
-            assert wanted is None or wanted > self.now or self.machine._next.phase is CapturePhase.LIVE
+            assert wanted is None or wanted > self.now or self.machine._next.phase is CapturePhase.PRECOPY
 
 
 class Hasty(p.PrimaryMachine):
     """A planted bug: output opens when the standby's host is to be switched off, and not once it is."""
 
-    def do(self, step: e.Instruction) -> None:
-        super().do(step)
+    def _emit(self, step: e.Instruction) -> None:
+        super()._emit(step)
         if isinstance(step, e.FenceSecondary):
-            self.open("its host will soon be off")
+            self._unplug(problems.peer_fenced("not yet"))
 
 
 @pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])

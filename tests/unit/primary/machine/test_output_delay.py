@@ -56,17 +56,17 @@ def test_answers_that_have_waited_for_too_long_leave_once_the_replica_is_retired
     now = 5200 * MS
     assert e.SendInvalidate not in kinds(waits(machine, now, LIMIT))
     assert e.SendInvalidate in kinds(waits(machine, now))
-    assert machine.state is p.PrimaryState.HOLDING
-    assert "--max-output-delay" in machine.reason
-    assert machine.output.shut, "until the standby has answered"
+    assert machine.state is p.PrimaryState.INVALIDATING
+    assert "--max-output-delay" in str(machine.reason)
+    assert machine.output.buffering, "until the standby has answered"
     assert e.Precopy in kinds(mark_all(machine, now)), "the copy begins at once"
-    assert not machine.output.shut
-    assert "--max-output-delay" in machine.reason
+    assert not machine.output.buffering
+    assert "--max-output-delay" in str(machine.reason)
 
 
 def test_a_new_engine_lets_the_users_wait_no_longer_than_any_other() -> None:
     """A standby has the replica of the dead engine, and it may take minutes to bring that up to date."""
-    machine = p.PrimaryMachine(BASE, 7, 0, output_shut=True)
+    machine = p.PrimaryMachine(BASE, 7, 0, buffering=True)
     machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=True), 0)
     assert kinds(waits(machine, LIMIT + MS)) == [e.Alarm, e.SendInvalidate]
 
@@ -77,15 +77,16 @@ def test_the_standby_is_told_until_it_answers() -> None:
     told = [at for at in range(2, 2000, 50) if e.SendInvalidate in kinds(waits(machine, at * MS))]
     assert len(told) == 3
     machine.handle(e.Tick(2000 * MS), 4000 * MS)
-    assert not machine.peer_up
+    assert (machine.state, machine.peer_up) == (p.PrimaryState.DISCONNECTED, False)
     assert waits(machine, 4100 * MS) == [e.SendHello(resume=True)]
     machine.handle(e.HelloAcked(same_process=True, has_image=False, has_replica=False), 4200 * MS)
+    assert str(machine.state) == "invalidating"
     assert kinds(waits(machine, 4300 * MS)) == [e.SendInvalidate], "its answer may be lost"
 
 
 @pytest.mark.parametrize(
     ("changes", "waiting_ns"),
-    [({"max_output_delay_ns": 0}, 3600_000 * MS), ({"pace": Fixed(10_000 * MS)}, 30_000 * MS)],
+    [({"max_output_delay_ns": 0}, 3600_000 * MS), ({"interval": Fixed(10_000 * MS)}, 30_000 * MS)],
 )
 def test_output_is_held_as_long_as_the_user_wants(changes: dict[str, Any], waiting_ns: int) -> None:
     machine = protected(**changes)
@@ -109,7 +110,7 @@ def test_a_silent_standby_cannot_retire_its_replica() -> None:
     machine = protected()
     steps = machine.handle(e.Tick(MS, waiting_ns=60_000 * MS), 60_000 * MS)
     assert e.SendInvalidate not in kinds(steps)
-    assert machine.output.shut
+    assert machine.output.buffering
 
 
 def test_a_standby_that_is_back_has_a_moment_to_send_its_acks() -> None:
@@ -130,7 +131,7 @@ def test_copies_that_come_to_nothing_become_rare() -> None:
         assert e.SendInvalidate in kinds(waits(machine, now))
         assert (e.Precopy in kinds(mark_all(machine, now))) == (not rests)
         if rests:
-            assert "--checkpoint-buffer" in machine.reason
+            assert "--checkpoint-buffer" in str(machine.reason)
             now += rests * BACKOFF_NS
             assert machine.deadline() == now
             assert kinds(machine.handle(e.Tick(now), now)) == [e.Precopy]
@@ -153,7 +154,7 @@ def test_a_guest_that_was_protected_meanwhile_is_copied_at_once() -> None:
 
 def stuck(machine: p.PrimaryMachine, now: int) -> list[e.Instruction]:
     """Let a pause be given up: the guest has not stopped, and a packet of it was held."""
-    return machine.handle(e.StageFailed("suspend", trying_ns=2000 * MS, waits=True), now)
+    return machine.handle(e.StageFailed("suspend", trying_ns=2000 * MS, output_waiting=True), now)
 
 
 @pytest.mark.parametrize(("between", "is_proved"), [(60_000 * MS, True), (RECURRENCE_NS, False)])
@@ -175,8 +176,8 @@ def test_a_guest_whose_disk_is_on_the_network_shows_it_twice(between: int, is_pr
         (finish,) = [
             step for step in machine.handle(e.Invalidated(), second + 2 * PROMPT_SUSPEND_NS) if isinstance(step, e.Exit)
         ]
-        assert finish.exit_code == UnsupportedGuestError.exit_code, "systemd does not start another engine"
-        assert "dom0" in finish.text
+        assert finish.status.exit_code == UnsupportedGuestError.exit_code, "systemd does not start another engine"
+        assert "dom0" in str(finish.status.reason)
 
 
 def test_a_guest_that_was_only_slow_to_stop_is_copied_again() -> None:

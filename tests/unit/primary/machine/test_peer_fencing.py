@@ -25,7 +25,7 @@ class Engine:
     def tick(self, *, after: int = TICK, slept: int = 0) -> bool:
         self.now += after
         self.uptime += after + slept
-        self.loss.turned(self.now)
+        self.loss.loop_ran(self.now)
         return self.loss.is_due(self.now, self.heard, FenceSchedule(self.contact, TURNS, self.uptime))
 
     def due(self, until: int) -> list[int]:
@@ -39,7 +39,7 @@ def test_it_is_time_once_the_standby_had_its_turn() -> None:
 
 def test_nothing_is_done_without_a_command() -> None:
     loss = PeerFenceTimer(0)
-    loss.turned(100 * S)
+    loss.loop_ran(100 * S)
     assert not loss.is_due(100 * S, 0, None)
 
 

@@ -76,28 +76,28 @@ def test_an_epoch_that_is_asked_for_waits_until_the_guest_has_run_as_long_as_it_
     scheduler = Scheduler(Fixed(1000), 0)
     scheduler.start(0)
     scheduler.taken(30, 30, 0)
-    scheduler.ask(Trigger.OUTPUT_FULL, 40)
+    scheduler.request(Trigger.OUTPUT_FULL, 40)
     assert scheduler.next_start == 60
-    scheduler.ask(Trigger.OUTPUT_FULL, 50)
+    scheduler.request(Trigger.OUTPUT_FULL, 50)
     assert scheduler.early[Trigger.OUTPUT_FULL] == 1, "it was to start then already"
     scheduler.start(60)
     scheduler.taken(65, 5, 0)
-    scheduler.ask(Trigger.OUTPUT_FULL, 80)
+    scheduler.request(Trigger.OUTPUT_FULL, 80)
     assert scheduler.next_start == 80, "now"
 
 
-def play(pace: IntervalPolicy, trace: Trace, *, slower: float = 1.0, arena: int = 1 << 20) -> tuple[list[Epoch], int]:
+def play(policy: IntervalPolicy, trace: Trace, *, slower: float = 1.0, arena: int = 1 << 20) -> tuple[list[Epoch], int]:
     """Epochs over the whole trace, and how often one did not fit; one is taken once the one before is acked. `slower`:
     than the model's machine. `arena`: pages.
     """
-    scheduler = Scheduler(pace, 0)
+    scheduler = Scheduler(policy, 0)
     now = last = acked = overflows = 0
     epochs = []
     while now < trace.seconds * S:
         dirty = trace.dirty(last / S, now / S)
         if dirty > arena:
             overflows += 1
-            scheduler.too_large(now, dirty / arena)
+            scheduler.overflowed(now, dirty / arena)
             last, now = now, now + ACK_A_PAGE * dirty  # copied while the guest runs
             continue
         pause = round(slower * (PAUSE + PAUSE_A_PAGE * dirty))
@@ -182,9 +182,9 @@ def test_what_it_sends_waits_no_longer_than_it_is_to(load: str, target_ms: int) 
         assert unrest(window) <= STEADY
 
 
-@pytest.mark.parametrize("pace", [MaxOverhead(0.001), AddedLatency(5 * MS)])
-def test_a_target_that_cannot_be_kept_ends_at_a_bound_and_stays_there(pace: IntervalPolicy) -> None:
-    epochs, _ = play(pace, WRITER * 12, slower=20)
+@pytest.mark.parametrize("policy", [MaxOverhead(0.001), AddedLatency(5 * MS)])
+def test_a_target_that_cannot_be_kept_ends_at_a_bound_and_stays_there(policy: IntervalPolicy) -> None:
+    epochs, _ = play(policy, WRITER * 12, slower=20)
     for window in windows(epochs, [], 30.0)[-1:]:
         intervals = [epoch.interval for epoch in window]
         assert unrest(window) <= STEADY
@@ -192,42 +192,42 @@ def test_a_target_that_cannot_be_kept_ends_at_a_bound_and_stays_there(pace: Inte
         assert max(intervals) <= 1.01 * LONGEST_NS / S
 
 
-@pytest.mark.parametrize("pace", [MaxOverhead(0.005), MaxOverhead(0.02), AddedLatency(1000 * MS)])
-def test_it_does_not_outgrow_the_arena(pace: IntervalPolicy) -> None:
+@pytest.mark.parametrize("policy", [MaxOverhead(0.005), MaxOverhead(0.02), AddedLatency(1000 * MS)])
+def test_it_does_not_outgrow_the_arena(policy: IntervalPolicy) -> None:
     """A guest that writes 40,000 pages a second, never one again, and an arena of 8192, which the targets would fill in
     more than a second.
     """
     writer = Trace([{FIRST: 200}] * (30 * 200))
-    epochs, overflows = play(pace, writer, arena=8192)
+    epochs, overflows = play(policy, writer, arena=8192)
     assert overflows == 0
     assert len(epochs) > 100
 
 
-@pytest.mark.parametrize("pace", [MaxOverhead(0.001), AddedLatency(2000 * MS)])
-def test_a_burst_that_fills_the_arena_shortens_it(pace: IntervalPolicy) -> None:
+@pytest.mark.parametrize("policy", [MaxOverhead(0.001), AddedLatency(2000 * MS)])
+def test_a_burst_that_fills_the_arena_shortens_it(policy: IntervalPolicy) -> None:
     quiet, burst = Trace([{FIRST: 1}] * 4000), Trace([{FIRST: 200}] * 2000)
-    epochs, overflows = play(pace, quiet + burst, arena=8192)
+    epochs, overflows = play(policy, quiet + burst, arena=8192)
     assert 0 < overflows <= 3
     assert all(epoch.interval < 8192 / 40_000 for epoch in epochs if epoch.at > 23)
 
 
 def test_a_map_that_has_changed_does_not_make_it_tiny() -> None:
     """Every page is dirty then, once."""
-    interval = MaxOverhead(0.02).begin()
+    interval = MaxOverhead(0.02).create()
     before = interval.ns
     interval.overflowed(500)
     assert interval.ns == before // 4
 
 
 def test_a_pause_for_nothing_counts() -> None:
-    interval = MaxOverhead(0.01).begin()
+    interval = MaxOverhead(0.01).create()
     before = interval.ns
     interval.paused(50 * MS, 0, interval.ns)
     assert interval.ns > before
 
 
 def test_a_lost_load_shortens_it_within_seconds() -> None:
-    interval = AddedLatency(30 * MS).begin()
+    interval = AddedLatency(30 * MS).create()
     for _ in range(100):
         interval.paused(MS, 0.1, interval.ns)
         interval.acked(20_000 * MS)
@@ -243,7 +243,7 @@ def test_a_lost_load_shortens_it_within_seconds() -> None:
 
 
 def test_one_long_epoch_moves_it_little() -> None:
-    interval = MaxOverhead(0.02).begin()
+    interval = MaxOverhead(0.02).create()
     for _ in range(100):
         interval.paused(MS, 0, interval.ns)
     before = interval.ns
@@ -256,7 +256,7 @@ def test_one_long_epoch_moves_it_little() -> None:
 
 def test_epochs_are_not_taken_faster_than_they_are_acked() -> None:
     """Where pause and ack alone take longer than what an answer may wait for."""
-    interval = AddedLatency(5 * MS).begin()
+    interval = AddedLatency(5 * MS).create()
     for _ in range(100):
         interval.paused(10 * MS, 0, interval.ns)
         interval.acked(40 * MS)
@@ -267,12 +267,12 @@ def test_epochs_are_not_taken_faster_than_they_are_acked() -> None:
 
 
 def answers(
-    pace: IntervalPolicy, sent: list[int], *, pages: int = 0, slower: float = 1.0
+    policy: IntervalPolicy, sent: list[int], *, pages: int = 0, slower: float = 1.0
 ) -> tuple[list[int], list[int]]:
     """Return how many ns each packet waits that a guest sends at the times `sent`, and when the epochs start. The guest
     writes `pages` new pages a second, and one epoch is taken once the one before is acked.
     """
-    scheduler = Scheduler(pace, 0)
+    scheduler = Scheduler(policy, 0)
     last = acked = 0
     waits, starts = [], []
     waiting: list[int] = []
@@ -282,7 +282,7 @@ def answers(
         start = max(scheduler.next_start, acked)
         if packet is not None and packet < start:
             waiting.append(packet)
-            scheduler.ask(Trigger.OUTPUT_WAITS, packet)
+            scheduler.request(Trigger.OUTPUT_WAITS, packet)
             packet = next(packets)
             continue
         dirty = pages * (start - last) / S
@@ -340,7 +340,7 @@ def test_a_guest_that_sends_something_after_each_pause_is_paused_no_more_than_wi
         start = scheduler.next_start + MS // 10  # threads wake a little late
         scheduler.start(start)
         scheduler.taken(start + 2 * MS, MS, 0.1)
-        scheduler.ask(Trigger.OUTPUT_WAITS, start + 3 * MS)
+        scheduler.request(Trigger.OUTPUT_WAITS, start + 3 * MS)
     assert scheduler.next_start <= 100 * 100 * MS, "nor do its users wait for longer"
 
 
@@ -350,7 +350,7 @@ def test_a_new_connection_has_its_first_answer_without_waiting_for_an_interval()
     for _ in range(4):
         scheduler.start(now)
         scheduler.taken(now + MS, MS, 0)
-        scheduler.ask(Trigger.OUTPUT_WAITS, now + 3 * MS)
+        scheduler.request(Trigger.OUTPUT_WAITS, now + 3 * MS)
         now = scheduler.next_start
     assert now == 10 * S + 100 * MS, "the fifth waits"
 
@@ -359,7 +359,7 @@ def test_output_that_waits_is_not_forgotten_when_an_epoch_fails() -> None:
     scheduler = Scheduler(ON_DEMAND, 0)
     scheduler.start(0)
     scheduler.taken(MS, MS, 0)
-    scheduler.ask(Trigger.OUTPUT_WAITS, 200 * MS)
+    scheduler.request(Trigger.OUTPUT_WAITS, 200 * MS)
     scheduler.start(200 * MS)
     scheduler.failed(201 * MS, MS)
     assert scheduler.next_start == 301 * MS
@@ -372,5 +372,5 @@ def test_a_guest_that_answers_on_demand_stands_still_no_more_than_it_is_to(pause
         start = scheduler.next_start
         scheduler.start(start)
         scheduler.taken(start + pause_ms * MS, pause_ms * MS, 0)
-        scheduler.ask(Trigger.OUTPUT_WAITS, start + pause_ms * MS)
+        scheduler.request(Trigger.OUTPUT_WAITS, start + pause_ms * MS)
     assert 200 * pause_ms * MS <= 0.05 * scheduler.next_start

@@ -19,11 +19,11 @@ from hypothesis import strategies as st
 from checkpointd.native import Bitmap, DigestKey, address_of
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.send.compression_policy import (
-    LEARN_EVERY,
-    SELDOM,
-    SPARSEST,
-    TRY_EVERY,
-    WARM,
+    CALIBRATION_PERIOD,
+    MAX_PROBE_PERIOD,
+    MAX_STRIDE,
+    MIN_PROBE_PERIOD,
+    WARM_UP,
     AdaptiveCompression,
     AlwaysCompress,
     CompressionPolicy,
@@ -79,10 +79,10 @@ class Pair:
         came: list[CompressedPages] = []
         records: list[BytesLike] = []
         for frame in frames:
-            reduced = self.compressor.reduce(frame)
-            self.nbytes += frame.payload.nbytes if reduced is None else len(reduced)
-            if reduced is not None:
-                came.append(CompressedPages(reduced))
+            compressed = self.compressor.compress(frame)
+            self.nbytes += frame.payload.nbytes if compressed is None else len(compressed)
+            if compressed is not None:
+                came.append(CompressedPages(compressed))
             elif frame.kind is Kind.PAGES:
                 records.append(frame.payload)
         self.compressor.sent(10)
@@ -113,10 +113,10 @@ def noise(seed: int) -> bytes:
 
 
 def poked(page: bytes, rng: random.Random, words: int) -> bytes:
-    changed = bytearray(page)
+    delta_encoded = bytearray(page)
     for at in rng.sample(range(512), words):
-        struct.pack_into("<Q", changed, 8 * at, rng.getrandbits(64))
-    return bytes(changed)
+        struct.pack_into("<Q", delta_encoded, 8 * at, rng.getrandbits(64))
+    return bytes(delta_encoded)
 
 
 @pytest.mark.parametrize(("words", "times"), [(1, 100), (8, 30)])
@@ -169,7 +169,7 @@ def test_a_history_that_is_wrong_is_found_and_nothing_is_taken_in(pair: Pair) ->
 def test_changes_of_a_page_that_is_not_there_are_refused(pair: Pair) -> None:
     pair.part(pages_frame({3: noise(1)}))
     pair.populated = Bitmap(NR_PFNS)
-    with pytest.raises(DeltaBaseError, match="not held"):
+    with pytest.raises(DeltaBaseError, match="that the replica does not have"):
         pair.part(pages_frame({3: noise(1)}))
 
 
@@ -202,7 +202,7 @@ def test_whatever_is_sent_arrives(seed: int, whims: bool) -> None:
         pair.part(pages_frame(pages))
         if rng.random() < 0.2:  # shipped and never acked: the standby has nothing of it
             pair.compressor.begin(final=True)
-            pair.compressor.reduce(pages_frame({rng.randrange(NR_PFNS): noise(7)}))
+            pair.compressor.compress(pages_frame({rng.randrange(NR_PFNS): noise(7)}))
             if rng.random() < 0.1:
                 pair.compressor.refused()
             else:
@@ -229,7 +229,7 @@ class Machine:
         """The share of a part that goes out."""
         plan.begin(final=final)
         left = self.nbytes / plan.every
-        plan.changed(round(left), round(left * self.changes_left), round(left * self.changes_cost))
+        plan.delta_encoded(round(left), round(left * self.changes_left), round(left * self.changes_cost))
         body = self.nbytes * (self.changes_left if plan.every == 1 else 1.0)
         out = 0.0
         for _ in range(self.nbytes // self.frame):
@@ -276,7 +276,7 @@ def test_changes_that_pay_stay_on() -> None:
 )
 def test_changes_that_do_not_pay_are_looked_for_less_and_less(machine: Machine) -> None:
     plan = settled(machine)
-    assert plan.every == SPARSEST
+    assert plan.every == MAX_STRIDE
     assert machine.part(plan) == 1
 
 
@@ -285,7 +285,7 @@ def test_a_guest_that_never_writes_much_at_once_teaches_as_well() -> None:
     machine, plan = Machine(ENCRYPTED, nbytes=MIB // 2, frame=MIB // 2), AdaptiveCompression()
     for _ in range(100):
         machine.part(plan)
-    assert plan.every == SPARSEST
+    assert plan.every == MAX_STRIDE
 
 
 def test_changes_come_back_when_they_pay_and_are_given_time_to() -> None:
@@ -297,7 +297,7 @@ def test_changes_come_back_when_they_pay_and_are_given_time_to() -> None:
         parts += 1
     assert parts < 20
     # Nothing is known at first of the pages that were not in the sample.
-    for _ in range(WARM):
+    for _ in range(WARM_UP):
         Machine(ENCRYPTED, changes_left=0.95).part(plan)
     for _ in range(50):
         good.part(plan)
@@ -317,13 +317,13 @@ def test_what_has_been_compressed_already_is_tried_less_and_less() -> None:
     plan = AdaptiveCompression()
     begun = [part for part in range(2000) if plan_compresses(plan)]
     apart = [later - one for one, later in itertools.pairwise(begun)]
-    assert apart == [16, 32, 64, 128, *[SELDOM] * 6]
+    assert apart == [16, 32, 64, 128, *[MAX_PROBE_PERIOD] * 6]
 
 
 def test_the_codec_is_found_to_pay_after_a_long_time_without() -> None:
     plan = settled(Machine(GIGABIT), parts=2000)
     good = Machine(GIGABIT, codec_left=0.4)
-    outs = [good.part(plan) for _ in range(2 * SELDOM)]
+    outs = [good.part(plan) for _ in range(2 * MAX_PROBE_PERIOD)]
     assert outs[-1] < 0.5
 
 
@@ -331,7 +331,7 @@ def test_a_wire_that_has_become_slower_turns_the_codec_on_soon() -> None:
     plan = settled(Machine(ENCRYPTED, codec_left=0.4), parts=2000)
     assert not plan.compress
     slow = Machine(100.0, codec_left=0.4)
-    outs = [slow.part(plan) for _ in range(TRY_EVERY)]
+    outs = [slow.part(plan) for _ in range(MIN_PROBE_PERIOD)]
     assert outs[-1] < 0.5
 
 
@@ -349,7 +349,7 @@ def test_a_wire_that_has_become_faster_is_noticed() -> None:
     plan = settled(Machine(ENCRYPTED, changes_left=0.03))
     fast = Machine(FAST, changes_left=0.03)
     calibrating = 0
-    for _ in range(20 * LEARN_EVERY):
+    for _ in range(20 * CALIBRATION_PERIOD):
         calibrating += fast.part(plan) == 1 and plan.calibrating
         if plan.every > 1:
             break
@@ -384,7 +384,7 @@ def test_epochs_without_pages_teach_nothing_and_hide_nothing() -> None:
     """One epoch in ten has nothing except a context."""
     plan = settled(Machine(ENCRYPTED, changes_left=0.03))
     fast = Machine(FAST, changes_left=0.03)
-    for part in range(20 * LEARN_EVERY):
+    for part in range(20 * CALIBRATION_PERIOD):
         if part % 10 == 0:
             plan.begin(final=True)
             plan.sent(500, 500, 100_000)
@@ -439,5 +439,5 @@ def test_a_reducer_whose_part_was_refused_begins_anew(pair: Pair) -> None:
 def test_small_epochs_are_not_sent_as_they_are_in_order_to_learn_nothing() -> None:
     small = Machine(ENCRYPTED, changes_left=0.03, nbytes=64 << 10, frame=64 << 10)
     plan = settled(small)
-    outs = [small.part(plan) for _ in range(4 * LEARN_EVERY)]
+    outs = [small.part(plan) for _ in range(4 * CALIBRATION_PERIOD)]
     assert sum(out == 1 for out in outs) <= 4
