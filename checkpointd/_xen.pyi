@@ -2,6 +2,6 @@
 
 from typing import Any
 
-# Structs, arrays, pointers and functions of C: what they are, the headers say and mypy cannot know.
+# C structs, arrays, pointers and functions. Their types are in the headers, which mypy cannot read.
 ffi: Any
 lib: Any

@@ -19,7 +19,7 @@ from checkpointd.bench.engine import BenchError
 from checkpointd.bench.results import Measurement, compare, interleave
 from checkpointd.bench.runner import Size
 from tests.bench.null_domain import NullDomain
-from tests.support.fakes.pause import Guest, compile_fake_pause
+from tests.support.fakes.pause import SuspendRig, compile_fake_pause
 from tests.support.rigs import device_model
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
             with ExitStack() as stack:
                 sockets = Path(stack.enter_context(tempfile.TemporaryDirectory()))
                 stack.callback(device_model.DeviceModel(sockets, devices).kill)
-                guest = Guest(fake, sockets)
+                guest = SuspendRig(fake, sockets)
                 stack.callback(guest.lib.fake_detach)
                 state = guest.ffi.new("uint8_t[]", ROOM)
                 for count in counts:
@@ -70,7 +70,7 @@ def _alone(memory: NullDomain) -> float:
     return time.monotonic_ns() - started
 
 
-def _with_device_model(memory: NullDomain, guest: Guest, state: Any) -> float:
+def _with_device_model(memory: NullDomain, guest: SuspendRig, state: Any) -> float:
     started = time.monotonic_ns()
     stopped = guest.suspend()
     memory.pause()

@@ -152,13 +152,13 @@ class XenDomain:
         self._write_state()
         self._asked = states.SuspendMarker(self._run_dir, domid, self._late)
         self._asked_ns = ffi.from_buffer(self._asked.memory)
-        lib.xen_domain_keep(self._domain, ffi.cast("uint64_t *", self._asked_ns))
+        lib.xen_domain_set_marker(self._domain, ffi.cast("uint64_t *", self._asked_ns))
         if self._late:  # the guest may have just suspended, and the first checkpoint is not due yet
-            check(lib.xen_resume_ours(self._domain), f"Cannot resume domain {domid}")
+            check(lib.xen_resume_own(self._domain), f"Cannot resume domain {domid}")
         self._watcher.start()
         server = ffi.new("uint16_t *")
         ignore = any(rule.point == IGNORE_P2M_CHANGES for rule in failpoints.armed())
-        check(lib.xen_p2m_begin(self._domain, ignore, server), f"Cannot create an ioreq server for domain {domid}")
+        check(lib.xen_p2m_init(self._domain, ignore, server), f"Cannot create an ioreq server for domain {domid}")
         self._write_state(ioreq_server=int(server[0]))
         check(lib.xen_p2m_watch(self._domain), f"Cannot monitor the memory map of domain {domid}")
         if self._output_limit is not None:
@@ -173,7 +173,7 @@ class XenDomain:
         """
         domid = self._info.domid
         answer = ffi.new("char[]", QMP_REPLY_MAX)
-        rc = lib.xen_emulator_ask(self._domain, b"query-migrate", answer, QMP_REPLY_MAX)
+        rc = lib.xen_emulator_query(self._domain, b"query-migrate", answer, QMP_REPLY_MAX)
         if not check(rc, f"Cannot query the device model of domain {domid} for migration blockers"):
             return
         reasons = json.loads(ffi.string(answer))["return"].get("blocked-reasons")
@@ -183,7 +183,7 @@ class XenDomain:
                 f"some devices ({'; '.join(reasons)}). Recreate the guest without these devices."
             )
         build = json.loads(str(self._info.config["xl"])).get("b_info", {})
-        uses_disk = check(lib.xen_stops_itself(self._libs, domid), f"Cannot query domain {domid}") == 0
+        uses_disk = check(lib.xen_can_self_suspend(self._libs, domid), f"Cannot query domain {domid}") == 0
         if uses_disk and build.get("type.hvm", {}).get("hdtype") == "ahci":
             raise HypervisorError(
                 f"Cannot protect domain {domid} ({self._info.name}): it has not loaded PV drivers, and DMA from its "
@@ -251,7 +251,7 @@ class XenDomain:
         """Enable the dirty log. Raises HypervisorError if it is already enabled. It then belongs to another process,
         because attaching has disabled the log of a dead engine.
         """
-        rc = lib.xen_log_begin(self._attached())
+        rc = lib.xen_log_start(self._attached())
         if rc == -errno.EINVAL:
             raise HypervisorError(
                 f"The dirty log of domain {self._info.domid} is in use by this engine, a save or a migration. If none "
@@ -340,11 +340,11 @@ class XenDomain:
         return self._domain
 
     @staticmethod
-    def _signs_of(domain: Any) -> Any:
+    def _status_of(domain: Any) -> Any:
         """Return the events that the C code has detected so far."""
-        signs = ffi.new("struct xen_signs *")
-        lib.xen_domain_signs(domain, signs)
-        return signs
+        status = ffi.new("struct xen_status *")
+        lib.xen_domain_status(domain, status)
+        return status
 
     def _find_end(self) -> EndReason | None:
         """Check whether the guest has terminated or migrated. Sets `problem` if its p2m grew or its QEMU died."""
@@ -354,17 +354,17 @@ class XenDomain:
             return EndReason.DESTROYED
         check(rc, f"Cannot query domain {self._info.domid}")
         reason = end_reason(info.flags)
-        signs = self._signs_of(self._attached())
-        if reason is None and (signs.foreign or signs.thefts):
+        status = self._status_of(self._attached())
+        if reason is None and (status.foreign or status.thefts):
             return EndReason.MOVED
-        if signs.doubts:
+        if status.suspicions:
             if reason is None and migration_detect.helper_of(self._info.domid) is not None:
                 return EndReason.MOVED
-            lib.xen_log_is_ours(self._attached(), signs.doubts)
-        if signs.modelless and self._problem is None:
+            lib.xen_log_resolve(self._attached(), status.suspicions)
+        if status.emulator_lost and self._problem is None:
             message = f"The device model of domain {self._info.domid} has exited or closed its connection."
             self._fail(Problem("device-model-lost", message, f"Check that the guest's devices still work. {_RESTART}"))
-        if signs.grown and self._problem is None:
+        if status.grown and self._problem is None:
             message = (
                 f"The memory map of domain {self._info.domid} has grown beyond the {self._info.nr_pfns} pages that it "
                 "had when protection started."
@@ -458,11 +458,11 @@ class XenDomain:
         """
         results = [("remove the ioreq server", self._end_p2m(domain))]
         if self._ended in (None, EndReason.MOVED):  # a migrating guest may still be suspended by this engine
-            resumed = int(lib.xen_resume_ours(domain))
-            signs = self._signs_of(domain)
-            if not signs.foreign:
+            resumed = int(lib.xen_resume_own(domain))
+            status = self._status_of(domain)
+            if not status.foreign:
                 results.append(("resume the guest", resumed))
-                if signs.late:
+                if status.late:
                     results.append(("cancel a pending suspend", -errno.EINPROGRESS))
                 if self._ended is None and self._log_on:
                     rc = check_error or int(lib.xen_log_off(self._libs, self._info.domid))
@@ -499,7 +499,7 @@ class XenDomain:
         """Stop monitoring the p2m. If that fails, destroy the ioreq server directly: a vCPU may be blocked on it, and
         the supervisor would take longer.
         """
-        rc = int(lib.xen_p2m_end(domain))
+        rc = int(lib.xen_p2m_destroy(domain))
         server = self._state.ioreq_server
         if rc < 0 and server is not None:
             rc = int(lib.xen_ioreq_destroy(self._libs, self._info.domid, server))

@@ -47,7 +47,7 @@ _opened: dict[str, Any] = {}  # opened libraries by directory; Xen's handles sta
 def check(rc: int, failure: str) -> int:
     """Return `rc`, or raise HypervisorError if it is a negative errno. `failure` starts the message."""
     if rc < 0:
-        logged = ffi.string(lib.xen_libs_said()).decode(errors="replace")
+        logged = ffi.string(lib.xen_libs_last_error()).decode(errors="replace")
         raise HypervisorError(f"{failure}: {os.strerror(-rc)}{f' ({logged})' if logged else ''}.")
     return rc
 

@@ -239,7 +239,7 @@ def test_a_guest_that_was_let_go_and_is_gone_is_not_built_a_second_time(scene: S
     scene.xen.destroy(gone.domid, LIMIT_S)
     with scene.next_life() as life:
         domain = told(life, SecondaryState.FAILED)
-        assert "not here any more" in domain["reason"]
+        assert "has since terminated or migrated" in domain["reason"]
         assert scene.xen.get(UUID) is None
         assert life.service.not_ready()
 

@@ -53,7 +53,7 @@ def running(program: Path, name: str, argv: tuple[str, ...], user: int, mode: in
 def detected() -> tuple[bool, bool]:
     """Return whether the Python and the C implementation find a save."""
     return migration_detect.helper_of(DOMID) is not None, bool(
-        xen.lib.xen_savers_look(xen.ffi.new("struct xen_savers *"), DOMID)
+        xen.lib.xen_save_running(xen.ffi.new("struct xen_save_scan *"), DOMID)
     )
 
 

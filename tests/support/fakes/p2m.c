@@ -1,6 +1,6 @@
 /*
- * The p2m of the Xen adapter (p2m.c, invalidation.c) on the fake Xen, and a table for an engine's native half. What of
- * that is not of the p2m stands in here, so that a test sees no dirty page but its own.
+ * The Xen backend's p2m code (p2m.c, invalidation.c) on the fake Xen. The other table functions are stubs, so that a
+ * test sees only the pages that it has dirtied.
  */
 #include "domain.h"
 #include "p2m.h"
@@ -9,27 +9,25 @@
 #include <string.h>
 
 #define HOOKS 8
-/* Bits of an entry that are no address. Large: that, and the lowest of its memory type, which stands where others have
- * their address. */
+/* Non-address bits of an entry. LARGE includes the PAT bit, which overlaps the address field of other entries. */
 #define LARGE      (1u << 7 | 1u << 12)
 #define NO_EXECUTE (1ull << 63)
 
 #define TABLES 40 /* pfn of the guest's topmost page table; the others follow */
 
 enum change { OUT, IN, OUT_IN, LEAVE };
-/* A hypercall of the guest's: its command, and its argument at `offset` of page `stack`, behind page tables that
- * map_for_guest() makes. */
+/* A guest hypercall: its command, and its argument at `offset` of page `stack`, mapped by map_for_guest(). */
 struct put { uint64_t pfn, command; uint32_t space; bool is_64bit; uint64_t stack, offset; int levels, last; };
 
 static struct xen_libs libs = { XEN_FUNCTIONS(XEN_ENTRY) };
 static struct xen_domain domain;
 static struct hook { bool armed; enum call call; uint64_t after; enum change change; uint64_t pfn; } hooks[HOOKS];
-static uint64_t log_words[MAX_PFNS / 64]; /* as it was read last */
+static uint64_t log_words[MAX_PFNS / 64]; /* as last read */
 static int64_t leaving; /* a frame that has left the p2m, while its vcpu is still in that hypercall */
 
 /* ------------------------------------------------------------ the guest */
 
-/* Take a page out; does its vcpu go on? */
+/* Balloon a page out. Returns whether its vCPU is unblocked. */
 bool fake_out(uint64_t pfn)
 {
     if (!fake_has_page(pfn))
@@ -38,10 +36,10 @@ bool fake_out(uint64_t pfn)
     return fake_ask_and_wait((int)(pfn % VCPUS));
 }
 
-/* The other half of LEAVE: the page has left, it is charged still, and nobody has been asked. Does its vcpu go on? */
+/* Finish LEAVE, after which the frame is still charged and no request was sent. Returns as fake_out(). */
 bool fake_left(void)
 {
-    fake_let_go(leaving);
+    fake_release_frame(leaving);
     return fake_ask_and_wait(0);
 }
 
@@ -66,7 +64,7 @@ static uint64_t map_for_guest(uint64_t physical, int levels, int last)
     return address;
 }
 
-/* Vcpu 0 puts a frame of its grant table at put.pfn, as Linux does when it resumes. Does it go on? */
+/* vCPU 0 adds a grant table frame at put.pfn, as Linux does on resume. Returns whether it is unblocked. */
 bool fake_put_grant(struct put put)
 {
     struct { uint16_t domain, count; uint32_t space; uint64_t index, pfn; } argument = {
@@ -97,7 +95,7 @@ void fake_hook(enum call call, uint64_t after, enum change change, uint64_t pfn)
         }
 }
 
-/* Lets the guest act between two calls of an engine in a live round. */
+/* Lets the guest act between two calls of a pre-copy iteration. */
 static void happen(enum call call)
 {
     for (int i = 0; i < HOOKS; i++) {
@@ -117,7 +115,7 @@ static void happen(enum call call)
 
 /* ------------------------------------------------------------ the rest of the table */
 
-void xen_look_at_watches(struct xen_domain *d) {}
+void xen_drain_watches(struct xen_domain *d) {}
 
 static int suspend(void *d, int64_t timeout_ns)
 {
@@ -149,10 +147,10 @@ static int64_t devices(void *d, uint8_t *buffer, uint64_t capacity)
     return 0;
 }
 
-/* ------------------------------------------------------------ its life */
+/* ------------------------------------------------------------ lifecycle */
 
-/* A guest with memory behind the first nr_frames / 2 pfns, each page holding its pfn, all of them dirty; and the
- * adapter's table for it. One at a time: NULL if there is one. */
+/* Create a guest whose first nr_frames / 2 pfns are populated, dirty, and contain their pfn, and return the backend's
+ * table for it. NULL: a guest already exists. */
 void *fake_new(uint64_t nr_pfns, uint64_t nr_frames, bool marks)
 {
     if (domain.p2m)
@@ -174,15 +172,15 @@ void *fake_new(uint64_t nr_pfns, uint64_t nr_frames, bool marks)
     return &domain.table;
 }
 
-int fake_begin(bool deaf)
+int fake_begin(bool ignore_changes)
 {
     uint16_t server = 0;
-    int rc = xen_p2m_begin(&domain, deaf, &server);
+    int rc = xen_p2m_init(&domain, ignore_changes, &server);
 
     return rc ? rc : server;
 }
 
 int fake_watch(void) { return xen_p2m_watch(&domain); }
-int fake_end(void) { return xen_p2m_end(&domain); }
+int fake_end(void) { return xen_p2m_destroy(&domain); }
 uint64_t fake_requests(void) { return xen_p2m_requests(&domain); }
 int fake_ioreq_destroy(uint16_t server) { return xen_ioreq_destroy(&libs, DOMID, server); }

@@ -1,6 +1,6 @@
 /*
- * The pause of the Xen adapter (suspend, dirty log, context) on the fake Xen. The p2m, which it asks what is behind a
- * pfn, stands in here: of its requests it says what the test said. So does the look for processes of libxl.
+ * The Xen backend's suspend, dirty log and context code on the fake Xen. The p2m code and the scan for libxl's save
+ * helper are stubs that the test controls.
  */
 #include "domain.h"
 #include "p2m.h"
@@ -38,7 +38,7 @@ int xen_unmap(void *domain, void *base, uint32_t count)
     return -ENOSYS;
 }
 
-bool xen_savers_look(struct xen_savers *savers, uint32_t domid)
+bool xen_save_running(struct xen_save_scan *savers, uint32_t domid)
 {
     return guest.saved;
 }
@@ -50,8 +50,8 @@ uint64_t xen_p2m_requests(const struct xen_domain *domain)
 
 /* ------------------------------------------------------------ for the test */
 
-/* A guest all of whose pfns have memory, and the adapter attached to it. One at a time: NULL if there is one. `emulators`:
- * it is an HVM guest, and its device model has its sockets there; NULL: it is a PVH guest. */
+/* Create a fully populated guest, and attach the backend to it. NULL: a guest already exists. `emulators`: the socket
+ * directory of an HVM guest's device model; NULL for a PVH guest. */
 void *fake_attach(uint64_t nr_pfns, const char *emulators)
 {
     if (attached)

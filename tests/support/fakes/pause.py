@@ -21,14 +21,14 @@ def compile_fake_pause(directory: Path) -> Any:
         directory / "fake_pause.so",
         [Path(__file__).with_suffix(".c"), *backend_sources(*PARTS)],
         TABLE
-        + declared["struct"]("xen_signs", header)
+        + declared["struct"]("xen_status", header)
         + declared["functions"](header.read_text(encoding="ascii"))
         + "void *fake_attach(uint64_t nr_pfns, const char *emulators); void fake_detach(void);"
         + "void fake_request(void);",
     )
 
 
-class Guest:
+class SuspendRig:
     """A guest of 1000 pages, of which 0, 256, 512 and 768 may be canaries."""
 
     NR_PFNS = 1000
@@ -40,7 +40,7 @@ class Guest:
         assert self.domain != self.ffi.NULL
         self.table = self.lib.xen_domain_table(self.domain)
         self._asked = self.ffi.new("uint64_t *")
-        self.lib.xen_domain_keep(self.domain, self._asked)
+        self.lib.xen_domain_set_marker(self.domain, self._asked)
 
     def suspend(self, timeout_ns: int = 10 * SECOND) -> int:
         return int(self.table.suspend(self.domain, timeout_ns))
@@ -49,7 +49,7 @@ class Guest:
         return int(self.table.resume(self.domain))
 
     def begin_log(self) -> int:
-        return int(self.lib.xen_log_begin(self.domain))
+        return int(self.lib.xen_log_start(self.domain))
 
     def harvest(self, mode: int = CLEAN, nr_pfns: int = NR_PFNS) -> tuple[int, set[int]]:
         bitmap = PlainBitmap(self.ffi, nr_pfns)
@@ -78,7 +78,7 @@ class Guest:
     def inherit(self) -> None:
         """Simulate a dead engine's pending suspend request."""
         self._asked[0] = 10 * SECOND
-        self.lib.xen_domain_keep(self.domain, self._asked)
+        self.lib.xen_domain_set_marker(self.domain, self._asked)
 
     @property
     def asked(self) -> int:
@@ -87,21 +87,21 @@ class Guest:
 
     @property
     def foreign(self) -> bool:
-        return bool(self._signs().foreign)
+        return bool(self._status().foreign)
 
     @property
     def late(self) -> bool:
-        return bool(self._signs().late)
+        return bool(self._status().late)
 
     @property
-    def doubts(self) -> int:
-        return int(self._signs().doubts)
+    def suspicions(self) -> int:
+        return int(self._status().suspicions)
 
     @property
     def thefts(self) -> int:
-        return int(self._signs().thefts)
+        return int(self._status().thefts)
 
-    def _signs(self) -> Any:
-        signs = self.ffi.new("struct xen_signs *")
-        self.lib.xen_domain_signs(self.domain, signs)
-        return signs
+    def _status(self) -> Any:
+        status = self.ffi.new("struct xen_status *")
+        self.lib.xen_domain_status(self.domain, status)
+        return status

@@ -38,10 +38,10 @@ class Engine:
         self.domain = out[0]
         self.memory: mmap.mmap | None = None
         try:
-            check(lib.xen_p2m_begin(self.domain, deaf, server), "ioreq server")
+            check(lib.xen_p2m_init(self.domain, deaf, server), "ioreq server")
             self.server = int(server[0])
             check(lib.xen_p2m_watch(self.domain), "enable")
-            check(lib.xen_log_begin(self.domain), "log-dirty")
+            check(lib.xen_log_start(self.domain), "log-dirty")
             self._allocate()
         except BaseException:
             self.close()
@@ -106,8 +106,8 @@ class Engine:
         if self.memory is not None:
             self.mappings.close()
             self.arena.close()
-        lib.xen_resume_ours(self.domain)
-        ended = lib.xen_p2m_end(self.domain)
+        lib.xen_resume_own(self.domain)
+        ended = lib.xen_p2m_destroy(self.domain)
         lib.xen_log_off(open_libs(), self.domid)
         lib.xen_domain_free(self.domain)
         assert ended == 0

@@ -66,8 +66,8 @@ nr_pfns = lib.xen_domain_nr_pfns(made[0])
 bitmap = Bitmap(nr_pfns)
 pointer = ffi.cast("struct ck_bitmap *", bitmap.address)
 if log:
-    check(lib.xen_p2m_begin(made[0], False, ffi.new("uint16_t *")), "no map")
-    check(lib.xen_log_begin(made[0]), "no log")
+    check(lib.xen_p2m_init(made[0], False, ffi.new("uint16_t *")), "no map")
+    check(lib.xen_log_start(made[0]), "no log")
 due = time.monotonic()
 while not stop:
     assert table.suspend(table.domain, 10**10) == 0
@@ -77,7 +77,7 @@ while not stop:
     time.sleep(max(0.0, due - time.monotonic()))
 if log:
     check(lib.xen_log_off(libs, domid), "the log stays on")
-    check(lib.xen_p2m_end(made[0]), "an ioreq server is left")
+    check(lib.xen_p2m_destroy(made[0]), "an ioreq server is left")
 """
 STOPS = """
 import sys, time

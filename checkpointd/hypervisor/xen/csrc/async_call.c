@@ -26,53 +26,53 @@ static void wait_for(sem_t *semaphore)
 
 static void *run(void *argument)
 {
-    struct xen_aside *aside = argument;
+    struct xen_async *worker = argument;
 
     for (;;) {
-        wait_for(&aside->go);
-        if (aside->stop)
+        wait_for(&worker->go);
+        if (worker->stop)
             return NULL;
-        aside->work(aside->context);
-        sem_post(&aside->done);
+        worker->work(worker->context);
+        sem_post(&worker->done);
     }
 }
 
-int xen_aside_start(struct xen_aside *aside, const char *name, void (*work)(void *), void *context)
+int xen_async_start(struct xen_async *worker, const char *name, void (*work)(void *), void *context)
 {
     int rc;
 
-    *aside = (struct xen_aside){ .work = work, .context = context };
-    sem_init(&aside->go, 0, 0);
-    sem_init(&aside->done, 0, 0);
-    rc = xen_start_thread(&aside->thread, name, run, aside);
-    aside->running = rc == 0;
+    *worker = (struct xen_async){ .work = work, .context = context };
+    sem_init(&worker->go, 0, 0);
+    sem_init(&worker->done, 0, 0);
+    rc = xen_start_thread(&worker->thread, name, run, worker);
+    worker->running = rc == 0;
     return rc;
 }
 
-void xen_aside_begin(struct xen_aside *aside)
+void xen_async_call(struct xen_async *worker)
 {
-    if (aside->begun)
+    if (worker->pending)
         return;
-    aside->begun = true;
-    sem_post(&aside->go);
+    worker->pending = true;
+    sem_post(&worker->go);
 }
 
-bool xen_aside_end(struct xen_aside *aside)
+bool xen_async_wait(struct xen_async *worker)
 {
-    if (!aside->begun)
+    if (!worker->pending)
         return false;
-    wait_for(&aside->done);
-    aside->begun = false;
+    wait_for(&worker->done);
+    worker->pending = false;
     return true;
 }
 
-void xen_aside_stop(struct xen_aside *aside)
+void xen_async_stop(struct xen_async *worker)
 {
-    if (!aside->running)
+    if (!worker->running)
         return;
-    xen_aside_end(aside);
-    aside->stop = true;
-    sem_post(&aside->go);
-    pthread_join(aside->thread, NULL);
-    aside->running = false;
+    xen_async_wait(worker);
+    worker->stop = true;
+    sem_post(&worker->go);
+    pthread_join(worker->thread, NULL);
+    worker->running = false;
 }

@@ -1,35 +1,35 @@
 /*
- * A thread that makes one call at a time while its owner does something else.
+ * A worker thread that runs one call at a time, concurrently with its owner.
  */
-#ifndef CHECKPOINTD_XEN_ASIDE_H
-#define CHECKPOINTD_XEN_ASIDE_H
+#ifndef CHECKPOINTD_XEN_ASYNC_CALL_H
+#define CHECKPOINTD_XEN_ASYNC_CALL_H
 
 #include <pthread.h>
 #include <semaphore.h>
 #include <stdbool.h>
 
-struct xen_aside {
+struct xen_async {
     void (*work)(void *context);
     void *context;
     pthread_t thread;
     sem_t go, done;
-    bool running, begun, stop;
+    bool running, pending, stop;
 };
 
-/* Start a thread called `name` (15 characters) to which no signal is delivered: those are for Python's threads. 0 or a
- * negative errno. */
+/* Start a thread named `name` (at most 15 characters) with all signals blocked, so that Python's threads receive them.
+ * Returns 0 or a negative errno. */
 int xen_start_thread(pthread_t *thread, const char *name, void *(*run)(void *), void *argument);
 
-/* The thread that will call work(context). 0 or a negative errno. */
-int xen_aside_start(struct xen_aside *aside, const char *name, void (*work)(void *), void *context);
+/* Start the thread that will call work(context). Returns 0 or a negative errno. */
+int xen_async_start(struct xen_async *worker, const char *name, void (*work)(void *), void *context);
 
-/* Call it, and do not wait. Nothing, if it was begun and is not ended yet. */
-void xen_aside_begin(struct xen_aside *aside);
+/* Trigger the call without waiting. Does nothing if a call is pending. */
+void xen_async_call(struct xen_async *worker);
 
-/* Wait until it has been called: what it wrote may be read now. False: it was not begun. */
-bool xen_aside_end(struct xen_aside *aside);
+/* Wait for the call to finish; its results may then be read. False: no call was pending. */
+bool xen_async_wait(struct xen_async *worker);
 
-/* Nothing, if it was not started. */
-void xen_aside_stop(struct xen_aside *aside);
+/* Stop the thread, if it was started. */
+void xen_async_stop(struct xen_async *worker);
 
 #endif

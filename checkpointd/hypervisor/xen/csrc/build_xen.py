@@ -1,4 +1,4 @@
-"""Builds checkpointd._xen: setup.py names it as a cffi module, and it runs from the checkout's root."""
+"""Builds checkpointd._xen. setup.py lists this as a cffi module, and runs it from the root of the checkout."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 
 from cffi import FFI
 
-HERE = Path(__file__).parent  # relative to the root, as setuptools wants the paths of sources
-PORT = HERE.parents[2] / "csrc"  # hypervisor.h, strict.h and the hash of sources
-SHARED = [PORT / name for name in ("hypervisor.h", "bitmap.h", "clock.h", "strict.h")]
-tools = runpy.run_path(str(PORT / "source_hash.py"))
-declared = runpy.run_path(str(PORT / "declared.py"))
+HERE = Path(__file__).parent  # relative to the root, as setuptools requires
+COMMON = HERE.parents[2] / "csrc"  # hypervisor.h, strict.h and the hash of sources
+SHARED = [COMMON / name for name in ("hypervisor.h", "bitmap.h", "clock.h", "strict.h")]
+tools = runpy.run_path(str(COMMON / "source_hash.py"))
+declared = runpy.run_path(str(COMMON / "declared.py"))
 
 headers = "".join(
     (HERE / name).read_text(encoding="ascii")
@@ -21,7 +21,8 @@ headers = "".join(
 ffi = FFI()
 ffi.cdef(declared["table_and_modes"]() + declared["struct"]("xen_dominfo", HERE / "libs.h"))
 ffi.cdef(
-    declared["struct"]("xen_signs", HERE / "domain.h") + declared["struct"]("xen_savers", HERE / "migration_detect.h")
+    declared["struct"]("xen_status", HERE / "domain.h")
+    + declared["struct"]("xen_save_scan", HERE / "migration_detect.h")
 )
 ffi.cdef(
     """
@@ -29,7 +30,7 @@ ffi.cdef(
     struct xen_qmp { int fd; ...; };
     void free(void *memory);  /* of what libxenstore returns */
 
-    /* libs.h makes the members of XEN_FUNCTIONS, of which Python calls these. */
+    /* The members of XEN_FUNCTIONS (libs.h) that Python calls. */
     struct xen_libs {
         struct xen_ctrl *ctrl;
         struct xen_store *(*xs_open)(unsigned long);
@@ -60,10 +61,10 @@ ffi.set_source(
     #include "migration_detect.h"
     """,
     sources=[str(path) for path in tools["sources"](HERE) if path.suffix == ".c"],
-    # Headers and this file reach an sdist, and a change of one a rebuild, only by being named here.
+    # Listing the headers and this file adds them to the sdist, and makes a change trigger a rebuild.
     depends=[str(path) for path in (*tools["sources"](HERE), *SHARED) if path.suffix != ".c"],
-    include_dirs=[str(HERE), str(PORT)],
-    # Hidden: plain names such as xen_map must not meet another library's.
+    include_dirs=[str(HERE), str(COMMON)],
+    # Hidden visibility keeps names such as xen_map from clashing with those of other libraries.
     extra_compile_args=[*("-O2", "-std=gnu11", "-Wall", "-Wextra"), *("-fvisibility=hidden", "-D_GNU_SOURCE")],
     extra_link_args=["-pthread"],
 )

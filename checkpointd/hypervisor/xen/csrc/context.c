@@ -1,6 +1,6 @@
 /*
- * Writes what Xen knows of a PVH guest beside its memory, as records of the libxc stream: the records that end each
- * epoch, and those that begin the stream. Formats: docs/specs/libxc-migration-stream of Xen.
+ * Writes a guest's non-memory state as libxc stream records: those that end each epoch, and those that start the
+ * stream. Formats: Xen's docs/specs/libxc-migration-stream.
  */
 #include "strict.h"
 #include "domain.h"
@@ -14,14 +14,14 @@ enum record {
     X86_CPUID_POLICY = 0x11, X86_MSR_POLICY = 0x12,
 };
 
-/* Where records are written; once one did not fit, nothing more does. */
+/* An output buffer. After one overflow, all further writes are dropped. */
 struct writer {
     uint8_t *at;
     uint64_t left;
     bool full;
 };
 
-/* Take room for `length` bytes. NULL: there is none. */
+/* Reserve `length` bytes. NULL: the buffer is full. */
 static void *reserve(struct writer *w, uint64_t length)
 {
     uint8_t *at = w->at;
@@ -62,10 +62,10 @@ static int64_t written(const struct writer *w, const uint8_t *buffer)
     return w->full ? -ENOSPC : w->at - buffer;
 }
 
-/* ------------------------------------------------------------ the end of an epoch */
+/* ------------------------------------------------------------ epoch tail */
 
-/* Parameters of an HVM domain that belong to its state, public/hvm/params.h; those that libxc saves, in its order.
- * Only a toolstack may set them, and does so before the guest first runs. */
+/* The HVM parameters (public/hvm/params.h) that libxc saves, in its order. Only a toolstack may set them, and it does
+ * so before the guest first runs. */
 static const uint32_t param_indices[XEN_PARAMS] = {
     XEN_STORE_PFN,
     5,  /* IOREQ_PFN */
@@ -132,7 +132,7 @@ static int put_context(struct writer *w, struct xen_domain *d)
     int length;
 
     if (!body)
-        return 0; /* told by written() */
+        return 0; /* written() reports the overflow */
     length = d->libs->xc_domain_hvm_getcontext(d->libs->ctrl, d->domid, body, d->context_bytes);
     if (length < 0)
         return -errno;
@@ -173,7 +173,7 @@ int64_t xen_context(void *domain, uint8_t *buffer, uint64_t capacity)
     return written(&w, buffer);
 }
 
-/* ------------------------------------------------------------ the beginning of the stream */
+/* ------------------------------------------------------------ static records */
 
 static int put_policies(struct writer *w, struct xen_domain *d, struct xen_cpu_policy *policy)
 {
@@ -213,7 +213,7 @@ out:
 int64_t xen_static_records(struct xen_domain *d, uint32_t major, uint32_t minor, uint8_t *buffer,
                            uint64_t capacity)
 {
-    /* Marker, "XENF", version 3, options 0 (little endian records), reserved; big endian as the format asks. */
+    /* Marker, "XENF", version 3, options 0 (little endian records), reserved; big endian as the format requires. */
     static const uint8_t image_header[24] = {
         0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 'X', 'E', 'N', 'F', 0, 0, 0, 3,
     };

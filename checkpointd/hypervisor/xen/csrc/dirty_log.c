@@ -1,11 +1,11 @@
 /*
  * The dirty log.
  *
- * Xen has one log for each domain, and whoever may call the hypervisor may clean it, end it or begin it anew: a
- * bit that somebody else cleaned is a page that the replica would never get. So after each CLEAN some pages, others
- * each time, are marked dirty on purpose: if the next harvest does not show all of these canaries, the log was in other
- * hands (xl migrate and xl save --live begin it anew), and every page counts as dirty. Several, for the guest may write
- * to one of them after the theft; and what is not noticed at once is taken out of the other's log, epoch by epoch.
+ * Xen has one log per domain, and any privileged process may clean, disable or restart it (xl migrate and
+ * xl save --live restart it). A bit that another process clears is a page that the replica would never receive. So
+ * after each CLEAN, a rotating set of canary pages is marked dirty. If the next harvest misses a canary, another
+ * process has used the log, and every page counts as dirty. There are several canaries because the guest may redirty
+ * one after the theft, and each epoch until the theft is detected removes pages from the other process's log.
  */
 #include "strict.h"
 #include "domain.h"
@@ -15,13 +15,13 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* Canaries live on pages that had memory at the start, one of each MiB, so that whatever the guest keeps writing to,
- * one is found that it has not written to lately. */
+/* Canary candidates are pages that were populated at the start, one per MiB, so that some of them lie outside the
+ * guest's working set. */
 #define CANARY_STRIDE 256u
-#define CANARY_LOOKS 16u /* pages that Xen is asked about in one harvest, at most: each takes a call */
-#define BATCH 1024u /* types() takes no more */
+#define CANARY_QUERIES 16u /* maximum page type queries per harvest; each is a hypercall */
+#define BATCH 1024u /* the limit of types() */
 
-/* Does `pfn` have memory behind it now? */
+/* Is `pfn` populated now? */
 static int is_populated(struct xen_domain *d, uint64_t pfn)
 {
     uint64_t word = pfn;
@@ -51,30 +51,30 @@ static int find_canaries(struct xen_domain *d)
     return 0;
 }
 
-/* Mark pages dirty that this harvest found clean; if the guest writes to all candidates, take the last ones. Never
- * mark a pfn without memory, of which Xen would keep no note. */
-static int send_out_canaries(struct xen_domain *d)
+/* Mark pages dirty that this harvest found clean. If all candidates are dirty, use the last one. Never mark an
+ * unpopulated pfn, which Xen would not log. */
+static int mark_canaries(struct xen_domain *d)
 {
     uint64_t pfns[XEN_CANARIES_OUT], dirty = 0;
-    uint32_t looks = 0, n = 0;
+    uint32_t queries = 0, n = 0;
     bool any = false;
 
     d->nr_out = 0;
     d->requests = xen_p2m_requests(d);
-    for (uint32_t i = 0; i < d->nr_canaries && looks < CANARY_LOOKS && n < XEN_CANARIES_OUT; i++) {
+    for (uint32_t i = 0; i < d->nr_canaries && queries < CANARY_QUERIES && n < XEN_CANARIES_OUT; i++) {
         uint64_t next = d->canaries[d->next_canary++ % d->nr_canaries];
 
         if (xen_log_has(d, next)) {
             dirty = next;
             any = true;
-        } else if (looks++, is_populated(d, next) == 1) {
+        } else if (queries++, is_populated(d, next) == 1) {
             pfns[n++] = next;
         }
     }
     if (n == 0 && any && is_populated(d, dirty) == 1)
         pfns[n++] = dirty;
     if (n == 0)
-        d->next_canary++; /* the next harvest begins, and ends, with another one */
+        d->next_canary++; /* shift the window, so that the next harvest ends on another candidate */
     for (uint32_t i = 0; i < n; i++) {
         if (d->libs->xendevicemodel_modified_memory(d->libs->devices, (uint16_t)d->domid, pfns[i], 1)
             < 0)
@@ -84,11 +84,11 @@ static int send_out_canaries(struct xen_domain *d)
     return 0;
 }
 
-/* Did the log that has just been read hold all canaries? A page that the guest gives back becomes clean, and stays so
- * when the guest takes memory there again. So a canary without memory proves nothing, and a clean one leaves a doubt if
- * the guest has given any page back meanwhile. (That is asked last, because it is reported before the guest can take a
- * page again.) Returns 0, -ESTALE (somebody else had the log), or another negative errno. */
-static int look_for_canaries(struct xen_domain *d)
+/* Check that the log just read contains all canaries. A page that the guest balloons out becomes clean, and stays clean
+ * when it is repopulated. So an unpopulated canary proves nothing, and a clean one is only suspicious if the guest has
+ * released any page meanwhile. (That is checked last, because a release is reported before the guest can repopulate the
+ * page.) Returns 0, -ESTALE (another process has used the log), or another negative errno. */
+static int check_canaries(struct xen_domain *d)
 {
     bool missing = false;
 
@@ -102,14 +102,14 @@ static int look_for_canaries(struct xen_domain *d)
     if (!missing)
         return 0;
     if (xen_p2m_requests(d) != d->requests) {
-        d->doubts++;
+        d->suspicions++;
         return 0;
     }
     d->thefts++;
     return -ESTALE;
 }
 
-int xen_log_begin(struct xen_domain *d)
+int xen_log_start(struct xen_domain *d)
 {
     int rc = find_canaries(d);
 
@@ -118,15 +118,15 @@ int xen_log_begin(struct xen_domain *d)
     if (rc)
         return rc;
     memset(d->log.memory, 0, (d->nr_pfns + 63) / 64 * 8);
-    rc = send_out_canaries(d);
+    rc = mark_canaries(d);
     if (rc)
-        xen_log_off(d->libs, d->domid); /* else nobody would know that the log is ours */
+        xen_log_off(d->libs, d->domid); /* otherwise it would stay enabled without an owner */
     d->log_on = rc == 0;
     return rc;
 }
 
-/* Read the log into d->log; `operation` is of Xen. 0, -EAGAIN (nothing was changed), or another negative errno: the log
- * is lost. */
+/* Read the log into d->log with Xen's `operation`. Returns 0, -EAGAIN (nothing was changed), or another negative errno
+ * if the log is lost. */
 static int read_log(struct xen_domain *d, unsigned operation, unsigned mode)
 {
     struct xen_log_stats stats;
@@ -134,28 +134,29 @@ static int read_log(struct xen_domain *d, unsigned operation, unsigned mode)
                                                 d->nr_pfns, mode, &stats);
 
     if (rc < 0) {
-        /* Interrupted before it began, or somebody else's operation is half done: nothing was changed. */
+        /* Interrupted before it started, or another process's operation is in progress: nothing was changed. */
         if (errno == EINTR || errno == EAGAIN || errno == EBUSY)
             return -EAGAIN;
-        d->thefts += d->log_on && errno == EINVAL; /* somebody has ended it */
+        d->thefts += d->log_on && errno == EINVAL; /* another process has disabled it */
         d->nr_out = 0;
-        /* Once Xen has had no memory to note a page it reads the log to nobody any more, until it is begun anew
-         * (paging_log_dirty_op(), failed_allocs). Not by us: by now it may be somebody else's. */
+        /* After an allocation failure, Xen refuses to read the log until it is restarted (paging_log_dirty_op(),
+         * failed_allocs). Do not restart it here: it may belong to another process by now. */
         return errno == ENOMEM ? -ENOTRECOVERABLE : errno ? -errno : -EIO;
     }
     if ((uint64_t)rc != d->nr_pfns) {
         d->nr_out = 0;
-        return -EPROTO; /* the rest of the bitmap would be of an earlier harvest */
+        return -EPROTO; /* the rest of the bitmap would be from an earlier harvest */
     }
     return 0;
 }
 
-/* Put the pages back that we have taken out of somebody else's log, or they would never send them: xl migrate begins a
- * log of its own, and reads it only after a first copy. The pages between are marked, too, which costs them little. */
-static int put_back(struct xen_domain *d)
+/* Re-mark the pages that this harvest took from another process's log, or that process would never send them: xl
+ * migrate restarts the log, and reads it only after its first pass. Nearby clean pages are marked too, which costs
+ * little. */
+static int remark_ranges(struct xen_domain *d)
 {
     const uint64_t *words = d->log.memory;
-    uint64_t end = d->nr_pfns - 1; /* up to the last pfn, of which Xen does not hear (dm.c, modified_memory()) */
+    uint64_t end = d->nr_pfns - 1; /* Xen rejects a range that includes the last pfn (dm.c, modified_memory()) */
 
     for (uint64_t i = 0; i * 64 < end; i++) {
         uint64_t first = i * 64, last;
@@ -172,8 +173,8 @@ static int put_back(struct xen_domain *d)
     return 0;
 }
 
-/* Put back just these pages: the log may be ours, and the next epoch would have to hold all that is marked. */
-static int put_back_each(struct xen_domain *d)
+/* Re-mark exactly these pages: the log may be this engine's, and every marked page enlarges the next epoch. */
+static int remark_pages(struct xen_domain *d)
 {
     const uint64_t *words = d->log.memory;
     uint64_t end = d->nr_pfns - 1;
@@ -202,32 +203,32 @@ int xen_harvest(void *domain, struct ck_bitmap *bitmap, int mode)
 
     if (!d->log_on || bitmap->nr_bits != d->nr_pfns || (mode == CK_HARVEST_FINAL && !d->suspended))
         return -EINVAL;
-    /* xl save and xl migrate read the log once more when the guest has stopped for them: not ours to clear. */
-    if (mode == CK_HARVEST_CLEAN && xen_stands_for_others(d))
+    /* xl save and xl migrate read the log once more after they have suspended the guest, so do not clear it. */
+    if (mode == CK_HARVEST_CLEAN && xen_foreign_suspend(d))
         return -EAGAIN;
     rc = read_log(d, mode == CK_HARVEST_PEEK ? XEN_LOG_PEEK : XEN_LOG_CLEAN,
                   mode == CK_HARVEST_FINAL ? XEN_LOG_MODE_FINAL : 0);
     if (rc)
         return rc;
     ck_bitmap_take(bitmap, d->log.memory, false);
-    rc = look_for_canaries(d);
+    rc = check_canaries(d);
     if (mode != CK_HARVEST_PEEK) {
-        int back = rc == -ESTALE ? put_back(d) : d->doubts != d->settled ? put_back_each(d) : 0;
-        int sent = send_out_canaries(d);
+        int back = rc == -ESTALE ? remark_ranges(d) : d->suspicions != d->resolved ? remark_pages(d) : 0;
+        int sent = mark_canaries(d);
 
         rc = back ? back : rc ? rc : sent;
     }
     return rc;
 }
 
-void xen_log_is_ours(struct xen_domain *d, uint64_t doubts)
+void xen_log_resolve(struct xen_domain *d, uint64_t suspicions)
 {
-    d->settled = doubts;
+    d->resolved = suspicions;
 }
 
 int xen_log_check(struct xen_domain *d)
 {
     int rc = d->log_on ? read_log(d, XEN_LOG_PEEK, 0) : 0;
 
-    return rc ? rc : look_for_canaries(d);
+    return rc ? rc : check_canaries(d);
 }

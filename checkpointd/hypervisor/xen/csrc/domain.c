@@ -9,7 +9,7 @@ static const struct ck_hypervisor functions = {
     .abi = CK_HYPERVISOR_ABI,
     .size = sizeof(struct ck_hypervisor),
     .suspend = xen_suspend,
-    .resume = xen_resume_ours,
+    .resume = xen_resume_own,
     .harvest = xen_harvest,
     .p2m_changes = xen_p2m_changes,
     .types = xen_types,
@@ -59,10 +59,10 @@ int xen_domain_new(struct xen_libs *libs, uint32_t domid, uint64_t max_pfns, con
         .table = functions, .libs = libs, .domid = domid, .log = XEN_BUFFER_INIT,
     };
     d->table.domain = d;
-    d->asked_ns = &d->own_asked_ns;
+    d->pending_ns = &d->own_pending_ns;
     rc = prepare(d, max_pfns);
     if (rc == 0)
-        rc = xen_emulator_begin(d, emulators);
+        rc = xen_emulator_connect(d, emulators);
     if (rc) {
         xen_domain_free(d);
         return rc;
@@ -76,7 +76,7 @@ void xen_domain_free(struct xen_domain *d)
     if (!d)
         return;
     xen_suspend_end(d);
-    xen_emulator_end(d);
+    xen_emulator_close(d);
     xen_registers_free(d->libs, &d->registers);
     if (d->log.memory)
         d->libs->xc__hypercall_buffer_free_pages(d->libs->ctrl, &d->log, log_pages(d));
@@ -95,8 +95,8 @@ uint64_t xen_domain_nr_pfns(const struct xen_domain *d)
     return d->nr_pfns;
 }
 
-void xen_domain_signs(const struct xen_domain *d, struct xen_signs *signs)
+void xen_domain_status(const struct xen_domain *d, struct xen_status *status)
 {
-    *signs = (struct xen_signs){ d->thefts, d->suspended, d->late, d->foreign, d->grown, xen_emulator_is_lost(d),
-                                 d->doubts == d->settled ? 0 : d->doubts };
+    *status = (struct xen_status){ d->thefts, d->suspended, d->late, d->foreign, d->grown, xen_emulator_is_lost(d),
+                                   d->suspicions == d->resolved ? 0 : d->suspicions };
 }

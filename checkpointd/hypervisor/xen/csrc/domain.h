@@ -1,8 +1,8 @@
 /*
- * One Xen domain that this engine is attached to: what the functions of its table share.
+ * The state of one attached Xen domain, shared by the functions of its table.
  *
- * Memory and handles are made at attach, and the functions of the table allocate nothing. (Libxenctrl may allocate
- * inside a call; it keeps buffers of one page from call to call.)
+ * All memory and handles are allocated at attach; the table functions allocate nothing. (libxenctrl may allocate inside
+ * a call, and caches single-page buffers between calls.)
  */
 #ifndef CHECKPOINTD_XEN_DOMAIN_H
 #define CHECKPOINTD_XEN_DOMAIN_H
@@ -16,62 +16,62 @@ struct xen_emulator;     /* emulator.c */
 struct xen_p2m;          /* p2m.c */
 struct xen_invalidation; /* invalidation.c */
 
-#define XEN_PARAMS 16 /* of HVM_PARAMS, at most (context.c) */
-#define XEN_CANARIES 1024u /* pages that may be marked in the dirty log, at most (dirty_log.c) */
-#define XEN_CANARIES_OUT 4u /* at a time: the guest may write to one of them, and hardly to all */
+#define XEN_PARAMS 16 /* maximum entries in HVM_PARAMS (context.c) */
+#define XEN_CANARIES 1024u /* maximum canary candidates (dirty_log.c) */
+#define XEN_CANARIES_OUT 4u /* canaries marked at a time; the guest may write to one of them, but hardly to all */
 
 struct xen_domain {
     struct ck_hypervisor table;
     struct xen_libs *libs;
-    struct xen_store *store; /* the pause's own connection, with its watches */
+    struct xen_store *store; /* the xenstore connection of the checkpoint code, with its watches */
     uint32_t domid;
     uint64_t nr_pfns;
 
     /* suspend.c */
     char shutdown_path[64]; /* /local/domain/DOMID/control/shutdown */
-    bool suspended;         /* we have suspended the guest, and resume() lets it go on */
-    bool late;              /* the guest took a request and did not obey in time: it may stop for that later */
-    bool forced;            /* Xen has to stop the guest, or has stopped it: the guest was not asked */
-    bool foreign;           /* somebody else suspends this domain (xl save, xl migrate): leave it alone */
-    uint64_t writes;        /* how often control/shutdown was written to, by anybody, from our last request on */
-    struct xen_aside look;  /* reads that node while the guest stands still, into `word` and `word_rc` */
+    bool suspended;         /* suspended by this engine, until resume() */
+    bool late;              /* the guest acknowledged a request but did not suspend in time; it may still do so */
+    bool forced;            /* the suspend is done by Xen, without a request to the guest */
+    bool foreign;           /* another process (xl save, xl migrate) is suspending this domain: do not touch it */
+    uint64_t writes;        /* writes to control/shutdown by any writer since this engine's last request, inclusive */
+    struct xen_async reader;/* reads that node into `word` and `word_rc` while the guest is suspended */
     char word[32];
     int word_rc;
-    uint64_t *asked_ns, own_asked_ns; /* see xen_domain_keep() */
+    uint64_t *pending_ns, own_pending_ns; /* see xen_domain_set_marker() */
     struct xen_registers registers;
-    struct xen_savers savers; /* for a guest with a device model */
+    struct xen_save_scan save_scan; /* for a guest with a device model */
 
     /* dirty_log.c */
     struct xen_buffer log;  /* hypercall-safe: one bit a pfn */
-    bool log_on;            /* we have begun the log */
+    bool log_on;            /* enabled by this engine */
     uint64_t *canaries;     /* pfns that had memory when the log was enabled */
     uint32_t nr_canaries, next_canary;
     uint64_t out[XEN_CANARIES_OUT]; /* canaries that were marked dirty after the last CLEAN */
     uint32_t nr_out;
-    uint64_t requests;      /* what xen_p2m_requests() said then */
-    uint64_t thefts;        /* how often somebody else has cleaned or ended the log */
-    uint64_t doubts;        /* how often that may have happened, or the guest has only given pages back */
-    uint64_t settled;       /* how many of these doubts somebody has looked into */
+    uint64_t requests;      /* xen_p2m_requests() at that time */
+    uint64_t thefts;        /* how often another process has cleaned or disabled the log */
+    uint64_t suspicions;        /* how often a canary was missing, which ballooning could also explain */
+    uint64_t resolved;       /* how many of those cases have been investigated */
 
     /* context.c */
-    uint32_t context_bytes; /* of HVM_CONTEXT, for all vcpus there may be */
+    uint32_t context_bytes; /* size of HVM_CONTEXT for the maximum number of vCPUs */
     uint32_t nr_params;
     struct xen_param { uint64_t index, value; } params[XEN_PARAMS]; /* parameters that are not 0 */
 
     struct xen_emulator *emulator; /* NULL: the guest has no device model */
     struct xen_p2m *p2m;
-    bool grown;             /* the guest's p2m has grown beyond nr_pfns, and nobody looks there */
+    bool grown;             /* the guest's p2m has grown beyond nr_pfns; the new pfns are not tracked */
     struct xen_invalidation *invalidation;
 };
 
 
-/* Attach to `domid`: memory, watches, the table, and the guest's device model if it has one, by its socket in the directory
- * `emulators`. 0 or a negative errno. Changes nothing in the hypervisor. -ERANGE: the p2m, whose size the guest
- * controls, has more than `max_pfns` frames; nothing was allocated for it. */
+/* Attach to `domid`: set up memory, watches and the table, and connect to the guest's device model, if any, by its
+ * socket in the directory `emulators`. Changes nothing in the hypervisor. Returns 0 or a negative errno. -ERANGE: the
+ * p2m, whose size the guest controls, has more than `max_pfns` frames; nothing was allocated for it. */
 int xen_domain_new(struct xen_libs *libs, uint32_t domid, uint64_t max_pfns, const char *emulators,
                    struct xen_domain **out);
 
-/* Free memory and handles. The caller has undone before what was done in the hypervisor. NULL is allowed. */
+/* Free memory and handles. The caller must first undo its changes in the hypervisor. NULL is allowed. */
 void xen_domain_free(struct xen_domain *domain);
 
 struct ck_hypervisor *xen_domain_table(struct xen_domain *domain);
@@ -79,18 +79,18 @@ struct ck_hypervisor *xen_domain_table(struct xen_domain *domain);
 /* The size of the guest's p2m at attach, holes included. */
 uint64_t xen_domain_nr_pfns(const struct xen_domain *domain);
 
-/* Keep *asked_ns up to date, for whoever finds this engine dead: the time within which the guest should stop for a
- * request of ours to suspend, and 0 if there is none. It is set before the guest is asked, and cleared once the guest
- * was resumed or can no longer obey. If it is not 0 now, a dead engine has asked, and this engine resumes the guest. */
-void xen_domain_keep(struct xen_domain *domain, uint64_t *asked_ns);
+/* Maintain *pending_ns for cleanup after a crash: the timeout of the pending suspend request, or 0. It is set before
+ * the request is made, and cleared when the guest has been resumed or can no longer act on it. If it is nonzero now, a
+ * dead engine's request is pending, and this engine resumes the guest. */
+void xen_domain_set_marker(struct xen_domain *domain, uint64_t *pending_ns);
 
-/* What other threads may ask about the domain. */
-struct xen_signs { uint64_t thefts; bool suspended, late, foreign, grown, modelless; uint64_t doubts; };
-void xen_domain_signs(const struct xen_domain *domain, struct xen_signs *signs);
+/* Status that other threads may read. */
+struct xen_status { uint64_t thefts; bool suspended, late, foreign, grown, emulator_lost; uint64_t suspicions; };
+void xen_domain_status(const struct xen_domain *domain, struct xen_status *status);
 
-/* Functions of the table that are not of the p2m; see hypervisor.h. */
+/* Table functions other than those of the p2m; see hypervisor.h. */
 int xen_suspend(void *domain, int64_t timeout_ns);       /* suspend.c */
-int xen_resume_ours(void *domain);
+int xen_resume_own(void *domain);
 int xen_harvest(void *domain, struct ck_bitmap *bitmap, int mode); /* dirty_log.c */
 int64_t xen_context(void *domain, uint8_t *buffer, uint64_t capacity);       /* context.c */
 int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity);       /* emulator.c */
@@ -101,17 +101,17 @@ int xen_types(void *domain, uint64_t *pfns, uint32_t count);
 int xen_map(void *domain, uint64_t first_pfn, uint32_t count, void **base);
 int xen_unmap(void *domain, void *base, uint32_t count);
 
-/* suspend.c: watches of the pause, and a thread beside it. 0 or a negative errno. */
+/* suspend.c: set up the xenstore watches and the reader thread. Returns 0 or a negative errno. */
 int xen_suspend_prepare(struct xen_domain *domain);
 void xen_suspend_end(struct xen_domain *domain);
 
-/* Read the watches that have fired. The epoch loop's thread calls it, also while no epoch is taken: each suspend of any
- * guest fires a watch, and libxenstore keeps them all until somebody reads them. */
-void xen_look_at_watches(struct xen_domain *domain);
+/* Drain the fired watches. The epoch loop's thread must also call this between checkpoints: every suspend of any guest
+ * fires a watch, and libxenstore queues them without limit. */
+void xen_drain_watches(struct xen_domain *domain);
 
-/* Has somebody else suspended the guest, and reads its memory now? Then we leave it alone, and signs() shows
+/* Has another process suspended the guest to read its memory? If so, the guest is left alone, and the status shows
  * `foreign`. */
-bool xen_stands_for_others(struct xen_domain *domain);
+bool xen_foreign_suspend(struct xen_domain *domain);
 
 /* Was `pfn` dirty when the log was read last? */
 static inline bool xen_log_has(const struct xen_domain *domain, uint64_t pfn)
@@ -119,17 +119,17 @@ static inline bool xen_log_has(const struct xen_domain *domain, uint64_t pfn)
     return ((const uint64_t *)domain->log.memory)[pfn / 64] >> pfn % 64 & 1;
 }
 
-/* dirty_log.c: begin the log, all clean. -EINVAL: it is on already, whoever began it. */
-int xen_log_begin(struct xen_domain *domain);
+/* dirty_log.c: enable the log, with all pages clean. -EINVAL: it is already enabled, by any process. */
+int xen_log_start(struct xen_domain *domain);
 
-/* Is the log still as we left it? Takes nothing out of it; for the epoch loop's thread. Returns 0; -ESTALE, and
- * counts a theft, if somebody else had it; or an error as harvest() does. */
+/* Check that no other process has used the log, without clearing it. For the epoch loop's thread. Returns 0; -ESTALE,
+ * and counts a theft; or an error as harvest() does. */
 int xen_log_check(struct xen_domain *domain);
 
-/* Settle so many doubts (see xen_signs): somebody has looked, and nobody else reads the log. */
-void xen_log_is_ours(struct xen_domain *domain, uint64_t doubts);
+/* Mark this many suspicions (see xen_status) as resolved: the caller has found no other reader of the log. */
+void xen_log_resolve(struct xen_domain *domain, uint64_t suspicions);
 
-/* context.c: what the pause needs to know beforehand. */
+/* context.c: read what a checkpoint needs in advance. */
 int xen_context_prepare(struct xen_domain *domain);
 
 /* A parameter of the domain as it was at attach, by its number in public/hvm/params.h; 0: it has none. */
@@ -137,7 +137,7 @@ int xen_context_prepare(struct xen_domain *domain);
 #define XEN_CONSOLE_PFN 17
 uint64_t xen_domain_param(const struct xen_domain *domain, uint32_t index);
 
-/* The records that begin the stream, whole: image header, domain header (of Xen `major`.`minor`), both CPU
+/* The records that start the stream: image header, domain header (of Xen `major`.`minor`), both CPU
  * policies, STATIC_DATA_END. Returns the bytes written, -ENOSPC, or another negative errno. */
 int64_t xen_static_records(struct xen_domain *domain, uint32_t major, uint32_t minor,
                            uint8_t *buffer, uint64_t capacity);

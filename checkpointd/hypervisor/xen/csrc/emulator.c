@@ -12,14 +12,14 @@
 #include "clock.h"
 #include "domain.h"
 
-/* libxl gives each device model two sockets. It speaks by the first itself, briefly for each command, and for 10 s at
- * most. The second one is for xentop, which does without, and so it can be kept. */
+/* libxl gives each device model two QMP sockets. It uses the first itself, briefly for each command and for at most
+ * 10 s. The second is for xentop, which works without it, so the engine can keep it open. */
 #define LIBXL_SOCKET "%s/qmp-libxl-%u"
 #define OUR_SOCKET   "%s/qmp-libxenstat-%u"
 
-#define PATIENCE (10 * INT64_C(1000000000)) /* ns; libxl's, for each command */
+#define COMMAND_TIMEOUT (10 * INT64_C(1000000000)) /* ns; libxl's timeout for each command */
 #define LOG_ON "{\"enable\":true}"
-#define TRIES 3 /* a command of the dead engine's may come in between, and hardly two */
+#define TRIES 3 /* a dead engine's command may still arrive in between, but hardly two */
 
 /* libxl's record of a device model's state (docs/specs/libxl-migration-stream of Xen). */
 #define EMULATOR_CONTEXT 3u
@@ -31,20 +31,20 @@ struct xen_emulator {
     struct xen_qmp qmp;
     char directory[64];
     char save[96];   /* arguments of the command that saves the state */
-    int state, sink; /* the file of the state: ours to read, and the device model's to write */
-    int64_t saving;  /* number of the command that saves, until its answer is read */
+    int state, sink; /* the state file: this process reads `state`, and the device model writes `sink` */
+    int64_t saving;  /* ID of the save command, until its reply is read */
     bool stopped;    /* the device model is stopped, or may be */
-    bool lost;       /* the connection broke. The device model has forgotten the file of the state with it */
+    bool lost;       /* the connection broke, and the device model has closed the state file */
 };
 
-static int64_t soon(void)
+static int64_t command_deadline(void)
 {
-    return ck_now_ns() + PATIENCE;
+    return ck_now_ns() + COMMAND_TIMEOUT;
 }
 
 /* ------------------------------------------------------------ attach */
 
-/* Make the file for the state, and give it to the device model, which knows it by the number of a "set". */
+/* Create the state file, and pass it to the device model, which refers to it by its fdset ID. */
 static int make_file(struct xen_emulator *e)
 {
     char path[32];
@@ -55,10 +55,10 @@ static int make_file(struct xen_emulator *e)
     if (e->state < 0)
         return -errno;
     snprintf(path, sizeof path, "/proc/self/fd/%d", e->state);
-    e->sink = open(path, O_WRONLY | O_CLOEXEC); /* QEMU takes no descriptor for more than it was asked to do */
+    e->sink = open(path, O_WRONLY | O_CLOEXEC); /* QEMU requires the access mode to match exactly */
     if (e->sink < 0)
         return -errno;
-    rc = xen_qmp_ask(&e->qmp, "add-fd", NULL, e->sink, soon(), &answer);
+    rc = xen_qmp_execute(&e->qmp, "add-fd", NULL, e->sink, command_deadline(), &answer);
     if (rc)
         return rc;
     set = strstr(answer, "\"fdset-id\": ");
@@ -69,7 +69,7 @@ static int make_file(struct xen_emulator *e)
     return 0;
 }
 
-int xen_emulator_begin(struct xen_domain *d, const char *directory)
+int xen_emulator_connect(struct xen_domain *d, const char *directory)
 {
     struct xen_dominfo info;
     struct xen_emulator *e;
@@ -85,17 +85,17 @@ int xen_emulator_begin(struct xen_domain *d, const char *directory)
     snprintf(e->directory, sizeof e->directory, "%s", directory);
     snprintf(path, sizeof path, OUR_SOCKET, directory, d->domid);
     d->emulator = e;
-    xen_savers_look(&d->savers, d->domid); /* the first look takes longest, and no pause has time for it */
-    rc = xen_qmp_connect(&e->qmp, path, soon());
+    xen_save_running(&d->save_scan, d->domid); /* the first scan is the slowest, so do it outside a checkpoint */
+    rc = xen_qmp_connect(&e->qmp, path, command_deadline());
     if (rc)
-        xen_libs_say("its device model does not listen at %s", path);
+        xen_libs_set_error("its device model does not listen at %s", path);
     else
         rc = make_file(e);
-    /* Before the first page is copied. That the guest's own log begins later does no harm. */
-    return rc ? rc : xen_qmp_ask(&e->qmp, "xen-set-global-dirty-log", LOG_ON, -1, soon(), NULL);
+    /* Enable QEMU's log before the first page is copied. It does no harm that Xen's log is enabled later. */
+    return rc ? rc : xen_qmp_execute(&e->qmp, "xen-set-global-dirty-log", LOG_ON, -1, command_deadline(), NULL);
 }
 
-void xen_emulator_end(struct xen_domain *d)
+void xen_emulator_close(struct xen_domain *d)
 {
     struct xen_emulator *e = d->emulator;
 
@@ -110,10 +110,10 @@ void xen_emulator_end(struct xen_domain *d)
     d->emulator = NULL;
 }
 
-int xen_emulator_ask(struct xen_domain *d, const char *command, char *answer, uint32_t size)
+int xen_emulator_query(struct xen_domain *d, const char *command, char *answer, uint32_t size)
 {
     const char *line;
-    int rc = d->emulator ? xen_qmp_ask(&d->emulator->qmp, command, NULL, -1, soon(), &line) : 0;
+    int rc = d->emulator ? xen_qmp_execute(&d->emulator->qmp, command, NULL, -1, command_deadline(), &line) : 0;
 
     if (rc || !d->emulator)
         return rc;
@@ -121,7 +121,7 @@ int xen_emulator_ask(struct xen_domain *d, const char *command, char *answer, ui
     return 1;
 }
 
-/* ------------------------------------------------------------ the pause */
+/* ------------------------------------------------------------ checkpoint */
 
 int xen_emulator_stop(struct xen_domain *d, int64_t deadline)
 {
@@ -130,15 +130,15 @@ int xen_emulator_stop(struct xen_domain *d, int64_t deadline)
 
     if (!e)
         return 0;
-    e->stopped = true; /* also if all that is sent goes astray */
+    e->stopped = true; /* even if sending fails */
     stop = xen_qmp_send(&e->qmp, "stop", NULL, -1);
     if (stop < 0)
         return (int)stop;
-    /* Its log, which is on already, unless an `xl save` that was broken off has ended it. */
+    /* Its log is already enabled, unless an interrupted `xl save` has disabled it. */
     e->saving = xen_qmp_send(&e->qmp, "xen-set-global-dirty-log", LOG_ON, -1);
     if (e->saving < 0)
         return (int)e->saving;
-    lseek(e->sink, 0, SEEK_SET); /* where the device model writes, too */
+    lseek(e->sink, 0, SEEK_SET); /* the device model shares this offset */
     e->saving = xen_qmp_send(&e->qmp, "xen-save-devices-state", e->save, -1);
     if (e->saving < 0)
         return (int)e->saving;
@@ -150,7 +150,7 @@ int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
     struct xen_domain *d = domain;
     struct xen_emulator *e = d->emulator;
     struct record header = { .type = EMULATOR_CONTEXT, .emulator = QEMU };
-    uint64_t length, whole;
+    uint64_t length, padded;
     uint32_t signature;
     int rc;
 
@@ -158,12 +158,12 @@ int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
         return -EINVAL;
     if (!e)
         return 0;
-    rc = xen_qmp_wait(&e->qmp, e->saving, soon(), NULL);
+    rc = xen_qmp_wait(&e->qmp, e->saving, command_deadline(), NULL);
     if (rc)
         return rc;
-    length = (uint64_t)lseek(e->sink, 0, SEEK_CUR); /* an earlier, longer state may lie behind it */
-    whole = (sizeof header + length + 7) / 8 * 8;
-    if (whole > capacity)
+    length = (uint64_t)lseek(e->sink, 0, SEEK_CUR); /* the rest of an earlier, longer state may follow */
+    padded = (sizeof header + length + 7) / 8 * 8;
+    if (padded > capacity)
         return -ENOSPC;
     if (length < sizeof signature || pread(e->state, buffer + sizeof header, length, 0) != (ssize_t)length)
         return -EIO;
@@ -172,8 +172,8 @@ int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
         return -EPROTO;
     header.length = (uint32_t)length + 8;
     memcpy(buffer, &header, sizeof header);
-    memset(buffer + sizeof header + length, 0, whole - sizeof header - length);
-    return (int64_t)whole;
+    memset(buffer + sizeof header + length, 0, padded - sizeof header - length);
+    return (int64_t)padded;
 }
 
 int xen_emulator_run(struct xen_domain *d)
@@ -183,12 +183,12 @@ int xen_emulator_run(struct xen_domain *d)
 
     if (!e || !e->stopped)
         return 0;
-    rc = e->lost ? -ECONNRESET : xen_qmp_ask(&e->qmp, "cont", NULL, -1, soon(), NULL);
+    rc = e->lost ? -ECONNRESET : xen_qmp_execute(&e->qmp, "cont", NULL, -1, command_deadline(), NULL);
     if (rc && rc != -ETIMEDOUT) { /* QEMU is dead, or only the connection is broken: try the other socket */
         if (!e->lost)
             xen_qmp_close(&e->qmp);
         e->lost = true;
-        rc = xen_emulator_release(d->libs, d->domid, e->directory, &e->qmp, PATIENCE);
+        rc = xen_emulator_release(d->libs, d->domid, e->directory, &e->qmp, COMMAND_TIMEOUT);
     }
     e->stopped = rc != 0;
     return rc;
@@ -201,8 +201,8 @@ bool xen_emulator_is_lost(const struct xen_domain *d)
 
 /* ------------------------------------------------------------ after a dead engine */
 
-/* Ask the device model to run, and then whether it does. */
-static int ask_to_run(struct xen_qmp *q)
+/* Send "cont", followed by a status query. */
+static int send_cont(struct xen_qmp *q)
 {
     int64_t id = xen_qmp_send(q, "cont", NULL, -1);
 
@@ -223,22 +223,22 @@ int xen_emulator_release(struct xen_libs *libs, uint32_t domid, const char *dire
     if (rc || !xen_has_emulator(&info))
         return rc;
     if (q->fd < 0) {
-        /* Not by the dead engine's socket, which is in use until the kernel has unmapped the guest: that takes seconds. */
+        /* Not the dead engine's socket: that stays busy for seconds, until the kernel has unmapped the guest. */
         snprintf(path, sizeof path, LIBXL_SOCKET, directory, domid);
         rc = xen_qmp_connect(q, path, deadline);
         if (rc == -ENOENT || rc == -ECONNREFUSED)
             return 0; /* the device model is dead, too */
         if (rc == 0)
-            rc = ask_to_run(q);
+            rc = send_cont(q);
     }
     for (int tries = 1; rc == 0; tries++) {
         rc = xen_qmp_wait(q, (int64_t)q->id, deadline, &answer);
         if (rc == -ETIMEDOUT)
-            return rc; /* the next call goes on with this question */
+            return rc; /* the next call continues to wait for this reply */
         if (rc || strstr(answer, "\"running\": true"))
             break;
-        rc = tries == TRIES ? -ETIMEDOUT : ask_to_run(q); /* the next call begins anew */
+        rc = tries == TRIES ? -ETIMEDOUT : send_cont(q); /* the next call starts over */
     }
     xen_qmp_close(q);
-    return rc == -ECONNRESET ? 0 : rc; /* it has died meanwhile */
+    return rc == -ECONNRESET ? 0 : rc; /* it has exited meanwhile */
 }

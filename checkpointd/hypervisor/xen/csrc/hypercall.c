@@ -19,7 +19,7 @@ _Static_assert(offsetof(struct cpu, rdi) == 560 && offsetof(struct cpu, cr4) == 
                && offsetof(struct cpu, cs_attributes) == 888, "public/arch-x86/hvm/save.h");
 
 #define RECORD_CPU 2         /* HVM_SAVE_CODE(CPU) */
-#define RECORD_ROOM 4096     /* bytes; the record has about 1 KiB, and may grow */
+#define RECORD_MAX 4096     /* bytes; the record has about 1 KiB, and may grow */
 #define CS_LONG (1u << 9)    /* of the attributes: 64-bit code */
 
 /* xen_add_to_physmap_t, public/memory.h. */
@@ -37,43 +37,43 @@ _Static_assert(sizeof(struct add_to_physmap) == 24, "public/memory.h");
 
 #define ARGUMENT 0 /* index in `kept`; page tables have their level */
 
-static uint8_t *map_page(const struct xen_glance *glance, uint64_t pfn)
+static uint8_t *map_page(const struct xen_guest_view *view, uint64_t pfn)
 {
     unsigned long asked = pfn;
     int error = 0;
-    uint8_t *page = glance->libs->xenforeignmemory_map(glance->libs->memory, glance->domid, PROT_READ, 1, &asked,
-                                                       &error);
+    uint8_t *page = view->libs->xenforeignmemory_map(view->libs->memory, view->domid, PROT_READ, 1, &asked,
+                                                     &error);
 
     if (page && error) {
-        glance->libs->xenforeignmemory_unmap(glance->libs->memory, page, 1);
+        view->libs->xenforeignmemory_unmap(view->libs->memory, page, 1);
         return NULL;
     }
     return page;
 }
 
-static void unmap_page(const struct xen_glance *glance, struct xen_glance_page *kept)
+static void unmap_page(const struct xen_guest_view *view, struct xen_guest_page *kept)
 {
     if (kept->page)
-        glance->libs->xenforeignmemory_unmap(glance->libs->memory, kept->page, 1);
+        view->libs->xenforeignmemory_unmap(view->libs->memory, kept->page, 1);
     kept->page = NULL;
 }
 
-/* Map the page at `pfn`, and keep it as `what`: a page table's level, or ARGUMENT. NULL: it cannot be mapped. */
-static const uint8_t *look_at(struct xen_glance *glance, int what, uint64_t pfn)
+/* Map `pfn`, and cache it in slot `what`: a page table level, or ARGUMENT. NULL: it cannot be mapped. */
+static const uint8_t *map_cached(struct xen_guest_view *view, int what, uint64_t pfn)
 {
-    struct xen_glance_page *kept = &glance->kept[what];
+    struct xen_guest_page *kept = &view->kept[what];
 
     if (!kept->page || kept->pfn != pfn) {
-        unmap_page(glance, kept);
-        *kept = (struct xen_glance_page){ pfn, map_page(glance, pfn) };
+        unmap_page(view, kept);
+        *kept = (struct xen_guest_page){ pfn, map_page(view, pfn) };
     }
     return kept->page;
 }
 
-void xen_glance_forget(struct xen_glance *glance)
+void xen_guest_view_unmap(struct xen_guest_view *view)
 {
     for (int i = 0; i <= XEN_LEVELS; i++)
-        unmap_page(glance, &glance->kept[i]);
+        unmap_page(view, &view->kept[i]);
 }
 
 /* ------------------------------------------------------------ addresses */
@@ -85,14 +85,14 @@ void xen_glance_forget(struct xen_glance *glance)
 #define ENTRY_ADDRESS UINT64_C(0x000ffffffffff000)
 #define ENTRIES       512
 
-/* The physical address behind a virtual one. False: there is none, or it cannot be told. */
-static bool translate(struct xen_glance *glance, const struct cpu *cpu, uint64_t address, uint64_t *physical)
+/* Translate a virtual address to a physical one. False: it is not mapped, or a table is unreadable. */
+static bool translate(struct xen_guest_view *view, const struct cpu *cpu, uint64_t address, uint64_t *physical)
 {
     uint64_t table = cpu->cr3 & ENTRY_ADDRESS;
 
     for (int level = cpu->cr4 & FIVE_LEVELS ? XEN_LEVELS : 4; level > 0; level--) {
         uint64_t below = ((uint64_t)CK_PAGE_SIZE << 9 * (level - 1)) - 1; /* for lower levels */
-        const uint8_t *entries = look_at(glance, level, table / CK_PAGE_SIZE);
+        const uint8_t *entries = map_cached(view, level, table / CK_PAGE_SIZE);
         uint64_t entry;
 
         if (!entries)
@@ -109,8 +109,8 @@ static bool translate(struct xen_glance *glance, const struct cpu *cpu, uint64_t
     return false;
 }
 
-/* Read what lies at a virtual address, over the end of a page if need be. */
-static bool read_guest(struct xen_glance *glance, const struct cpu *cpu, uint64_t address, void *to, size_t size)
+/* Read from a virtual address, across a page boundary if necessary. */
+static bool read_guest(struct xen_guest_view *view, const struct cpu *cpu, uint64_t address, void *to, size_t size)
 {
     uint8_t *out = to;
 
@@ -119,9 +119,9 @@ static bool read_guest(struct xen_glance *glance, const struct cpu *cpu, uint64_
         size_t part = size < CK_PAGE_SIZE - offset ? size : CK_PAGE_SIZE - offset;
         const uint8_t *page;
 
-        if (!translate(glance, cpu, address, &physical))
+        if (!translate(view, cpu, address, &physical))
             return false;
-        page = look_at(glance, ARGUMENT, physical / CK_PAGE_SIZE);
+        page = map_cached(view, ARGUMENT, physical / CK_PAGE_SIZE);
         if (!page)
             return false;
         memcpy(out, page + offset, part);
@@ -132,16 +132,16 @@ static bool read_guest(struct xen_glance *glance, const struct cpu *cpu, uint64_
 
 /* ------------------------------------------------------------ the hypercall */
 
-uint64_t xen_grant_frame_put(struct xen_glance *glance, uint32_t vcpu)
+uint64_t xen_grant_frame_put(struct xen_guest_view *view, uint32_t vcpu)
 {
-    union { struct cpu cpu; uint8_t room[RECORD_ROOM]; } record;
+    union { struct cpu cpu; uint8_t reserved[RECORD_MAX]; } record;
     struct add_to_physmap put;
 
-    if (glance->libs->xc_domain_hvm_getcontext_partial(glance->libs->ctrl, glance->domid, RECORD_CPU,
-                                                       (uint16_t)vcpu, &record, sizeof record) != 0)
+    if (view->libs->xc_domain_hvm_getcontext_partial(view->libs->ctrl, view->domid, RECORD_CPU,
+                                                     (uint16_t)vcpu, &record, sizeof record) != 0)
         return XEN_NO_GRANT_FRAME;
     if (!(record.cpu.cs_attributes & CS_LONG) || record.cpu.rdi != ADD_TO_PHYSMAP
-        || !read_guest(glance, &record.cpu, record.cpu.rsi, &put, sizeof put)
+        || !read_guest(view, &record.cpu, record.cpu.rsi, &put, sizeof put)
         || put.space != SPACE_GRANTS)
         return XEN_NO_GRANT_FRAME;
     return put.pfn;

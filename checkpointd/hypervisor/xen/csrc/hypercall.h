@@ -1,19 +1,18 @@
 /*
- * Reads the hypercall that a vcpu has just made, while it waits for an ioreq server: from its registers and memory.
+ * Decodes the last hypercall of a vCPU that is blocked on an ioreq server, from its registers and memory.
  *
- * Every resume makes a request for an invalidation, though no memory of the guest changes: Linux
- * puts its grant table into the p2m anew (drivers/xen/grant-table.c, gnttab_resume()), and Xen
- * first takes the same frames out. If that counted as a change, each epoch would be a full copy.
+ * Every resume causes an invalidation request although no guest memory changes: Linux re-adds its grant table to the
+ * p2m (drivers/xen/grant-table.c, gnttab_resume()), and Xen first removes the same frames. If that counted as a change,
+ * every epoch would be a full sync.
  *
- * The hypercall itself tells a resume from a change: XENMEM_add_to_physmap of one frame of the grant
- * table, at a pfn that was known to hold no memory of the guest. Nothing of the guest's can have
- * left by that. The vcpu stands still at the end of the very hypercall that made the request, so
- * its registers are that hypercall's: the command in rdi, its argument's address in rsi (64-bit
- * guests; a debug build of Xen overwrites them, and then nothing is harmless).
+ * The hypercall identifies a resume: it is XENMEM_add_to_physmap of one grant table frame, at a pfn known to hold no
+ * guest memory, so it cannot have removed any. The vCPU is blocked at the end of the hypercall that caused the request,
+ * so its registers hold the command (rdi) and the address of the argument (rsi). This works for 64-bit guests. A debug
+ * build of Xen clobbers these registers, and then every request counts as a change.
  *
- * All of the guest waits for the answer, in each epoch once for each frame of its grant table, of which one with
- * disks and network cards has a dozen. So the pages that are looked at, which are those of the kernel's page tables
- * and of one stack, stay mapped from one resume to the next, and what is left is one call to the hypervisor.
+ * The entire guest waits for the reply, once per epoch for each grant table frame; a guest with disks and NICs has
+ * about a dozen. So the inspected pages (the kernel's page tables and one stack) stay mapped between resumes, which
+ * leaves one hypercall per request.
  */
 #ifndef CHECKPOINTD_XEN_HYPERCALL_H
 #define CHECKPOINTD_XEN_HYPERCALL_H
@@ -22,21 +21,21 @@
 
 #define XEN_LEVELS 5 /* of page tables, at most */
 
-/* One thread's view of the guest's memory. */
-struct xen_glance {
+/* One thread's cached mappings of guest memory. */
+struct xen_guest_view {
     struct xen_libs *libs;
     uint32_t domid;
-    /* The argument's page, and the table of each level, from the lowest: those of the last look. NULL: none. */
-    struct xen_glance_page { uint64_t pfn; uint8_t *page; } kept[1 + XEN_LEVELS];
+    /* The last argument page, and the last page table of each level from the lowest. NULL: none. */
+    struct xen_guest_page { uint64_t pfn; uint8_t *page; } kept[1 + XEN_LEVELS];
 };
 
-/* The pfn at which this vcpu, which waits, has put a frame of the grant table, or
- * XEN_NO_GRANT_FRAME: it did something else, or it cannot be told. */
-uint64_t xen_grant_frame_put(struct xen_glance *glance, uint32_t vcpu);
+/* Return the pfn at which this blocked vCPU has added a grant table frame, or XEN_NO_GRANT_FRAME if it made another
+ * hypercall or cannot be decoded. */
+uint64_t xen_grant_frame_put(struct xen_guest_view *view, uint32_t vcpu);
 
 #define XEN_NO_GRANT_FRAME UINT64_MAX
 
-/* Keep no page mapped: before a vcpu that took pages out is answered, for they may be among them. */
-void xen_glance_forget(struct xen_glance *glance);
+/* Drop all mappings. Call this before replying to a vCPU that has removed pages, which may be among them. */
+void xen_guest_view_unmap(struct xen_guest_view *view);
 
 #endif

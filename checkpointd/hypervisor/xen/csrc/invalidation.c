@@ -19,7 +19,7 @@ struct ioreq {
     uint32_t count, size;
     uint32_t port; /* the guest's end of the vcpu's event channel */
     uint16_t pad;
-    _Atomic uint8_t bits; /* 3-0: state, written by both sides; the others are of the request */
+    _Atomic uint8_t bits; /* 3-0: state, written by both sides; the other bits belong to the request */
     uint8_t type;
 };
 _Static_assert(sizeof(struct ioreq) == 32, "public/hvm/ioreq.h");
@@ -42,15 +42,15 @@ struct xen_invalidation {
     uint32_t domid, nr_vcpus;
     xen_is_hole *is_hole; /* of p2m */
     const void *p2m;
-    struct xen_glance glance; /* the thread's */
+    struct xen_guest_view view; /* used only by the thread */
     uint16_t server;
-    int stop; /* eventfd: the thread is to end */
+    int stop; /* eventfd that stops the thread */
     bool running;
     pthread_t thread;
     atomic_bool raised;
-    atomic_int failure; /* negative errno: the thread could not go on */
+    atomic_int failure; /* negative errno if the thread has failed */
     atomic_uint_fast64_t answered;
-    int ports[MAX_VCPUS]; /* ours, by vcpu; NO_PORT: not bound */
+    int ports[MAX_VCPUS]; /* local port of each vCPU; NO_PORT: not bound */
 };
 
 static int failed(void)
@@ -74,7 +74,7 @@ static int destroy(const struct xen_invalidation *inv)
     return rc ? failed() : 0;
 }
 
-/* Take it for success if the domain or the server is gone: nobody waits then. */
+/* Treat a missing domain or server as success, because no vCPU can be blocked then. */
 static int unless_gone(int rc)
 {
     return rc == -ENOENT || rc == -ESRCH ? 0 : rc;
@@ -82,7 +82,7 @@ static int unless_gone(int rc)
 
 /* ------------------------------------------------------------ page and ports */
 
-/* Map the server's page. Xen allocates it by that, which must have happened before the server is enabled. */
+/* Map the server's page. This makes Xen allocate it, which must happen before the server is enabled. */
 static int map_page(struct xen_invalidation *inv)
 {
     void *page = NULL;
@@ -113,7 +113,7 @@ static int bind_port(struct xen_invalidation *inv, uint32_t vcpu)
     return 0;
 }
 
-/* Let a waiting vcpu go on. */
+/* Unblock a waiting vCPU. */
 static int answer(struct xen_invalidation *inv, uint32_t vcpu)
 {
     struct ioreq *slot = &inv->page[vcpu];
@@ -128,15 +128,15 @@ static bool asks(const struct xen_invalidation *inv, uint32_t vcpu)
     return (atomic_load(&inv->page[vcpu].bits) & STATE_MASK) == STATE_ASKED;
 }
 
-/* Was it only a resume, which puts a frame of the grant table where one was before? */
+/* Was it only a resume, which re-adds a grant table frame at its previous pfn? */
 static bool is_harmless(struct xen_invalidation *inv, uint32_t vcpu)
 {
-    uint64_t pfn = xen_grant_frame_put(&inv->glance, vcpu);
+    uint64_t pfn = xen_grant_frame_put(&inv->view, vcpu);
 
     return pfn != XEN_NO_GRANT_FRAME && inv->is_hole(inv->p2m, pfn);
 }
 
-/* Raise the flag, then answer: see the order in invalidation.h. */
+/* Set the flag before replying: see the order in invalidation.h. */
 static int answer_all(struct xen_invalidation *inv)
 {
     int first = 0;
@@ -145,7 +145,7 @@ static int answer_all(struct xen_invalidation *inv)
         if (inv->ports[vcpu] == NO_PORT || !asks(inv, vcpu))
             continue;
         if (!is_harmless(inv, vcpu)) {
-            xen_glance_forget(&inv->glance);
+            xen_guest_view_unmap(&inv->view);
             atomic_store(&inv->raised, true);
             atomic_fetch_add(&inv->answered, 1);
         }
@@ -156,9 +156,9 @@ static int answer_all(struct xen_invalidation *inv)
     return first;
 }
 
-/* Wake every vcpu that may wait, one after the other, so that one free event channel is enough. The holder may have
- * died between writing its answer and waking the vcpu. So all vcpus are woken except those that are seen to be at
- * rest; a vcpu that is woken for nothing looks at its slot and waits on. */
+/* Wake every vCPU that may be blocked, one at a time, so that one free event channel suffices. The owner may have died
+ * between writing its reply and notifying the vCPU, so all vCPUs with a non-idle slot are woken. After a spurious
+ * wakeup, a vCPU checks its slot and continues to wait. */
 static int wake(struct xen_invalidation *inv)
 {
     for (uint32_t vcpu = 0; vcpu < inv->nr_vcpus; vcpu++) {
@@ -168,7 +168,7 @@ static int wake(struct xen_invalidation *inv)
             continue;
         rc = bind_port(inv, vcpu);
         if (rc == -EINVAL)
-            return -EBUSY; /* bound: its holder lives */
+            return -EBUSY; /* still bound: the owner is alive */
         if (rc)
             return rc;
         rc = answer(inv, vcpu);
@@ -180,12 +180,12 @@ static int wake(struct xen_invalidation *inv)
     return 0;
 }
 
-/* Answer every vcpu that waits, on new ports: whatever happened to the old ones, they are given back first. */
-static int answer_anew(struct xen_invalidation *inv)
+/* Reply to every blocked vCPU on new ports. The old ports are closed first, whatever their state. */
+static int answer_on_new_ports(struct xen_invalidation *inv)
 {
     int rc;
 
-    xen_glance_forget(&inv->glance);
+    xen_guest_view_unmap(&inv->view);
     if (inv->events)
         inv->libs->xenevtchn_close(inv->events); /* unbinds all ports */
     for (uint32_t vcpu = 0; vcpu < MAX_VCPUS; vcpu++)
@@ -196,7 +196,7 @@ static int answer_anew(struct xen_invalidation *inv)
 
 /* ------------------------------------------------------------ the thread */
 
-/* Take one event, and answer. It is unmasked first, so that a vcpu that asks after our look wakes us again. */
+/* Handle one event. The port is unmasked first, so that a request after the scan raises a new event. */
 static int serve(struct xen_invalidation *inv)
 {
     int port = inv->libs->xenevtchn_pending(inv->events);
@@ -215,7 +215,7 @@ static void *run(void *argument)
         { .fd = inv->libs->xenevtchn_fd(inv->events), .events = POLLIN },
         { .fd = inv->stop, .events = POLLIN },
     };
-    int rc = answer_all(inv); /* who asked before the ports were bound */
+    int rc = answer_all(inv); /* requests made before the ports were bound */
 
     while (rc == 0) {
         if (poll(wait, 2, -1) < 0)
@@ -225,10 +225,10 @@ static void *run(void *argument)
         else if (wait[0].revents)
             rc = serve(inv);
     }
-    /* Changes are not seen from now on: take() reports that, and the guest must not wait for us. */
+    /* Changes are no longer detected. take() reports that, and the guest must not block on this server. */
     atomic_store(&inv->failure, rc);
     set_enabled(inv, false);
-    answer_anew(inv);
+    answer_on_new_ports(inv);
     return NULL;
 }
 
@@ -249,7 +249,7 @@ static void stop_thread(struct xen_invalidation *inv)
     inv->running = false;
 }
 
-/* ------------------------------------------------------------ its life */
+/* ------------------------------------------------------------ lifecycle */
 
 static struct xen_invalidation *allocate(struct xen_libs *libs, uint32_t domid, uint32_t nr_vcpus)
 {
@@ -259,7 +259,7 @@ static struct xen_invalidation *allocate(struct xen_libs *libs, uint32_t domid, 
         return NULL;
     inv->libs = libs;
     inv->domid = domid;
-    inv->glance = (struct xen_glance){ .libs = libs, .domid = domid };
+    inv->view = (struct xen_guest_view){ .libs = libs, .domid = domid };
     inv->nr_vcpus = nr_vcpus;
     inv->stop = -1;
     for (uint32_t i = 0; i < MAX_VCPUS; i++)
@@ -269,7 +269,7 @@ static struct xen_invalidation *allocate(struct xen_libs *libs, uint32_t domid, 
 
 static void release(struct xen_invalidation *inv)
 {
-    xen_glance_forget(&inv->glance);
+    xen_guest_view_unmap(&inv->view);
     if (inv->events)
         inv->libs->xenevtchn_close(inv->events); /* unbinds all ports */
     if (inv->resource)
@@ -315,7 +315,7 @@ int xen_invalidation_create(struct xen_libs *libs, uint32_t domid, uint32_t nr_v
 
 int xen_invalidation_enable(struct xen_invalidation *inv)
 {
-    /* Xen writes the ports into the page only now. A vcpu that asks before they are bound waits for run(). */
+    /* Xen writes the ports into the page only now. A request made before they are bound waits for run(). */
     int rc = set_enabled(inv, true);
 
     for (uint32_t vcpu = 0; rc == 0 && vcpu < inv->nr_vcpus; vcpu++)
@@ -331,7 +331,7 @@ int xen_invalidation_enable(struct xen_invalidation *inv)
 
 int xen_invalidation_take(struct xen_invalidation *inv)
 {
-    /* The thread is not started again: that takes another engine. */
+    /* The thread is never restarted; that takes a new attach. */
     return atomic_load(&inv->failure) ? -ENOTRECOVERABLE : atomic_exchange(&inv->raised, false);
 }
 
@@ -340,15 +340,15 @@ uint64_t xen_invalidation_answered(const struct xen_invalidation *inv)
     return atomic_load(&inv->answered);
 }
 
-/* Destroying the server does not wake the vcpus that wait, and afterwards nobody can. So the server is disabled first,
- * then all are answered. */
+/* Destroying the server does not wake blocked vCPUs, and they cannot be woken afterwards. So disable the server first,
+ * and then reply to all of them. */
 static int end_server(struct xen_invalidation *inv)
 {
     int rc = set_enabled(inv, false);
 
     stop_thread(inv);
     if (rc == 0)
-        rc = answer_anew(inv);
+        rc = answer_on_new_ports(inv);
     return rc ? rc : destroy(inv);
 }
 
@@ -374,7 +374,7 @@ int xen_invalidation_close(struct xen_invalidation *inv)
     return rc;
 }
 
-/* ------------------------------------------------------------ after its holder's death */
+/* ------------------------------------------------------------ after the owner's death */
 
 int xen_ioreq_destroy(struct xen_libs *libs, uint32_t domid, uint16_t server)
 {

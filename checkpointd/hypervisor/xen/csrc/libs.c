@@ -21,18 +21,18 @@ struct xen_logger {
     void (*destroy)(struct xen_logger *);
 };
 
-#define LEVEL_WARN 7 /* XTL_WARN: below that the libraries say too much */
+#define LEVEL_WARN 7 /* XTL_WARN; lower levels are too verbose */
 
-/* One for each thread: an error is read on the thread that made the call, and no pause waits for a lock. */
-static _Thread_local char said[256];
-static _Thread_local char asked[256];
+/* Per thread: an error is read on the thread that made the call, and a checkpoint never waits for a lock. */
+static _Thread_local char last_error[256];
+static _Thread_local char returned[256];
 
 static void keep_message(struct xen_logger *logger, int level, int error, const char *context,
                          const char *format, va_list arguments)
 {
     (void)logger, (void)error, (void)context;
     if (level >= LEVEL_WARN)
-        vsnprintf(said, sizeof said, format, arguments);
+        vsnprintf(last_error, sizeof last_error, format, arguments);
 }
 
 static void ignore_destroy(struct xen_logger *logger)
@@ -42,19 +42,19 @@ static void ignore_destroy(struct xen_logger *logger)
 
 static struct xen_logger logger = { keep_message, NULL, ignore_destroy };
 
-const char *xen_libs_said(void)
+const char *xen_libs_last_error(void)
 {
-    memcpy(asked, said, sizeof asked);
-    said[0] = '\0';
-    return asked;
+    memcpy(returned, last_error, sizeof returned);
+    last_error[0] = '\0';
+    return returned;
 }
 
-void xen_libs_say(const char *format, ...)
+void xen_libs_set_error(const char *format, ...)
 {
     va_list arguments;
 
     va_start(arguments, format);
-    vsnprintf(said, sizeof said, format, arguments);
+    vsnprintf(last_error, sizeof last_error, format, arguments);
     va_end(arguments);
 }
 
@@ -180,7 +180,7 @@ void xen_libs_close(struct xen_libs *libs)
     free(libs);
 }
 
-/* ------------------------------------------------------------ facts and orders */
+/* ------------------------------------------------------------ domain queries and operations */
 
 /* The result of a library call that sets errno, as 0 or a negative errno. */
 static int outcome(int rc)
@@ -192,8 +192,8 @@ static int outcome(int rc)
 
 int xen_domain_next(struct xen_libs *libs, uint32_t first, struct xen_dominfo *info)
 {
-    /* Room for what a later release may have added, so that a self-check can refuse it unharmed. */
-    union { struct xen_dominfo info; uint8_t room[1024]; } answer;
+    /* Padded for fields of later releases, so that the layout check can refuse them without an overflow. */
+    union { struct xen_dominfo info; uint8_t reserved[1024]; } answer;
     int n;
 
     memset(&answer, 0, sizeof answer);
@@ -242,7 +242,7 @@ int xen_nr_pfns(struct xen_libs *libs, uint32_t domid, uint64_t *nr_pfns)
     return rc;
 }
 
-int xen_take_pages(struct xen_libs *libs, uint32_t domid, unsigned long *pfns, unsigned long count)
+int xen_free_pages(struct xen_libs *libs, uint32_t domid, unsigned long *pfns, unsigned long count)
 {
     return outcome(libs->xc_domain_decrease_reservation_exact(libs->ctrl, domid, count, 0, pfns));
 }

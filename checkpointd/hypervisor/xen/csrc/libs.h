@@ -1,10 +1,9 @@
 /*
- * Xen's libraries, opened at run time, so that this module is built and tested without Xen's headers.
+ * Xen's libraries, loaded at run time, so that this module can be built and tested without Xen's headers.
  *
- * What is declared here is what Xen's own headers of 4.17 and 4.20 agree on. libxenctrl and libxenguest are
- * not ABI-stable: they are opened by the name of the running release, so that a library of another release is
- * never called; the releases whose declarations were compared are listed in versions.py. The other libraries
- * are stable by promise.
+ * These declarations are those on which the headers of Xen 4.17 and 4.20 agree. libxenctrl and libxenguest have no
+ * stable ABI, so they are opened by the name of the running release. versions.py lists the releases whose declarations
+ * were compared. The other libraries have a stable ABI.
  */
 #ifndef CHECKPOINTD_XEN_LIBS_H
 #define CHECKPOINTD_XEN_LIBS_H
@@ -34,8 +33,8 @@
 #define XEN_STATE_SHUTDOWN (1u << 2)
 #define XEN_STATE_PAUSED   (1u << 3)
 
-/* xc_domaininfo_t of 4.16 to 4.20, byte by byte (112); Xen is asked for one domain at a time, with a larger
- * buffer, so that a longer struct of another release overwrites nothing. */
+/* xc_domaininfo_t of 4.16 to 4.20 (112 bytes). Domains are queried one at a time into a larger buffer, so that a longer
+ * struct of another release cannot overflow it. */
 struct xen_dominfo {
     uint16_t domain, pad1;
     uint32_t flags; /* XEN_STATE_*; the shutdown reason in bits 16-23 */
@@ -45,14 +44,14 @@ struct xen_dominfo {
     uint8_t handle[16]; /* the UUID */
     uint32_t cpupool;
     uint8_t gpaddr_bits, pad2[7];
-    uint32_t emulated; /* XEN_EMULATES_*, public/arch-x86/xen.h: what a real machine has */
+    uint32_t emulated; /* XEN_EMULATES_*, public/arch-x86/xen.h: the emulated platform devices */
     uint32_t misc_flags;
 };
 
-/* HVM domains have all that a real machine has, and PVH domains only its interrupt controllers. */
+/* HVM domains emulate all platform devices; PVH domains only the interrupt controllers. */
 #define XEN_EMULATES_PM (1u << 2)
 
-/* struct xen_domctl, public/domctl.h, for what libxenctrl has no function of its own. Pointers are to hypercall-safe
+/* struct xen_domctl, public/domctl.h, for operations without a libxenctrl wrapper. Pointers must be to hypercall-safe
  * memory. */
 #define XEN_SET_CONTEXT  12u
 #define XEN_GET_CONTEXT  13u
@@ -65,7 +64,7 @@ struct xen_domctl {
     union {
         struct { uint32_t vcpu; void *memory; } context;
         struct { uint32_t vcpu; uint64_t features, size; void *memory; } extended; /* registers: XSAVE */
-        uint8_t room[128];
+        uint8_t reserved[128];
     };
 };
 
@@ -73,7 +72,7 @@ struct xen_log_stats { uint32_t faults, dirty; };    /* xc_shadow_op_stats_t */
 struct xen_cpuid_leaf { uint32_t leaf, subleaf, a, b, c, d; }; /* xen_cpuid_leaf_t */
 struct xen_msr_entry { uint32_t index, flags; uint64_t value; }; /* xen_msr_entry_t */
 
-/* xc_hypercall_buffer_t: memory that a hypercall may write. Begins as XEN_BUFFER_INIT. */
+/* xc_hypercall_buffer_t: memory that a hypercall may write. Initialize with XEN_BUFFER_INIT. */
 struct xen_buffer {
     void *memory;
     struct xen_buffer *shadow;
@@ -83,7 +82,7 @@ struct xen_buffer {
 };
 #define XEN_BUFFER_INIT { NULL, NULL, 0, (void *)-1, 0 }
 
-/* resume.c: room for what a vcpu has in registers, and how to ask for those beyond SSE's. */
+/* resume.c: a buffer for a vCPU's registers, and the domctl for those beyond SSE. */
 struct xen_registers {
     struct xen_buffer buffer;
     int pages;
@@ -180,8 +179,8 @@ enum xen_library {
 
 #define XEN_MEMBER(library, result, name, arguments) result (*name) arguments;
 
-/* The libraries with the handles that every user of them shares; one a process. The handles may be used by any
- * thread; none survives a fork. */
+/* The libraries and their shared handles; one instance per process. The handles are thread-safe, but do not survive a
+ * fork. */
 struct xen_libs {
     void *opened[XEN_LIBRARIES];
     struct xen_ctrl *ctrl;
@@ -190,19 +189,18 @@ struct xen_libs {
     XEN_FUNCTIONS(XEN_MEMBER)
 };
 
-/* Open the libraries of Xen `major`.`minor` (in `directory`, or where the system finds them: "") and their
- * handles. NULL on failure; `error` then says which library or function is missing, or which handle could not
- * be opened. */
+/* Open the libraries of Xen `major`.`minor` from `directory` ("": the system's search path), and their handles. Returns
+ * NULL on failure, and describes the missing library, function or handle in `error`. */
 struct xen_libs *xen_libs_open(uint32_t major, uint32_t minor, const char *directory, char *error,
                                size_t size);
 void xen_libs_close(struct xen_libs *libs);
 
-/* The last message of the libraries on this thread, "" if there was none. Asking forgets it. */
-const char *xen_libs_said(void);
-/* Leave such a message, as if a library had. */
-void xen_libs_say(const char *format, ...);
+/* Return and clear this thread's last library log message; "" if there is none. */
+const char *xen_libs_last_error(void);
+/* Set that message. */
+void xen_libs_set_error(const char *format, ...);
 
-/* The facts about domain `domid`: 0, -ESRCH if there is none, or another negative errno. */
+/* Query domain `domid`. Returns 0, -ESRCH if it does not exist, or another negative errno. */
 int xen_domain_state(struct xen_libs *libs, uint32_t domid, struct xen_dominfo *info);
 
 /* The first domain whose domid is `first` or more; else as above. */
@@ -214,42 +212,42 @@ static inline bool xen_is_suspended(const struct xen_dominfo *info)
            && (info->flags >> 16 & 0xff) == XEN_SHUTDOWN_SUSPEND;
 }
 
-/* Ended for good: dying, or shut down for any reason but a suspend. */
+/* Terminated: dying, or shut down for any reason other than a suspend. */
 static inline bool xen_is_ended(const struct xen_dominfo *info)
 {
     return (info->flags & XEN_STATE_DYING) != 0
            || ((info->flags & XEN_STATE_SHUTDOWN) != 0 && !xen_is_suspended(info));
 }
 
-/* Has the domain a device model, a QEMU that is a part of its state? */
+/* Does the domain have a device model, whose state is part of a checkpoint? */
 static inline bool xen_has_emulator(const struct xen_dominfo *info)
 {
     return (info->emulated & XEN_EMULATES_PM) != 0;
 }
 
-/* Orders to the hypervisor, for those who look after a domain without being attached to it. Each returns 0 or a
- * negative errno. */
+/* Operations on a domain that need no attach. Each returns 0 or a negative errno. */
 int xen_pause(struct xen_libs *libs, uint32_t domid);
 int xen_unpause(struct xen_libs *libs, uint32_t domid);
-int xen_log_enable(struct xen_libs *libs, uint32_t domid); /* -EINVAL: it is on already */
+int xen_log_enable(struct xen_libs *libs, uint32_t domid); /* -EINVAL: it is already enabled */
 int xen_log_off(struct xen_libs *libs, uint32_t domid);
-/* Wake the vcpus that wait for the dead holder of this server, and destroy it (invalidation.c). -ENOENT: server or
- * domain is gone; -EBUSY: its holder lives. To be repeated if it was interrupted. */
+/* Wake the vCPUs that are blocked on this server of a dead engine, and destroy it (invalidation.c). -ENOENT: the server
+ * or domain is gone; -EBUSY: its owner is alive. May be repeated after an interruption. */
 int xen_ioreq_destroy(struct xen_libs *libs, uint32_t domid, uint16_t server);
-/* resume.c: does a domain with a device model obey a request to suspend? Xen has to stop one that has no drivers for Xen, or
- * is asleep (S3). 1, 0 or a negative errno. */
-int xen_stops_itself(struct xen_libs *libs, uint32_t domid);
-/* Take back that Xen has to stop the domain. */
-int xen_stay(struct xen_libs *libs, struct xen_store *store, uint32_t domid);
-/* Let a suspended domain run on, its registers and devices as they were; and let xenstored know. Once each.
+/* resume.c: does a domain with a device model act on a suspend request? Xen must suspend one that has no PV drivers or
+ * is in S3. Returns 1, 0 or a negative errno. */
+int xen_can_self_suspend(struct xen_libs *libs, uint32_t domid);
+/* Clear the domain's shutdown state in Xen and xenstored, which also cancels a pending forced suspend. */
+int xen_clear_shutdown(struct xen_libs *libs, struct xen_store *store, uint32_t domid);
+/* Resume a suspended domain with its registers and devices unchanged, and notify xenstored. Call this once per suspend.
  * -EINVAL: it is not suspended. */
 int xen_resume(struct xen_libs *libs, struct xen_store *store, uint32_t domid);
-/* Resume with memory that was prepared before, so that nothing is allocated while the guest stands still. */
+/* The same with preallocated memory, so that nothing is allocated while the guest is suspended. */
 int xen_registers_prepare(struct xen_libs *libs, uint32_t domid, struct xen_registers *registers);
-int xen_resume_with(struct xen_libs *libs, struct xen_store *store, uint32_t domid, const struct xen_registers *registers);
+int xen_resume_with(struct xen_libs *libs, struct xen_store *store, uint32_t domid,
+                    const struct xen_registers *registers);
 void xen_registers_free(struct xen_libs *libs, struct xen_registers *registers); /* also after a prepare that failed */
 int xen_nr_pfns(struct xen_libs *libs, uint32_t domid, uint64_t *nr_pfns);
-/* Take the guest's memory behind these pfns away; each must have some. */
-int xen_take_pages(struct xen_libs *libs, uint32_t domid, unsigned long *pfns, unsigned long count);
+/* Free the guest's memory at these pfns, all of which must be populated. */
+int xen_free_pages(struct xen_libs *libs, uint32_t domid, unsigned long *pfns, unsigned long count);
 
 #endif

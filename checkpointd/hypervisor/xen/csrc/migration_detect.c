@@ -10,9 +10,9 @@
 #include <unistd.h>
 
 #define HELPER "/libxl-save-helper"
-#define MOST_NEW 4096 /* processes; to look for more by their numbers takes longer than to read the directory */
+#define MAX_NEW_PIDS 4096 /* processes; probing more PIDs takes longer than reading the directory */
 
-/* Read the beginning of a file of /proc, and end it with a 0. Returns its length; 0: it cannot be read. */
+/* Read the start of a /proc file as a string. Returns its length; 0: it cannot be read. */
 static size_t read_file(const char *path, char *text, size_t size)
 {
     int fd = open(path, O_RDONLY | O_CLOEXEC);
@@ -24,7 +24,7 @@ static size_t read_file(const char *path, char *text, size_t size)
     return n > 0 ? (size_t)n : 0;
 }
 
-/* The process ID that the kernel gave last. 0: nobody knows. */
+/* The PID that the kernel assigned last. 0: unknown. */
 static long last_process(void)
 {
     char text[128];
@@ -49,7 +49,7 @@ static bool runs_helper(long pid)
     return name && (strcmp(name, HELPER) == 0 || strcmp(name, HELPER " (deleted)") == 0);
 }
 
-/* Is each of the four user IDs of the process root's or ours? The kernel escapes newlines in the process name. */
+/* Are all four UIDs of the process root or the caller's? The kernel escapes newlines in the process name. */
 static bool is_trusted(long pid)
 {
     char path[32], text[512];
@@ -88,7 +88,7 @@ static bool is_saver(long pid, uint32_t domid)
     return false;
 }
 
-static bool look_at_all(uint32_t domid)
+static bool scan_all(uint32_t domid)
 {
     DIR *processes = opendir("/proc");
     struct dirent *entry;
@@ -104,16 +104,16 @@ static bool look_at_all(uint32_t domid)
     return found;
 }
 
-bool xen_savers_look(struct xen_savers *s, uint32_t domid)
+bool xen_save_running(struct xen_save_scan *s, uint32_t domid)
 {
     long last = last_process(), first = s->before;
     bool found = false;
 
-    /* Processes that were new at the latest look are looked at again: they may not have been this program yet. */
+    /* Recheck the processes that were new in the previous scan: they may not have called exec() yet. */
     s->before = s->last ? s->last : last;
     s->last = last;
-    if (first == 0 || last < first || last - first > MOST_NEW) /* the numbers have begun anew */
-        return look_at_all(domid);
+    if (first == 0 || last < first || last - first > MAX_NEW_PIDS) /* the first scan, a PID wraparound, or too many */
+        return scan_all(domid);
     for (long pid = first + 1; pid <= last && !found; pid++)
         found = is_saver(pid, domid);
     return found;

@@ -1,20 +1,20 @@
 /*
- * Finds out in a pause whether libxl saves or migrates a domain.
+ * Detects during a checkpoint whether libxl is saving or migrating a domain.
  *
- * libxl does that by a process of its own, "libxl-save-helper --save-domain STREAM BACK-CHANNEL DOMID ...", which lives
- * from before the guest is stopped until all of it has left. (toolstack/migration_detect.py looks for it, too.) To read all of
- * /proc takes milliseconds, so each look is only for processes that are new.
+ * libxl runs "libxl-save-helper --save-domain STREAM BACK-CHANNEL DOMID ..." from before the guest is suspended until
+ * all of its state is sent (see also toolstack/migration_detect.py). Reading all of /proc takes milliseconds, so each
+ * scan checks only new processes.
  */
-#ifndef CHECKPOINTD_XEN_SAVERS_H
-#define CHECKPOINTD_XEN_SAVERS_H
+#ifndef CHECKPOINTD_XEN_MIGRATION_DETECT_H
+#define CHECKPOINTD_XEN_MIGRATION_DETECT_H
 
 #include <stdbool.h>
 #include <stdint.h>
 
-struct xen_savers {
-    long last, before; /* the kernel's last process ID at the latest look, and at the one before. 0: there was none */
+struct xen_save_scan {
+    long last, before; /* the kernel's last PID at the latest scan and at the previous one; 0: no scan */
 };
 
-bool xen_savers_look(struct xen_savers *savers, uint32_t domid);
+bool xen_save_running(struct xen_save_scan *save_scan, uint32_t domid);
 
 #endif

@@ -8,24 +8,24 @@
 #include "domain.h"
 #include "invalidation.h"
 
-/* The most that one call may ask for: Xen refuses more (XEN_DOMCTL_getpageframeinfo3). */
+/* Xen's limit per call (XEN_DOMCTL_getpageframeinfo3). */
 #define TYPES_MAX 1024u
 
-/* XEN_DOMCTL_PFINFO_*: the type stands in bits 31-28 of what xc_get_pfn_type_batch() gives. */
+/* XEN_DOMCTL_PFINFO_*: the type is in bits 31-28 of each result of xc_get_pfn_type_batch(). */
 #define XEN_TYPE_SHIFT 28
 
 struct xen_p2m {
     struct xen_libs *libs;
     uint32_t domid;
     uint64_t nr_pfns, words;
-    uint64_t tot_pages; /* the domain's frames at the last call; 0: there was none */
-    bool deaf;
-    bool settling;      /* pages left the p2m, and we may have mapped them until this call */
-    bool seen;          /* types() or map() saw a change that was not reported */
-    uint64_t *hole;     /* bitmap: pfns known to have nothing behind them */
-    uint64_t *present;  /* bitmap: pfns known to have memory; in neither bitmap: not known */
-    struct ck_bitmap taken; /* pfns that a pause took for present without asking Xen */
-    size_t taken_bytes;
+    uint64_t tot_pages; /* the domain's frame count at the last call; 0: no call yet */
+    bool ignore_changes;
+    bool settling;      /* pages left the p2m, and may have stayed mapped until this call */
+    bool seen;          /* types() or map() detected an unreported change */
+    uint64_t *hole;     /* bitmap: pfns known to be unpopulated */
+    uint64_t *present;  /* bitmap: pfns known to be populated; in neither bitmap: unknown */
+    struct ck_bitmap assumed; /* pfns whose type a checkpoint assumed without querying Xen */
+    size_t assumed_bytes;
     size_t allocated;   /* bytes */
 };
 
@@ -38,12 +38,12 @@ static void put_bit(uint64_t *bitmap, uint64_t pfn, bool value)
 {
     uint64_t mask = 1ull << pfn % 64;
 
-    /* One thread writes; that of the invalidations reads along. */
+    /* One thread writes; the invalidation thread reads concurrently. */
     __atomic_store_n(&bitmap[pfn / 64], value ? bitmap[pfn / 64] | mask : bitmap[pfn / 64] & ~mask,
                      __ATOMIC_RELAXED);
 }
 
-/* Is the pfn a known hole? A frame that came in silently changes tot_pages, and is reported by that. */
+/* Is the pfn a known hole? A frame added without a request changes tot_pages, and is reported that way. */
 static bool is_hole(const void *context, uint64_t pfn)
 {
     const struct xen_p2m *p2m = context;
@@ -51,12 +51,12 @@ static bool is_hole(const void *context, uint64_t pfn)
     return pfn < p2m->nr_pfns && bit(p2m->hole, pfn);
 }
 
-static struct xen_p2m *new(const struct xen_domain *domain, bool deaf)
+static struct xen_p2m *new(const struct xen_domain *domain, bool ignore_changes)
 {
     uint64_t words = (domain->nr_pfns + 63) / 64, blocks = ck_bitmap_blocks(domain->nr_pfns);
-    size_t taken = (blocks * CK_BLOCK_WORDS + ck_bitmap_words(blocks)) * sizeof(uint64_t);
-    size_t size = sizeof(struct xen_p2m) + 2 * words * sizeof(uint64_t) + taken;
-    /* Zeroed and present from the start: nothing here may fault in the pause. */
+    size_t assumed = (blocks * CK_BLOCK_WORDS + ck_bitmap_words(blocks)) * sizeof(uint64_t);
+    size_t size = sizeof(struct xen_p2m) + 2 * words * sizeof(uint64_t) + assumed;
+    /* Zeroed and prefaulted, so that a checkpoint takes no page faults here. */
     struct xen_p2m *p2m = mmap(NULL, size, PROT_READ | PROT_WRITE,
                                MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
 
@@ -66,31 +66,31 @@ static struct xen_p2m *new(const struct xen_domain *domain, bool deaf)
     p2m->domid = domain->domid;
     p2m->nr_pfns = domain->nr_pfns;
     p2m->words = words;
-    p2m->deaf = deaf;
+    p2m->ignore_changes = ignore_changes;
     p2m->hole = (uint64_t *)(p2m + 1);
     p2m->present = p2m->hole + words;
-    p2m->taken.nr_bits = p2m->nr_pfns;
-    p2m->taken.words = p2m->present + words;
-    p2m->taken.blocks = p2m->taken.words + blocks * CK_BLOCK_WORDS;
-    p2m->taken_bytes = taken;
+    p2m->assumed.nr_bits = p2m->nr_pfns;
+    p2m->assumed.words = p2m->present + words;
+    p2m->assumed.blocks = p2m->assumed.words + blocks * CK_BLOCK_WORDS;
+    p2m->assumed_bytes = assumed;
     p2m->allocated = size;
     return p2m;
 }
 
-int xen_p2m_begin(struct xen_domain *domain, bool deaf, uint16_t *server)
+int xen_p2m_init(struct xen_domain *domain, bool ignore_changes, uint16_t *server)
 {
     struct xen_dominfo info;
     int rc = xen_domain_state(domain->libs, domain->domid, &info);
 
     if (rc)
         return rc;
-    domain->p2m = new(domain, deaf);
+    domain->p2m = new(domain, ignore_changes);
     if (!domain->p2m)
         return -ENOMEM;
     rc = xen_invalidation_create(domain->libs, domain->domid, info.max_vcpu_id + 1, is_hole,
                                  domain->p2m, server, &domain->invalidation);
     if (rc)
-        xen_p2m_end(domain);
+        xen_p2m_destroy(domain);
     return rc;
 }
 
@@ -99,7 +99,7 @@ int xen_p2m_watch(struct xen_domain *domain)
     return xen_invalidation_enable(domain->invalidation);
 }
 
-int xen_p2m_end(struct xen_domain *domain)
+int xen_p2m_destroy(struct xen_domain *domain)
 {
     int rc = xen_invalidation_close(domain->invalidation);
 
@@ -117,40 +117,40 @@ uint64_t xen_p2m_requests(const struct xen_domain *domain)
 
 /* ------------------------------------------------------------ types */
 
-static int ask(struct xen_p2m *p2m, unsigned long *pfns, uint32_t count)
+static int query_types(struct xen_p2m *p2m, unsigned long *pfns, uint32_t count)
 {
     if (p2m->libs->xc_get_pfn_type_batch(p2m->libs->ctrl, p2m->domid, count, pfns) == 0)
         return 0;
     return errno ? -errno : -EIO;
 }
 
-/* Note what Xen says of `pfn`, and return its word. */
-static uint64_t learn(struct xen_p2m *p2m, uint64_t pfn, unsigned long answer)
+/* Record Xen's type for `pfn`, and return its word. */
+static uint64_t record_type(struct xen_p2m *p2m, uint64_t pfn, unsigned long answer)
 {
     uint64_t type = answer >> XEN_TYPE_SHIFT & 0xf;
     bool present = type == CK_TYPE_NOTAB;
 
-    if (bit(present ? p2m->hole : p2m->present, pfn)) /* it was the other way round, and no change was reported */
+    if (bit(present ? p2m->hole : p2m->present, pfn)) /* the opposite was recorded, and no change was reported */
         p2m->seen = true;
     put_bit(p2m->hole, pfn, type == CK_TYPE_XTAB);
     put_bit(p2m->present, pfn, present);
     return type << CK_TYPE_SHIFT | pfn;
 }
 
-/* Ask Xen for the `n` pfns at `asked`, whose words go to words[where[i]]. 0 or a negative errno. */
-static int ask_and_learn(struct xen_p2m *p2m, uint64_t *words, const uint16_t *where,
-                         unsigned long *asked, uint32_t n)
+/* Query Xen for the `n` pfns at `asked`, and store their words in words[where[i]]. 0 or a negative errno. */
+static int query_and_record(struct xen_p2m *p2m, uint64_t *words, const uint16_t *where,
+                            unsigned long *asked, uint32_t n)
 {
-    int rc = n ? ask(p2m, asked, n) : 0;
+    int rc = n ? query_types(p2m, asked, n) : 0;
 
     for (uint32_t i = 0; rc == 0 && i < n; i++)
-        words[where[i]] = learn(p2m, words[where[i]], asked[i]);
+        words[where[i]] = record_type(p2m, words[where[i]], asked[i]);
     return rc;
 }
 
-/* `trust`: do not ask for pages that are known to be present and that the guest has just written to. Pages that it
- * leaves alone are still asked for: one may have a memory error that the guest has survived. Nobody reports such an
- * error, and Xen ends the guest if that page is read once more. */
+/* `trust`: skip the query for pages that are known to be present and that the guest has just written. Other pages are
+ * still queried, because one may have a memory error that the guest has survived. Such an error is not reported, and
+ * Xen crashes the guest if that page is read again. */
 static int answer(struct xen_domain *domain, uint64_t *pfns, uint32_t count, bool trust)
 {
     struct xen_p2m *p2m = domain->p2m;
@@ -164,19 +164,18 @@ static int answer(struct xen_domain *domain, uint64_t *pfns, uint32_t count, boo
         if (pfns[i] >= p2m->nr_pfns)
             return -EINVAL;
         if (bit(p2m->hole, pfns[i])) {
-            /* A hole that was written to: a page of Xen's own, such as the grant table, or memory that came in
-             * unreported. */
+            /* A dirty hole is a Xen page, such as the grant table, or memory that was added without a report. */
             if (xen_log_has(domain, pfns[i]))
-                ck_bit_set(&p2m->taken, pfns[i]);
+                ck_bit_set(&p2m->assumed, pfns[i]);
             pfns[i] |= CK_TYPE_XTAB << CK_TYPE_SHIFT;
         } else if (trust && bit(p2m->present, pfns[i]) && xen_log_has(domain, pfns[i])) {
-            ck_bit_set(&p2m->taken, pfns[i]); /* and CK_TYPE_NOTAB is 0 */
+            ck_bit_set(&p2m->assumed, pfns[i]); /* and CK_TYPE_NOTAB is 0 */
         } else {
             where[n] = (uint16_t)i;
             asked[n++] = pfns[i];
         }
     }
-    return ask_and_learn(p2m, pfns, where, asked, n);
+    return query_and_record(p2m, pfns, where, asked, n);
 }
 
 int xen_types(void *context, uint64_t *pfns, uint32_t count)
@@ -191,8 +190,8 @@ int xen_types_now(struct xen_domain *domain, uint64_t *pfns, uint32_t count)
     return answer(domain, pfns, count, false);
 }
 
-/* Ask Xen about one block of `taken`, whose first pfn is `first`. False: Xen did not answer. */
-static bool ask_for_block(struct xen_domain *domain, uint64_t *words, uint64_t first)
+/* Query Xen for one block of `assumed`, whose first pfn is `first`. False: the query failed. */
+static bool verify_block(struct xen_domain *domain, uint64_t *words, uint64_t first)
 {
     const uint64_t at_once = TYPES_MAX / 64; /* words */
     struct xen_p2m *p2m = domain->p2m;
@@ -207,39 +206,39 @@ static bool ask_for_block(struct xen_domain *domain, uint64_t *words, uint64_t f
                 pfns[n++] = first + i * 64 + (uint64_t)__builtin_ctzll(word);
         for (uint32_t i = 0; i < n; i++)
             asked[i] = pfns[i];
-        if (n && ask(p2m, asked, n) != 0)
+        if (n && query_types(p2m, asked, n) != 0)
             return false;
         for (uint32_t i = 0; i < n; i++)
-            learn(p2m, pfns[i], asked[i]);
+            record_type(p2m, pfns[i], asked[i]);
         memset(words + from, 0, at_once * sizeof *words);
     }
     return true;
 }
 
-/* Ask for the pages that a pause took for present. What Xen does not answer now is asked for the next time. */
-static void ask_for_taken(struct xen_domain *domain)
+/* Verify the types that a checkpoint assumed. Failed queries are retried by the next call. */
+static void verify_assumed(struct xen_domain *domain)
 {
-    struct ck_bitmap *taken = &domain->p2m->taken;
+    struct ck_bitmap *assumed = &domain->p2m->assumed;
 
-    for (uint64_t block = 0; block < ck_bitmap_blocks(taken->nr_bits); block++) {
-        uint64_t *any = &taken->blocks[block / 64], mask = UINT64_C(1) << block % 64;
+    for (uint64_t block = 0; block < ck_bitmap_blocks(assumed->nr_bits); block++) {
+        uint64_t *any = &assumed->blocks[block / 64], mask = UINT64_C(1) << block % 64;
 
         if (*any == 0)
-            block |= 63; /* none of these 64: a first copy asks this for each of its extents */
+            block |= 63; /* skip 64 empty blocks: a full sync calls this for every extent */
         else if (*any & mask
-            && ask_for_block(domain, taken->words + block * CK_BLOCK_WORDS,
-                             block * CK_BLOCK_WORDS * 64))
+            && verify_block(domain, assumed->words + block * CK_BLOCK_WORDS,
+                            block * CK_BLOCK_WORDS * 64))
             *any &= ~mask;
     }
 }
 
 /* ------------------------------------------------------------ changes */
 
-static int64_t tell_all(struct xen_p2m *p2m, struct ck_bitmap *bitmap)
+static int64_t invalidate_all(struct xen_p2m *p2m, struct ck_bitmap *bitmap)
 {
     memset(p2m->hole, 0, p2m->words * sizeof(uint64_t));
     memset(p2m->present, 0, p2m->words * sizeof(uint64_t));
-    memset(p2m->taken.words, 0, p2m->taken_bytes);
+    memset(p2m->assumed.words, 0, p2m->assumed_bytes);
     ck_bitmap_fill(bitmap);
     return (int64_t)p2m->nr_pfns;
 }
@@ -256,11 +255,11 @@ int64_t xen_p2m_changes(void *context, struct ck_bitmap *bitmap)
     if (bitmap->nr_bits != p2m->nr_pfns)
         return -EINVAL;
     if (!domain->suspended) {
-        xen_look_at_watches(domain);
-        ask_for_taken(domain);
+        xen_drain_watches(domain);
+        verify_assumed(domain);
     }
     changed = p2m->seen || p2m->settling || domain->grown;
-    p2m->seen = true; /* until it is reported: if this call fails, the next one does that */
+    p2m->seen = true; /* until it is reported: if this call fails, the next one reports it */
     raised = xen_invalidation_take(domain->invalidation);
     if (raised < 0)
         return raised;
@@ -269,7 +268,7 @@ int64_t xen_p2m_changes(void *context, struct ck_bitmap *bitmap)
         return rc == -ESRCH ? -ESHUTDOWN : rc;
 
     changed = changed || raised || info.tot_pages != p2m->tot_pages;
-    if (changed && !p2m->deaf) {
+    if (changed && !p2m->ignore_changes) {
         rc = xen_nr_pfns(p2m->libs, p2m->domid, &now);
         if (rc == 0 && now > p2m->nr_pfns) {
             domain->grown = true;
@@ -281,14 +280,14 @@ int64_t xen_p2m_changes(void *context, struct ck_bitmap *bitmap)
     p2m->settling = raised;
     p2m->seen = false;
     p2m->tot_pages = info.tot_pages;
-    return changed && !p2m->deaf ? tell_all(p2m, bitmap) : 0;
+    return changed && !p2m->ignore_changes ? invalidate_all(p2m, bitmap) : 0;
 }
 
 /* ------------------------------------------------------------ mappings */
 
-/* Privcmd maps what it can, and says which pages it could not map. If types() has just said that such a page has
- * memory, the page has left since, before its vcpu could ask. The next p2m_changes() must report that: the live round
- * that mapped the extent copies nothing before that call. A suspended guest does not change. */
+/* privcmd maps what it can, and reports the pages that failed. If types() has just found such a page populated, it was
+ * removed since, before its vCPU could send the request. The next p2m_changes() must report that; the pre-copy
+ * iteration that mapped the extent copies nothing before that call. A suspended guest's p2m does not change. */
 static int check_pages(struct xen_domain *domain, uint64_t first_pfn, uint32_t count,
                        const int *errors)
 {
@@ -321,7 +320,7 @@ int xen_map(void *context, uint64_t first_pfn, uint32_t count, void **base)
     mapped = p2m->libs->xenforeignmemory_map(p2m->libs->memory, p2m->domid, PROT_READ, count, pfns,
                                              errors);
     if (!mapped) {
-        /* ENOMEM: of mappings (vm.max_map_count), or of page frames to map over (a PVH dom0). */
+        /* ENOMEM: out of mappings (vm.max_map_count), or of page frames to map over (a PVH dom0). */
         if (errno == ENOMEM)
             return -ENOSPC;
         return errno ? -errno : -EIO;

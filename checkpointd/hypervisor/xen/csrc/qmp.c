@@ -14,7 +14,7 @@
 #include "clock.h"
 #include "libs.h"
 
-#define QUEUE_LOOK 1000 /* us; between two tries to connect while others queue for the socket */
+#define CONNECT_RETRY 1000 /* us; between connection attempts while the socket's backlog is full */
 
 void xen_qmp_close(struct xen_qmp *q)
 {
@@ -40,14 +40,14 @@ int xen_qmp_connect(struct xen_qmp *q, const char *path, int64_t deadline)
         return -errno;
     while (connect(q->fd, (struct sockaddr *)&address, sizeof address) < 0) {
         rc = -errno;
-        if (rc == -EAGAIN && ck_now_ns() < deadline) { /* as many wait as may */
-            usleep(QUEUE_LOOK);
+        if (rc == -EAGAIN && ck_now_ns() < deadline) { /* the backlog is full */
+            usleep(CONNECT_RETRY);
             continue;
         }
         xen_qmp_close(q);
         return rc == -EAGAIN ? -ETIMEDOUT : rc;
     }
-    /* Before any other command. The greeting comes first, and is no answer. */
+    /* This must be the first command. The greeting that precedes its reply has no ID, and is skipped. */
     id = xen_qmp_send(q, "qmp_capabilities", NULL, -1);
     return id < 0 ? (int)id : 0;
 }
@@ -55,7 +55,7 @@ int xen_qmp_connect(struct xen_qmp *q, const char *path, int64_t deadline)
 int64_t xen_qmp_send(struct xen_qmp *q, const char *command, const char *arguments, int fd)
 {
     char text[512];
-    union { struct cmsghdr header; char room[CMSG_SPACE(sizeof(int))]; } control = { 0 };
+    union { struct cmsghdr header; char reserved[CMSG_SPACE(sizeof(int))]; } control = { 0 };
     struct iovec body = { .iov_base = text };
     struct msghdr message = { .msg_iov = &body, .msg_iovlen = 1 };
     int length = snprintf(text, sizeof text, "{\"execute\":\"%s\",%s%s%s\"id\":%llu}\n", command,
@@ -81,7 +81,7 @@ int64_t xen_qmp_send(struct xen_qmp *q, const char *command, const char *argumen
     while (sent < 0 && errno == EINTR);
     if (sent < 0)
         return errno == EAGAIN ? -ETIMEDOUT : errno == EPIPE ? -ECONNRESET : -errno;
-    return sent == length ? (int64_t)q->id : -EIO; /* the socket has room for thousands of them */
+    return sent == length ? (int64_t)q->id : -EIO; /* the socket buffer holds thousands of commands */
 }
 
 /* Find the value of `name` at the top level of a JSON object. NULL: it is not there. */
@@ -107,7 +107,7 @@ static const char *value_of(const char *object, const char *name)
     return NULL;
 }
 
-/* Take the next line, or wait for it. It stays until the next call. */
+/* Return the next line, waiting if necessary. It is valid until the next call. */
 static int next_line(struct xen_qmp *q, int64_t deadline, const char **line)
 {
     struct pollfd ready = { .fd = q->fd, .events = POLLIN };
@@ -127,7 +127,7 @@ static int next_line(struct xen_qmp *q, int64_t deadline, const char **line)
         q->to -= q->from;
         q->from = 0;
         if (q->to == sizeof q->lines)
-            q->to = 0; /* too long for anything that is asked here: its end is no object, and is passed over */
+            q->to = 0; /* longer than any expected reply: drop it; its remainder is no object, and is skipped */
         n = recv(q->fd, q->lines + q->to, sizeof q->lines - q->to, 0);
         if (n > 0) {
             q->to += (uint32_t)n;
@@ -154,20 +154,21 @@ int xen_qmp_wait(struct xen_qmp *q, int64_t id, int64_t deadline, const char **a
             return rc;
         number = value_of(line, "id");
         if (!number || strtoll(number, NULL, 10) != id)
-            continue; /* an event, or the answer to a command that nobody waits for */
+            continue; /* an event, or the reply to an abandoned command */
         if (answer)
             *answer = line;
         error = value_of(line, "error");
         if (!error)
             return 0;
-        error = value_of(error, "desc"); /* a text */
-        xen_libs_say("the device model says: %.*s", error ? (int)strcspn(error + 2, "\"") : 0, error ? error + 2 : "");
+        error = value_of(error, "desc"); /* a string */
+        xen_libs_set_error("device model error: %.*s", error ? (int)strcspn(error + 2, "\"") : 0,
+                           error ? error + 2 : "");
         return -EREMOTEIO;
     }
 }
 
-int xen_qmp_ask(struct xen_qmp *q, const char *command, const char *arguments, int fd, int64_t deadline,
-                const char **answer)
+int xen_qmp_execute(struct xen_qmp *q, const char *command, const char *arguments, int fd, int64_t deadline,
+                    const char **answer)
 {
     int64_t id = xen_qmp_send(q, command, arguments, fd);
 

@@ -1,26 +1,25 @@
 /*
- * Stopping the guest and letting it run on.
+ * Suspends and resumes the guest.
  *
- * The guest is asked by control/shutdown in xenstore: it answers by emptying that node, brings its drivers to
- * rest and shuts down with reason "suspend", upon which xenstored fires @releaseDomain. (The guest's own
- * suspend event channel, older than this, is left empty by Linux.)
+ * A suspend is requested through control/shutdown in xenstore. The guest acknowledges by clearing that node, quiesces
+ * its drivers, and shuts down with reason "suspend", on which xenstored fires @releaseDomain. (Linux does not use the
+ * older suspend event channel.)
  *
- * The same node is how others suspend, shut down or reboot this guest. Two askers cannot be told apart by the
- * guest, so the writes of the node are counted from our request on: that, and the guest's answer. One more, or
- * none by the guest, and it stopped for somebody else as well (xl save, xl migrate), who believes that it stopped
- * for him and reads its memory: it is not resumed then. What was asked and answered before our request does not
- * count: a guest that is powering off answers, and goes on suspending until it is off.
+ * Other programs use the same node to suspend, shut down or reboot the guest, which cannot distinguish requesters. So
+ * the writes to the node are counted from this engine's request on. Two are expected: the request and its
+ * acknowledgement. With one more, or without an acknowledgement, the guest has also suspended for another program
+ * (xl save, xl migrate), which is now reading its memory, so it is not resumed. Requests that were acknowledged earlier
+ * do not count: a guest that is powering off keeps serving suspend requests until it is off.
  *
- * A watch that has fired at xenstored may be on its way to us yet, and the guest's answer to both must not pass for
- * its answer to ours. xenstored answers in order: what was written before it answered a read of ours has been told
- * when that answer comes. So the node is read after the guest has stopped. A round trip takes as long as some other
- * pauses do as a whole, so a thread of its own makes it, while the pause goes on with calls to the hypervisor and
- * with copying. It is done by the time that resume() waits for it. What is asked after that read is not answered
- * before the guest runs: it is obeyed then.
+ * A watch event may still be in transit, and an acknowledgement of two requests must not be mistaken for that of one.
+ * xenstored replies in order, so the events of all earlier writes arrive before the reply to a read. The node is
+ * therefore read after the guest has suspended. That round trip can take as long as an entire checkpoint, so a separate
+ * thread makes it, concurrently with the hypercalls and the copy, and resume() waits for it. A request made after that
+ * read is not acknowledged until the guest runs, and is served then.
  *
- * An HVM guest without drivers for Xen, or asleep, hears none of this. Xen stops it, for us as for others, and nothing
- * tells for whom. So each pause of an HVM guest looks whether libxl saves it (migration_detect.h), and once more before such a guest
- * runs on. libxl begins with steps of milliseconds before it has the guest stopped, so nobody is missed in between.
+ * An HVM guest without PV drivers, or in S3, ignores the node. Xen suspends it, with no record of the requester. So
+ * each checkpoint of an HVM guest checks for a libxl save (migration_detect.h), and checks again before resuming such a
+ * guest. libxl runs for milliseconds before it suspends the guest, so no save is missed in between.
  */
 #include "strict.h"
 #include "domain.h"
@@ -36,10 +35,10 @@
 
 #define RELEASED "released"
 #define SHUTDOWN "shutdown"
-/* Attempts at one transaction. Only a write to control/shutdown makes it fail, and the guest can write without end. */
+/* Attempts per transaction. Only a write to control/shutdown makes it fail, but the guest can write indefinitely. */
 #define MAX_ATTEMPTS 16
 
-void xen_look_at_watches(struct xen_domain *d)
+void xen_drain_watches(struct xen_domain *d)
 {
     char **fired;
 
@@ -49,7 +48,7 @@ void xen_look_at_watches(struct xen_domain *d)
     }
 }
 
-/* Read control/shutdown: a word, or "" if nothing is asked or the node is missing. 0 or a negative errno. */
+/* Read control/shutdown into `word`; "" if it is empty or missing. Returns 0 or a negative errno. */
 static int read_request(struct xen_domain *d, uint32_t transaction, char *word, size_t size)
 {
     unsigned length = 0;
@@ -63,7 +62,7 @@ static int read_request(struct xen_domain *d, uint32_t transaction, char *word, 
     return 0;
 }
 
-static void look(void *domain)
+static void read_node(void *domain)
 {
     struct xen_domain *d = domain;
 
@@ -77,19 +76,18 @@ int xen_suspend_prepare(struct xen_domain *d)
     if (!d->libs->xs_watch(d->store, "@releaseDomain", RELEASED)
         || !d->libs->xs_watch(d->store, d->shutdown_path, SHUTDOWN))
         return -errno;
-    return xen_aside_start(&d->look, "control-node", look, d);
+    return xen_async_start(&d->reader, "control-node", read_node, d);
 }
 
 void xen_suspend_end(struct xen_domain *d)
 {
-    xen_aside_stop(&d->look);
+    xen_async_stop(&d->reader);
 }
 
-/* Replace `from` by `to` in control/shutdown. Returns 1 if that was done, 0 if something else stood there, or a
- * negative errno. With `writes` not 0 it is not done either if the node was written to more often since our request.
- * xenstored answers in order, so what was written before is seen by the time it has answered the read; and had
- * anybody written since, the transaction would fail. So on 1, only what comes with and after this write is not seen
- * yet. */
+/* Replace `from` with `to` in control/shutdown. Returns 1 on success, 0 if the node held another value, or a negative
+ * errno. If `writes` is nonzero, also returns 0 if the node has had more writes since this engine's request. xenstored
+ * replies in order, so earlier writes are counted by the time of the read, and a later one would fail the transaction.
+ * So on 1, only this write and later ones are still uncounted. */
 static int exchange(struct xen_domain *d, const char *from, const char *to, uint64_t writes)
 {
     char word[32];
@@ -101,7 +99,7 @@ static int exchange(struct xen_domain *d, const char *from, const char *to, uint
         if (transaction == 0)
             return -errno;
         rc = read_request(d, transaction, word, sizeof word);
-        xen_look_at_watches(d);
+        xen_drain_watches(d);
         if (rc == 0 && strcmp(word, from) == 0 && (!writes || d->writes <= writes))
             rc = d->libs->xs_write(d->store, transaction, d->shutdown_path, to,
                                    (unsigned)strlen(to)) ? 1 : -errno;
@@ -115,7 +113,7 @@ static int exchange(struct xen_domain *d, const char *from, const char *to, uint
 
 enum { RUNNING, SUSPENDED };
 
-static int look_at_guest(struct xen_domain *d)
+static int guest_state(struct xen_domain *d)
 {
     struct xen_dominfo info;
     int rc = xen_domain_state(d->libs, d->domid, &info);
@@ -127,64 +125,63 @@ static int look_at_guest(struct xen_domain *d)
     return xen_is_suspended(&info) ? SUSPENDED : RUNNING;
 }
 
-static void keep(struct xen_domain *d, int64_t asked_ns)
+static void set_marker(struct xen_domain *d, int64_t pending_ns)
 {
-    __atomic_store_n(d->asked_ns, (uint64_t)asked_ns, __ATOMIC_SEQ_CST);
+    __atomic_store_n(d->pending_ns, (uint64_t)pending_ns, __ATOMIC_SEQ_CST);
 }
 
-/* No request is under way any more, except an earlier one that the guest took and may still obey. */
-static void forget(struct xen_domain *d)
+/* No request is pending any more, except an earlier one that the guest has acknowledged and may still serve. */
+static void clear_marker(struct xen_domain *d)
 {
     if (!d->late)
-        keep(d, 0);
+        set_marker(d, 0);
 }
 
-void xen_domain_keep(struct xen_domain *d, uint64_t *asked_ns)
+void xen_domain_set_marker(struct xen_domain *d, uint64_t *pending_ns)
 {
-    d->asked_ns = asked_ns;
-    d->late = *asked_ns != 0;
+    d->pending_ns = pending_ns;
+    d->late = *pending_ns != 0;
 }
 
-static int leave_to_others(struct xen_domain *d)
+static int mark_foreign(struct xen_domain *d)
 {
     d->foreign = true;
-    keep(d, 0);
+    set_marker(d, 0);
     return -EBUSY;
 }
 
-#define ASKED 1              /* writes of the node from our request on: only the request */
-#define ASKED_AND_ANSWERED 2 /* the request and the guest's answer */
+#define REQUESTED 1              /* writes of the node from our request on: only the request */
+#define REQUESTED_AND_ACKED 2 /* the request and its acknowledgement */
 
-/* The guest does not stop in time: take the request back (-ETIMEDOUT), or expect it to stop late (-EINPROGRESS). Never
- * take back somebody else's request: they would take the empty node for the guest's answer, and the next suspend for
- * theirs. */
+/* The suspend has timed out. Withdraw the request (-ETIMEDOUT), or expect a late suspend (-EINPROGRESS). Never withdraw
+ * another program's request: it would take the empty node for an acknowledgement, and the next suspend for its own. */
 static int withdraw(struct xen_domain *d)
 {
     char word[32];
-    int rc = exchange(d, "suspend", "", ASKED);
+    int rc = exchange(d, "suspend", "", REQUESTED);
 
     if (rc == 0)
         rc = read_request(d, 0, word, sizeof word);
     if (rc < 0)
         return rc;
-    if (rc == 0 && strcmp(word, "suspend") == 0 && d->writes == ASKED_AND_ANSWERED)
-        return leave_to_others(d); /* somebody wrote over our request before the guest took it */
+    if (rc == 0 && strcmp(word, "suspend") == 0 && d->writes == REQUESTED_AND_ACKED)
+        return mark_foreign(d); /* another program overwrote the request before the guest read it */
     if (rc == 0) {
-        d->late = true; /* the guest took it, and may still obey */
+        d->late = true; /* the guest has acknowledged it, and may still suspend */
         return -EINPROGRESS;
     }
-    forget(d);
+    clear_marker(d);
     return -ETIMEDOUT;
 }
 
-/* The guest was to be stopped by Xen, and one of its vcpus waits for the device model. */
-static int let_it_be(struct xen_domain *d)
+/* A forced suspend has timed out, because a vCPU is waiting for the device model. */
+static int cancel_forced(struct xen_domain *d)
 {
-    int rc = xen_stay(d->libs, d->store, d->domid);
+    int rc = xen_clear_shutdown(d->libs, d->store, d->domid);
 
     if (rc)
         return rc;
-    forget(d);
+    clear_marker(d);
     return -ETIMEDOUT;
 }
 
@@ -193,34 +190,34 @@ static int wait_for_suspend(struct xen_domain *d, int64_t deadline)
     struct pollfd poll_store = { .fd = d->libs->xs_fileno(d->store), .events = POLLIN };
 
     for (;;) {
-        int state = look_at_guest(d);
+        int state = guest_state(d);
         int64_t left = deadline - ck_now_ns();
 
         if (state != RUNNING)
             return state;
         if (left <= 0)
-            return d->forced ? let_it_be(d) : withdraw(d);
+            return d->forced ? cancel_forced(d) : withdraw(d);
         if (poll(&poll_store, 1, (int)(left / 1000000 + 1)) < 0 && errno != EINTR)
             return -errno;
-        xen_look_at_watches(d);
+        xen_drain_watches(d);
     }
 }
 
-/* Does libxl save the guest? Only for one with a device model, whose log it ends when it has done, or given up. */
+/* Is libxl saving the guest? Checked only for a guest with a device model, whose log libxl disables afterwards. */
 static bool is_saved(struct xen_domain *d)
 {
-    return d->emulator && xen_savers_look(&d->savers, d->domid);
+    return d->emulator && xen_save_running(&d->save_scan, d->domid);
 }
 
-bool xen_stands_for_others(struct xen_domain *d)
+bool xen_foreign_suspend(struct xen_domain *d)
 {
-    if (!d->foreign && !d->suspended && !d->late && (look_at_guest(d) == SUSPENDED || is_saved(d)))
-        leave_to_others(d);
+    if (!d->foreign && !d->suspended && !d->late && (guest_state(d) == SUSPENDED || is_saved(d)))
+        mark_foreign(d);
     return d->foreign;
 }
 
-/* Ask the guest to stop. 1: it was asked. */
-static int ask_guest(struct xen_domain *d)
+/* Request a suspend from the guest. 1: the request was written. */
+static int request_suspend(struct xen_domain *d)
 {
     int rc = exchange(d, "", "suspend", 0);
 
@@ -228,16 +225,16 @@ static int ask_guest(struct xen_domain *d)
         d->writes = 0;
     if (rc != 0)
         return rc;
-    forget(d);
-    return -EBUSY; /* somebody asks for something else: the guest answers that first */
+    clear_marker(d);
+    return -EBUSY; /* another request is pending, which the guest must serve first */
 }
 
-/* Have Xen stop the guest. 1: it will, or has. */
-static int force_guest(struct xen_domain *d)
+/* Have Xen suspend the guest. 1: it will, or has. */
+static int force_suspend(struct xen_domain *d)
 {
     if (d->libs->xc_domain_shutdown(d->libs->ctrl, d->domid, XEN_SHUTDOWN_SUSPEND) == 0)
         return 1;
-    forget(d);
+    clear_marker(d);
     return -errno;
 }
 
@@ -245,103 +242,103 @@ int xen_suspend(void *domain, int64_t timeout_ns)
 {
     struct xen_domain *d = domain;
     int64_t deadline = ck_now_ns() + timeout_ns;
-    int rc = look_at_guest(d);
+    int rc = guest_state(d);
 
     if (rc < 0)
         return rc;
     if (d->foreign || (!d->suspended && !d->late && (rc == SUSPENDED || is_saved(d))))
-        return leave_to_others(d);
+        return mark_foreign(d);
     if (xen_emulator_is_lost(d))
-        return -ECONNRESET; /* signs() tells it, and the guest is not stopped in vain */
+        return -ECONNRESET; /* the status reports the cause, and the guest is not suspended needlessly */
     if (rc == RUNNING) {
-        /* At every pause: drivers load while a guest boots. */
-        int itself = d->emulator ? xen_stops_itself(d->libs, d->domid) : 1;
+        /* Check at every checkpoint, because the drivers load while the guest boots. */
+        int itself = d->emulator ? xen_can_self_suspend(d->libs, d->domid) : 1;
 
         if (itself < 0)
             return itself;
         d->forced = !itself;
         d->suspended = false;
-        keep(d, timeout_ns > 0 ? timeout_ns : 1);
-        rc = d->forced ? force_guest(d) : ask_guest(d);
+        set_marker(d, timeout_ns > 0 ? timeout_ns : 1);
+        rc = d->forced ? force_suspend(d) : request_suspend(d);
         if (rc < 0)
             return rc;
         rc = wait_for_suspend(d, deadline);
         if (rc < 0) {
-            d->late |= rc != -ETIMEDOUT && rc != -ESHUTDOWN; /* nobody knows whether it was taken: it may stop yet */
+            d->late |= rc != -ETIMEDOUT && rc != -ESHUTDOWN; /* it may have been acknowledged, and be served later */
             return rc;
         }
     }
     d->suspended = true;
     if (!d->forced)
-        xen_aside_begin(&d->look);
+        xen_async_call(&d->reader);
     return xen_emulator_stop(d, deadline);
 }
 
-/* Has somebody else asked the guest to suspend while we had it suspended? Then it stands still for them, and stays
- * so. */
-static int is_taken(struct xen_domain *d)
+/* Has another program requested a suspend while this engine had the guest suspended? Then the guest stays suspended for
+ * that program. */
+static int check_foreign_request(struct xen_domain *d)
 {
     char word[32];
-    bool looked = xen_aside_end(&d->look) && d->word_rc == 0;
+    bool was_read = xen_async_wait(&d->reader) && d->word_rc == 0;
     int rc;
 
-    xen_look_at_watches(d);
+    xen_drain_watches(d);
     if (d->forced) {
         if (is_saved(d))
-            leave_to_others(d);
+            mark_foreign(d);
         return d->foreign;
     }
-    if (looked && d->word[0] == '\0' && d->writes == ASKED_AND_ANSWERED && !d->late)
+    if (was_read && d->word[0] == '\0' && d->writes == REQUESTED_AND_ACKED && !d->late)
         return 0;
     rc = read_request(d, 0, word, sizeof word);
     if (rc) {
-        d->foreign = d->writes > ASKED_AND_ANSWERED; /* by the watches that have reached us */
+        d->foreign = d->writes > REQUESTED_AND_ACKED; /* based on the watch events received so far */
         if (d->foreign)
-            keep(d, 0);
+            set_marker(d, 0);
         return rc;
     }
-    xen_look_at_watches(d); /* every write before that answer has reached us by now */
+    xen_drain_watches(d); /* the events of all writes before that reply have arrived */
     if (strcmp(word, "") == 0) {
-        d->foreign = d->writes > ASKED_AND_ANSWERED; /* the guest has answered both at once */
+        d->foreign = d->writes > REQUESTED_AND_ACKED; /* the guest has acknowledged both requests together */
     } else if (strcmp(word, "suspend") == 0) {
-        /* The request is not answered. If it is ours, the guest stopped for whoever asked before: for us, if it was
-         * late. If it is somebody else's, they wait for the answer and find the guest suspended. The guest must not
-         * obey it after a resume. */
-        d->foreign = !(d->late && d->writes < ASKED_AND_ANSWERED);
+        /* The request is unacknowledged. If it is this engine's, the guest suspended for an earlier request, which was
+         * this engine's if it was late. If it is another program's, that program waits for the acknowledgement and
+         * finds the guest suspended. In both cases the guest must not serve it after a resume. */
+        d->foreign = !(d->late && d->writes < REQUESTED_AND_ACKED);
         rc = exchange(d, "suspend", "", 0);
-    } /* poweroff, reboot: the guest answers once it runs */
+    } /* poweroff, reboot: the guest serves these when it runs */
     if (d->foreign)
-        keep(d, 0);
+        set_marker(d, 0);
     return rc < 0 ? rc : d->foreign;
 }
 
-int xen_resume_ours(void *domain)
+int xen_resume_own(void *domain)
 {
     struct xen_domain *d = domain;
     bool came_late = false;
     int rc;
 
     if (d->foreign)
-        return -ESHUTDOWN; /* ended() tells how the guest ended */
+        return -ESHUTDOWN; /* ended() reports the reason */
     if (!d->suspended) {
         if (!d->late)
             return 0;
-        rc = look_at_guest(d); /* the guest may have stopped after its request was given up */
+        rc = guest_state(d); /* the guest may have suspended after the request timed out */
         if (rc != SUSPENDED)
             return rc;
         d->suspended = came_late = true;
     }
-    rc = is_taken(d);
+    rc = check_foreign_request(d);
     if (d->foreign)
         return rc < 0 ? rc : -ESHUTDOWN;
-    /* rc < 0: xenstored does not answer. Then nobody else can have asked, and the guest has to run. */
+    /* rc < 0: xenstored is unreachable. Then no other program can have made a request, and the guest must run. */
     rc = xen_emulator_run(d);
     if (rc)
-        return rc; /* the device model hangs. A guest that ran now would lose what it writes to its devices */
+        return rc; /* the device model hangs; a running guest would lose its device writes */
     rc = xen_resume_with(d->libs, d->store, d->domid, &d->registers);
     if (rc)
-        return look_at_guest(d) == -ESHUTDOWN ? -ESHUTDOWN : rc;
+        return guest_state(d) == -ESHUTDOWN ? -ESHUTDOWN : rc;
     d->suspended = d->late = false;
-    keep(d, 0);
+    set_marker(d, 0);
     return came_late;
 }

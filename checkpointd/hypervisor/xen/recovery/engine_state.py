@@ -143,7 +143,7 @@ def pending_suspend(run_dir: Path, domid: int) -> float | None:
 
 
 class SuspendMarker:
-    """Maps the file that pending_suspend() reads into memory, for the engine's native half (xen_domain_keep). The
+    """Maps the file that pending_suspend() reads into memory, for the engine's native half (xen_domain_set_marker). The
     engine writes to it twice an epoch, without a system call, and the file outlives the engine.
     """
 

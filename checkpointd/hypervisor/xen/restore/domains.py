@@ -62,7 +62,7 @@ class LocalXenDomains:
         """Free these pfns, all of which must be populated (XENMEM_decrease_reservation)."""
         frames = ffi.new("unsigned long[]", list(pfns))
         check(
-            lib.xen_take_pages(self._libs, domid, frames, len(pfns)), f"Cannot free {len(pfns)} pages of domain {domid}"
+            lib.xen_free_pages(self._libs, domid, frames, len(pfns)), f"Cannot free {len(pfns)} pages of domain {domid}"
         )
 
     def interfaces(self, domid: int) -> dict[str, str]:

@@ -3,9 +3,9 @@
 #include <string.h>
 
 #define CONTEXT_BYTES 1003
-#define CONTEXT  5168 /* bytes of a vcpu's registers; */
-#define RAX      75   /* its place among them, */
-#define EXTENDED 848  /* and bytes of the extended ones, AVX's */
+#define CONTEXT  5168 /* bytes of a vCPU's registers */
+#define RAX      75   /* index of rax among them */
+#define EXTENDED 848  /* bytes of the extended (AVX) state */
 #define FEATURES 7u   /* x87, SSE and AVX */
 
 struct xen_ctrl *xc_interface_open(struct xen_logger *l, struct xen_logger *m, unsigned flags)
@@ -18,9 +18,9 @@ int xc_interface_close(struct xen_ctrl *c)
     return 0;
 }
 
-/* ------------------------------------------------------------ its state */
+/* ------------------------------------------------------------ domain state */
 
-/* Dom0, and our guest. */
+/* Lists dom0 and the guest. */
 int xc_domain_getinfolist(struct xen_ctrl *c, uint32_t first, unsigned max, void *out)
 {
     struct xen_dominfo info = {
@@ -63,14 +63,14 @@ int xc_domain_shutdown(struct xen_ctrl *c, uint32_t domid, int reason)
     return 0;
 }
 
-/* Does the guest stop by a hypercall of its own? */
+/* Does the guest suspend itself by a hypercall? */
 static bool stops_itself(void)
 {
     return !guest.emulated || (guest.drivers && !guest.sleeps);
 }
 
-/* Vcpu 0's registers. The hypercall in which it was suspended returns rax: 1 is "cancelled", and else the guest would build
- * its devices anew. As Xen does, this forgets the extended ones when the others are set. */
+/* The suspend hypercall of vCPU 0 must return 1 ("cancelled") in rax, or the guest would reconnect its devices. As in
+ * Xen, XEN_SET_CONTEXT clears the extended state. */
 static int resume(void)
 {
     LOCKED;
@@ -81,15 +81,15 @@ static int resume(void)
     guest.rax = 0;
     guest.flags &= XEN_STATE_PAUSED;
     guest.resumes++;
-    fake_react(); /* to what it was asked while it stood still */
+    fake_react(); /* to requests made while it was suspended */
     return 0;
 }
 
-int xc_domctl(struct xen_ctrl *c, struct xen_domctl *order)
+int xc_domctl(struct xen_ctrl *c, struct xen_domctl *op)
 {
-    uint64_t *registers = order->context.memory, *extended = order->extended.memory;
+    uint64_t *registers = op->context.memory, *extended = op->extended.memory;
 
-    switch (order->command) {
+    switch (op->command) {
     case XEN_GET_CONTEXT:
         memset(registers, 0x5a, CONTEXT);
         registers[RAX] = guest.rax;
@@ -100,18 +100,18 @@ int xc_domctl(struct xen_ctrl *c, struct xen_domctl *order)
         return registers[RAX + 1] == 0x5a5a5a5a5a5a5a5a ? 0 : set_errno(EINVAL);
     case XEN_GET_EXTENDED:
         if (!extended) {
-            order->extended.size = 4 * PAGE; /* at most */
-            order->extended.features = FEATURES;
+            op->extended.size = 4 * PAGE; /* at most */
+            op->extended.features = FEATURES;
             return 0;
         }
-        if (order->extended.features != FEATURES || order->extended.size < EXTENDED)
+        if (op->extended.features != FEATURES || op->extended.size < EXTENDED)
             return set_errno(EINVAL);
         memset(extended, 0, EXTENDED);
         extended[EXTENDED / 8 - 1] = guest.vectors;
-        order->extended.size = EXTENDED;
+        op->extended.size = EXTENDED;
         return 0;
     case XEN_SET_EXTENDED:
-        if (order->extended.size != EXTENDED)
+        if (op->extended.size != EXTENDED)
             return set_errno(EINVAL);
         if (guest.fail_vectors) {
             guest.fail_vectors--;
@@ -126,7 +126,7 @@ int xc_domctl(struct xen_ctrl *c, struct xen_domctl *order)
     }
 }
 
-/* ------------------------------------------------------------ its records of the stream */
+/* ------------------------------------------------------------ stream records */
 
 int xc_domain_get_tsc_info(struct xen_ctrl *c, uint32_t domid, uint32_t *mode, uint64_t *nsec, uint32_t *khz,
                            uint32_t *incarnation)
@@ -135,7 +135,7 @@ int xc_domain_get_tsc_info(struct xen_ctrl *c, uint32_t domid, uint32_t *mode, u
     return 0;
 }
 
-/* It may take less than it asked for. */
+/* The actual size may be less than the reported maximum. */
 int xc_domain_hvm_getcontext(struct xen_ctrl *c, uint32_t domid, uint8_t *buffer, uint32_t size)
 {
     if (!buffer)
@@ -144,8 +144,7 @@ int xc_domain_hvm_getcontext(struct xen_ctrl *c, uint32_t domid, uint8_t *buffer
     return CONTEXT_BYTES;
 }
 
-/* Fills in the registers of a vcpu (struct hvm_hw_cpu) that tell which hypercall it is in, and where its page tables
- * are. */
+/* Fills in the registers (struct hvm_hw_cpu) that identify the vCPU's hypercall and page tables. */
 int xc_domain_hvm_getcontext_partial(struct xen_ctrl *c, uint32_t domid, uint16_t code, uint16_t vcpu, void *to,
                                      uint32_t size)
 {
@@ -188,7 +187,7 @@ int xc_cpu_policy_get_size(struct xen_ctrl *c, uint32_t *leaves, uint32_t *msrs)
     return 0;
 }
 
-/* Fewer than there is room for. */
+/* Returns fewer entries than the maximum. */
 int xc_cpu_policy_serialise(struct xen_ctrl *c, const struct xen_cpu_policy *policy, struct xen_cpuid_leaf *leaves,
                             uint32_t *nr_leaves, struct xen_msr_entry *msrs, uint32_t *nr_msrs)
 {

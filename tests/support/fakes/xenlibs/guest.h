@@ -1,16 +1,15 @@
 /*
- * The one guest of the fake Xen, for tests: facts to look at and to change, and what the guest or somebody else does.
+ * The guest of the fake Xen: the state that tests inspect and modify, and the actions of the guest and other programs.
  *
- * Read by the C compiler (through xen.h) and, as it stands, by cffi (libxen.py), so that both see the same struct: no
- * directives but numbers.
+ * Both the C compiler (through xen.h) and cffi (libxen.py) read this file, so its only directives are numeric defines.
  */
 #define DOMID 4
 #define VCPUS 2
 #define MAX_PFNS 4096
 
-/* The guest's reaction when it is asked to suspend; the last: it stops for an earlier request, which it has answered. */
+/* The guest's reaction to a suspend request. STOPS_UNANSWERED: it suspends for an earlier, acknowledged one. */
 enum manner { STOPS, ANSWERS_ONLY, IGNORES, STOPS_UNANSWERED };
-/* Calls of an engine in a live round. */
+/* The engine's calls in a pre-copy iteration. */
 enum call { TYPES, MAP, CALLS };
 
 struct guest {
@@ -24,22 +23,22 @@ struct guest {
 
     /* suspend */
     int manner;          /* enum manner */
-    char interposed[32]; /* somebody else writes it to control/shutdown, just before the guest answers */
+    char interposed[32]; /* another program writes this to control/shutdown just before the guest acknowledges */
     uint64_t resumes;
-    uint64_t rax, vectors; /* vcpu 0's; the other is what it has in registers beyond SSE */
-    unsigned fail_vectors; /* so many more times that cannot be set */
-    unsigned unseen_at;  /* a look at the guest's state fails after so many; 0: none does */
+    uint64_t rax, vectors; /* of vCPU 0; `vectors` stands for the state beyond SSE */
+    unsigned fail_vectors; /* this many more attempts to set that state fail */
+    unsigned unseen_at;  /* the state query with this number fails; 0: none */
 
     /* memory */
     int fail_map;    /* errno of the next mapping */
-    int fail_size;   /* errno of the next question for nr_pfns */
-    uint64_t mapped; /* mappings that there are */
-    unsigned buffers; /* for hypercalls, that were ever allocated */
+    int fail_size;   /* errno of the next nr_pfns query */
+    uint64_t mapped; /* current mappings */
+    unsigned buffers; /* hypercall buffers allocated so far */
     uint64_t pfns_asked, calls[CALLS];
 
     /* dirty log */
     bool log_on;
-    bool marks; /* a page that comes in is marked dirty (Xen from 4.19.5 and 4.20.3 on) */
+    bool marks; /* an added page is marked dirty (Xen 4.19.5, 4.20.3 and later) */
     uint64_t log[MAX_PFNS / 64], logs_ended;
     int fail_log;        /* errno of the next harvest */
     int fail_mark;       /* errno of marking a page */
@@ -47,17 +46,17 @@ struct guest {
     unsigned log_mode;   /* the last harvest's mode: XEN_LOG_MODE_FINAL also reports what Xen holds mapped */
 
     /* xenstore */
-    unsigned prompt; /* watch events that still come at once; later ones come with the next answer */
+    unsigned prompt; /* this many watch events are delivered immediately; later ones with the next reply */
     unsigned broken_in; /* a concurrent write makes this many of the next transactions fail */
-    uint64_t waited; /* reads that the test's own thread waited for, outside of a transaction */
-    uint64_t told;   /* times that xenstored was told of a resume */
+    uint64_t waited; /* blocking reads on the test's thread, outside a transaction */
+    uint64_t store_resumes;   /* resumes reported to xenstored */
     bool no_store;   /* xenstored is dead */
 
     /* ioreq server */
     bool server, enabled;
-    bool ask_at_enable; /* every vcpu, as soon as it can */
-    bool mute;          /* events are lost: the holder of the ports is as good as dead */
-    int fail_event;     /* errno of taking one */
+    bool ask_at_enable; /* every vCPU sends a request as soon as the server is enabled */
+    bool mute;          /* events are lost, as if the owner of the ports were dead */
+    int fail_event;     /* errno of handling an event */
     int free_ports;     /* of dom0 */
     int fail_destroy;   /* errno of destroying it */
 };
@@ -66,34 +65,34 @@ extern struct guest guest;
 /* A new guest, with memory behind the first half of `nr_frames` pfns. Connections to xenstore stay open. */
 void fake_reset(uint64_t nr_pfns, uint64_t nr_frames);
 
-/* Lets the guest shut down for `reason`; xenstored tells of it. */
+/* Shut the guest down for `reason`, and fire @releaseDomain. */
 void fake_stop(uint32_t reason);
 
-/* Somebody else writes a node of xenstore, or a special watch fires (@releaseDomain). */
+/* Write a xenstore node as another program, or fire a special watch (@releaseDomain). */
 void fake_put(const char *path, const char *value);
-/* Somebody else removes a node and all below it. */
+/* Remove a subtree as another program. */
 void fake_drop(const char *path);
 /* "": there is none. */
 const char *fake_get(const char *path);
-/* Watch events that have come, and that nobody has looked at. */
-unsigned fake_unheard(void);
+/* The number of delivered but unread watch events. */
+unsigned fake_unread_events(void);
 
-/* The first 8 bytes of a page; -1: nothing is there. */
+/* The first 8 bytes of a page; -1: unpopulated. */
 int64_t fake_value(uint64_t pfn);
 void fake_write(uint64_t pfn, int64_t value);
-/* A page leaves, and nobody is asked. */
+/* Remove a page without an invalidation request. */
 void fake_take(uint64_t pfn);
-/* A page comes in, holding `value`; false: there is one, or no frame is left. */
+/* Add a page that contains `value`. False: the pfn is populated, or no frame is free. */
 bool fake_give(uint64_t pfn, int64_t value);
 
 /* The guest writes to a page, whatever it is. */
 void fake_dirty(uint64_t pfn);
-/* Somebody else cleans the log. */
+/* Clean the log as another program. */
 void fake_clean(void);
 
-/* A vcpu asks the ioreq server, and does not wait yet. */
+/* A vCPU sends a request to the ioreq server, without waiting. */
 void fake_ask(int vcpu);
-/* Does it still wait for the answer? */
+/* Is it still blocked? */
 bool fake_waits(int vcpu);
-/* The holder of the ports dies. */
+/* The owner of the ports dies. */
 void fake_unbind(void);

@@ -1,7 +1,7 @@
 /*
- * The ioreq server and the event channels of its vcpus. Kept from the real thing, since the tests are about it: a vcpu
- * that took pages out asks the enabled server and stands still. The vcpu looks for the answer only at an event. An event
- * is lost if no port is bound; binding makes one.
+ * The ioreq server and the event channels of its vCPUs. As in Xen, a vCPU that has removed pages sends a request to the
+ * enabled server and blocks. It checks for the reply only on an event. An event is lost if no port is bound; binding
+ * raises one.
  */
 #include "xen.h"
 
@@ -15,7 +15,7 @@
 #define SERVER 3
 #define FIRST_PORT 10     /* of the guest: one a vcpu */
 #define OWN_PORT 110      /* the same, at our end */
-#define TOLD_WITHIN 10000 /* ms; an answer comes at once, and the machine may be busy */
+#define REPLY_TIMEOUT 10000 /* ms; the reply is immediate, but the machine may be busy */
 
 #define STATE_MASK 0x0f
 #define ASKED 1
@@ -32,7 +32,7 @@ struct xen_events { int fd; /* eventfd */ };
 
 static struct slot page[PAGE / sizeof(struct slot)] __attribute__((aligned(PAGE)));
 static struct xen_events *holder[VCPUS]; /* who has bound the vcpu's port */
-static int told[VCPUS] = { -1, -1 };     /* eventfds: the vcpu is to look for its answer */
+static int wakeups[VCPUS] = { -1, -1 };     /* eventfds that wake each vCPU */
 
 static void release(int vcpu)
 {
@@ -51,8 +51,8 @@ void fake_ioreq_reset(void)
     memset(page, 0, sizeof page);
     for (int v = 0; v < VCPUS; v++) {
         holder[v] = NULL;
-        close(told[v]);
-        told[v] = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+        close(wakeups[v]);
+        wakeups[v] = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     }
 }
 
@@ -74,18 +74,18 @@ bool fake_waits(int vcpu)
 
     if ((page[vcpu].bits & STATE_MASK) == 0)
         return false;
-    if (eventfd_read(told[vcpu], &events) == 0 && (page[vcpu].bits & STATE_MASK) == ANSWERED)
+    if (eventfd_read(wakeups[vcpu], &events) == 0 && (page[vcpu].bits & STATE_MASK) == ANSWERED)
         page[vcpu].bits &= (uint8_t)~STATE_MASK;
     return (page[vcpu].bits & STATE_MASK) != 0;
 }
 
 bool fake_ask_and_wait(int vcpu)
 {
-    struct pollfd look = { .fd = told[vcpu], .events = POLLIN };
+    struct pollfd wakeup = { .fd = wakeups[vcpu], .events = POLLIN };
 
     fake_ask(vcpu);
     while (fake_waits(vcpu))
-        if (poll(&look, 1, TOLD_WITHIN) <= 0)
+        if (poll(&wakeup, 1, REPLY_TIMEOUT) <= 0)
             return false;
     return true;
 }
@@ -209,7 +209,7 @@ int xenevtchn_unbind(struct xen_events *e, uint32_t port)
 
 int xenevtchn_notify(struct xen_events *e, uint32_t port)
 {
-    return guest.mute ? 0 : eventfd_write(told[port - OWN_PORT], 1);
+    return guest.mute ? 0 : eventfd_write(wakeups[port - OWN_PORT], 1);
 }
 
 int xenevtchn_pending(struct xen_events *e)

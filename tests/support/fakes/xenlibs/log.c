@@ -1,13 +1,13 @@
 /*
- * Kept from the real thing, since the tests are about it: a page that comes in is neither marked dirty nor logged until
- * the next CLEAN (Xen 4.17), unless `guest.marks` is set (marked once, as it comes in).
+ * The dirty log. As in Xen 4.17, an added page is neither marked dirty nor logged until the next CLEAN. With
+ * `guest.marks`, it is marked once when it is added.
  */
 #include "xen.h"
 
 #include <stdlib.h>
 #include <string.h>
 
-static bool unlogged[MAX_PFNS]; /* came in since the last CLEAN */
+static bool unlogged[MAX_PFNS]; /* added since the last CLEAN */
 
 static void mark(uint64_t pfn)
 {
@@ -64,7 +64,7 @@ int xendevicemodel_modified_memory(struct xen_devices *d, uint16_t domid, uint64
 {
     if (guest.fail_mark)
         return set_errno(guest.fail_mark);
-    if (pfn + nr >= guest.nr_pfns) /* Xen takes no end beyond the highest pfn, which is the last one */
+    if (pfn + nr >= guest.nr_pfns) /* Xen rejects a range that includes the highest pfn */
         return set_errno(EINVAL);
     for (uint64_t end = pfn + nr; pfn < end; pfn++)
         if (guest.log_on && fake_has_page(pfn))

@@ -1,7 +1,6 @@
 /*
- * The guest's frames lie in a memfd. Kept from the real thing, since the tests are about it: a mapping pins the frames
- * of its time; a pinned frame is charged to the guest (tot_pages) and not used again. Touching a hole in a mapping is a
- * SIGSEGV.
+ * The guest's frames, in a memfd. As in Xen, a mapping pins the frames that it was created with. A pinned frame is
+ * charged to the guest (tot_pages) and is not reused. Touching a hole in a mapping causes a SIGSEGV.
  */
 #include "xen.h"
 
@@ -26,7 +25,7 @@ static void use(int64_t frame)
     guest.tot_pages += uses[frame]++ == 0;
 }
 
-void fake_let_go(int64_t frame)
+void fake_release_frame(int64_t frame)
 {
     guest.tot_pages -= --uses[frame] == 0;
 }
@@ -55,7 +54,7 @@ void fake_memory_reset(uint64_t nr)
     }
 }
 
-/* ------------------------------------------------------------ the guest's own doing */
+/* ------------------------------------------------------------ guest actions */
 
 bool fake_has_page(uint64_t pfn)
 {
@@ -95,7 +94,7 @@ int64_t fake_page_out(uint64_t pfn)
 void fake_take(uint64_t pfn)
 {
     if (fake_has_page(pfn))
-        fake_let_go(fake_page_out(pfn));
+        fake_release_frame(fake_page_out(pfn));
 }
 
 bool fake_give(uint64_t pfn, int64_t value)
@@ -204,7 +203,7 @@ int xenforeignmemory_unmap(struct xen_memory *m, void *base, size_t n)
             continue;
         for (size_t p = 0; p < n; p++)
             if (maps[i].frame[p] >= 0)
-                fake_let_go(maps[i].frame[p]);
+                fake_release_frame(maps[i].frame[p]);
         munmap(base, n * PAGE);
         maps[i].base = NULL;
         guest.mapped--;

@@ -1,6 +1,6 @@
 /*
- * Kept from xenstored: what it has fired may be on its way to us yet, until it has answered something that we asked;
- * and what is written in a transaction is seen when that ends, all at once or not at all.
+ * libxenstore. As with xenstored, a watch event may be in transit until the next reply, and the writes of a transaction
+ * take effect atomically when it ends.
  */
 #include "xen.h"
 
@@ -20,10 +20,10 @@ struct watch { char path[128], token[32]; };
 
 struct xen_store {
     bool open;
-    int note; /* eventfd: look at your watches */
+    int event_fd; /* eventfd: watch events are pending */
     struct watch watches[WATCHES], events[EVENTS];
-    unsigned nr_watches, head, tail, come; /* events up to `come` are here */
-    struct node staged; /* in the transaction; adapters write one node in it */
+    unsigned nr_watches, head, tail, come; /* events up to `come` are delivered */
+    struct node staged; /* the transaction's write; the backend writes only one node */
     bool writes;
 };
 
@@ -40,13 +40,13 @@ static bool is_below(const char *path, const char *top)
     return strncmp(path, top, n) == 0 && (path[n] == '\0' || path[n] == '/');
 }
 
-/* What is on its way comes. */
-static void tell(struct xen_store *store)
+/* Deliver the events in transit. */
+static void deliver(struct xen_store *store)
 {
     if (store->come == store->head)
         return;
     store->come = store->head;
-    eventfd_write(store->note, 1);
+    eventfd_write(store->event_fd, 1);
 }
 
 static void fire(struct xen_store *store, unsigned watch, const char *path)
@@ -58,7 +58,7 @@ static void fire(struct xen_store *store, unsigned watch, const char *path)
     if (guest.prompt == 0)
         return;
     guest.prompt--;
-    tell(store);
+    deliver(store);
 }
 
 static void fire_all(const char *path)
@@ -98,12 +98,12 @@ static void set_node(const char *path, const char *value)
 void fake_put(const char *path, const char *value)
 {
     LOCKED;
-    if (path[0] != '@') /* @releaseDomain is but told */
+    if (path[0] != '@') /* special watches have no node */
         set_node(path, value);
     fire_all(path);
 }
 
-unsigned fake_unheard(void)
+unsigned fake_unread_events(void)
 {
     unsigned all = 0;
 
@@ -132,7 +132,7 @@ const char *fake_get(const char *path)
 
 /* ------------------------------------------------------------ libxenstore */
 
-/* Does it answer? */
+/* Is xenstored running? */
 static bool answers(void)
 {
     errno = EPIPE;
@@ -144,7 +144,7 @@ struct xen_store *xs_open(unsigned long flags)
     LOCKED;
     for (unsigned s = 0; s < STORES; s++)
         if (!stores[s].open) {
-            stores[s] = (struct xen_store){ .open = true, .note = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC) };
+            stores[s] = (struct xen_store){ .open = true, .event_fd = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC) };
             return &stores[s];
         }
     abort();
@@ -156,7 +156,7 @@ void xs_close(struct xen_store *store)
         return;
     LOCKED;
     store->open = false;
-    close(store->note);
+    close(store->event_fd);
 }
 
 void *xs_read(struct xen_store *store, uint32_t t, const char *path, unsigned *length)
@@ -164,7 +164,7 @@ void *xs_read(struct xen_store *store, uint32_t t, const char *path, unsigned *l
     LOCKED;
     struct node *node = find_node(path);
 
-    tell(store);
+    deliver(store);
     guest.waited += t == 0 && pthread_equal(pthread_self(), caller);
     if (!answers())
         return NULL;
@@ -176,7 +176,7 @@ void *xs_read(struct xen_store *store, uint32_t t, const char *path, unsigned *l
     return strdup(node->value);
 }
 
-/* The guest sees what an adapter writes. */
+/* Apply a write of the backend, and let the guest react. */
 static void commit(const struct node *written)
 {
     fake_put(written->path, written->value);
@@ -204,8 +204,8 @@ bool xs_write(struct xen_store *store, uint32_t t, const char *path, const void 
 
 char **xs_directory(struct xen_store *store, uint32_t t, const char *path, unsigned *number)
 {
-    size_t n = strlen(path), room = NODES * (sizeof(char *) + sizeof nodes[0].path);
-    char **names = calloc(1, room), *text = (char *)(names + NODES);
+    size_t n = strlen(path), size = NODES * (sizeof(char *) + sizeof nodes[0].path);
+    char **names = calloc(1, size), *text = (char *)(names + NODES);
 
     *number = 0;
     LOCKED;
@@ -232,10 +232,10 @@ uint32_t xs_transaction_start(struct xen_store *store)
     return answers();
 }
 
-bool xs_transaction_end(struct xen_store *store, uint32_t t, bool give_up)
+bool xs_transaction_end(struct xen_store *store, uint32_t t, bool aborted)
 {
     LOCKED;
-    if (give_up)
+    if (aborted)
         return true;
     if (guest.broken_in) {
         guest.broken_in--;
@@ -271,7 +271,7 @@ bool xs_unwatch(struct xen_store *store, const char *path, const char *token)
 
 int xs_fileno(struct xen_store *store)
 {
-    return store->note;
+    return store->event_fd;
 }
 
 /* One block, as libxenstore gives it: the two pointers, and what they point to. */
@@ -282,7 +282,7 @@ char **xs_check_watch(struct xen_store *store)
 
     LOCKED;
     if (store->tail == store->come) {
-        eventfd_read(store->note, &count);
+        eventfd_read(store->event_fd, &count);
         errno = EAGAIN;
         return NULL;
     }
@@ -295,6 +295,6 @@ char **xs_check_watch(struct xen_store *store)
 
 bool xs_resume_domain(struct xen_store *store, unsigned domid)
 {
-    guest.told += !guest.no_store;
+    guest.store_resumes += !guest.no_store;
     return answers();
 }

@@ -1,16 +1,16 @@
 /*
- * A fake Xen of one guest, under the names of Xen's own libraries: what its parts share.
+ * Shared declarations of a fake Xen with one guest, which implements the functions of Xen's libraries.
  *
- *   guest.c    the guest's life, and how it answers when it is asked to suspend
- *   control.c  libxenctrl and libxenguest: the domain's state, and its records of the stream
- *   log.c      the dirty log: libxenctrl, and the one call of libxendevicemodel that writes to it
- *   memory.c   libxenforeignmemory and page types, over frames that a mapping pins
- *   ioreq.c    libxendevicemodel and libxenevtchn: the ioreq server, and vcpus that wait for it
+ *   guest.c    the guest's lifecycle, and its reaction to suspend requests
+ *   control.c  libxenctrl and libxenguest: domain state and stream records
+ *   log.c      the dirty log: libxenctrl, and the libxendevicemodel call that marks pages
+ *   memory.c   libxenforeignmemory and page types, with frames that mappings pin
+ *   ioreq.c    libxendevicemodel and libxenevtchn: the ioreq server, and the vCPUs that block on it
  *   store.c    libxenstore
  *
- * A test opens them by name as the adapter does (dom0.py), or puts its own source beside them and a part of the
- * adapter on top (pause.c, p2m.c). There is one guest a library, so the handles say nothing. Nothing in here
- * waits, but a vcpu for its answer: what happens next is what the test said.
+ * A test either loads the fake by name as the backend does (dom0.py), or links it with parts of the backend (pause.c,
+ * p2m.c). Each library has one guest, so handles carry no information. Nothing blocks except a vCPU that waits for its
+ * reply, so tests are deterministic.
  */
 #ifndef FAKE_XEN_H
 #define FAKE_XEN_H
@@ -24,17 +24,17 @@
 
 #include "guest.h"
 
-/* A stub has the parameters of what it stands in for. Here, not for the compiler: the adapter is to need each of its. */
+/* Stubs have unused parameters. Disable the warning here and not on the command line, to keep it for the backend. */
 #pragma GCC diagnostic ignored "-Wunused-parameter"
 
 #define PAGE CK_PAGE_SIZE
 #define SHUTDOWN_NODE "/local/domain/4/control/shutdown" /* of DOMID */
 
-/* Each library function, as the adapter declares it: a fake with other arguments does not compile. */
+/* Each library function as the backend declares it, so that a fake with other arguments does not compile. */
 #define XEN_PROTOTYPE(library, result, name, arguments) result name arguments;
 XEN_FUNCTIONS(XEN_PROTOTYPE)
 
-/* `struct xen_libs libs = { XEN_FUNCTIONS(XEN_ENTRY) }`: for an adapter that is linked with them. */
+/* `struct xen_libs libs = { XEN_FUNCTIONS(XEN_ENTRY) }`: for a backend that is linked with the fake. */
 #define XEN_ENTRY(library, result, name, arguments) .name = name,
 
 /* Guards xenstore and the guest's state, which another thread reads while the guest is stopped. Recursive. */
@@ -54,7 +54,7 @@ static inline int set_errno(int error)
     return -1;
 }
 
-/* A handle of a library whose only guest is known. */
+/* The value of every library handle. */
 #define HANDLE ((void *)&guest)
 
 /* Called after each such call, before the engine's next one, to let the guest act; NULL: nothing happens. */
@@ -63,25 +63,25 @@ extern void (*fake_meanwhile)(enum call call);
 /* Registers of a vcpu in a hypercall. */
 extern struct registers { uint64_t rdi, rsi, cr3, cr4; uint32_t cs; } fake_registers;
 
-/* guest.c: it obeys what control/shutdown says. */
+/* guest.c: act on the value of control/shutdown. */
 void fake_react(void);
 
 /* memory.c */
 void fake_memory_reset(uint64_t nr_frames);
 bool fake_has_page(uint64_t pfn);
 uint8_t *fake_page(uint64_t pfn);
-/* The page leaves the p2m, and its frame, which is returned, is charged until it is let go. -1: there was none. */
+/* Remove the page from the p2m, and return its frame, which stays charged until released. -1: unpopulated. */
 int64_t fake_page_out(uint64_t pfn);
-void fake_let_go(int64_t frame);
+void fake_release_frame(int64_t frame);
 
-/* log.c: a page has come in. */
+/* log.c: a page was added. */
 void fake_log_new_page(uint64_t pfn);
 
-/* ioreq.c: a vcpu asks, and waits; does it go on? */
+/* ioreq.c: a vCPU sends a request and waits. Returns whether it is unblocked. */
 bool fake_ask_and_wait(int vcpu);
 void fake_ioreq_reset(void);
 
-/* store.c: all nodes go, untold. */
+/* store.c: remove all nodes without firing watches. */
 void fake_store_reset(void);
 
 #endif

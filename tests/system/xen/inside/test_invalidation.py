@@ -259,7 +259,7 @@ import sys, time
 from checkpointd.hypervisor.xen.lib import check, ffi, lib, open_libs
 out, server = ffi.new("struct xen_domain **"), ffi.new("uint16_t *")
 check(lib.xen_domain_new(open_libs(), int(sys.argv[1]), 1 << 36, b"", out), "attach")
-check(lib.xen_p2m_begin(out[0], False, server), "ioreq server")
+check(lib.xen_p2m_init(out[0], False, server), "ioreq server")
 check(lib.xen_p2m_watch(out[0]), "enable")
 print(server[0], flush=True)
 time.sleep(3600)

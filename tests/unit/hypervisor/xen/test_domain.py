@@ -209,9 +209,9 @@ def test_watch_events_of_other_guests_are_drained_between_checkpoints(
     dom0.guest.prompt = 50
     for _ in range(20):
         dom0.put("@releaseDomain", "")
-    assert dom0.lib.fake_unheard()
+    assert dom0.lib.fake_unread_events()
     mappings.refresh()
-    until(lambda: dom0.lib.fake_unheard() == 0, "the monitor thread to drain its connection")
+    until(lambda: dom0.lib.fake_unread_events() == 0, "the monitor thread to drain its connection")
     mappings.close()
 
 
@@ -386,10 +386,10 @@ def test_close_with_pending_suspend_leaves_cleanup_to_supervisor(dom0: Dom0, att
 def test_suspect_dirty_log_means_moved_only_if_save_is_running(
     attached: Attached, monkeypatch: pytest.MonkeyPatch, saver: int | None
 ) -> None:
-    signs = SimpleNamespace(
-        foreign=False, thefts=0, doubts=1, grown=False, modelless=False, suspended=False, late=False
+    status = SimpleNamespace(
+        foreign=False, thefts=0, suspicions=1, grown=False, emulator_lost=False, suspended=False, late=False
     )
-    monkeypatch.setattr(domains.XenDomain, "_signs_of", staticmethod(lambda _: signs))
+    monkeypatch.setattr(domains.XenDomain, "_status_of", staticmethod(lambda _: status))
     monkeypatch.setattr(migration_detect, "helper_of", lambda domid: saver)
     assert attached.domain.ended() is (EndReason.MOVED if saver else None)
 
@@ -575,7 +575,7 @@ def test_supervisor_poll_drains_watch_events_and_keeps_their_count(dom0: Dom0, o
     for _ in range(20):
         dom0.put(NODE, "")
     ops.query(DOMID)
-    assert dom0.lib.fake_unheard() == 0
+    assert dom0.lib.fake_unread_events() == 0
     assert ops.foreign_suspend_requested(DOMID)
 
 

@@ -1,6 +1,4 @@
-"""The device model of an HVM guest in a pause and after the death of an engine: the device model is the real one, and
-Xen a fake.
-"""
+"""An HVM guest's device model during a checkpoint and after an engine's death, with the real QEMU and a fake Xen."""
 
 from __future__ import annotations
 
@@ -24,17 +22,17 @@ from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from tests.support.fakes.dom0 import SUSPEND, Attached, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
-from tests.support.fakes.pause import Guest, compile_fake_pause
+from tests.support.fakes.pause import SuspendRig, compile_fake_pause
 from tests.support.processes import until
 from tests.support.rigs import device_model
 from tests.support.rigs.device_model import SECTOR, DeviceModel
 
 pytestmark = pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())
 
-SHORT = 20_000_000  # ns; a device model that is well answers in less
-ROOM = 1 << 20  # bytes for a state
+SHORT = 20_000_000  # ns; a healthy device model replies faster
+STATE_MAX = 1 << 20  # bytes for a state
 HVM = replace(info_of(), config={**info_of().config, "xl": '{"c_info": {"type": "hvm"}}'})
-UNUSED = 32000  # a domid that no other test has: processes are seen by all of them
+UNUSED = 32000  # a domid that no other test uses, because all tests share /proc
 
 
 @pytest.fixture
@@ -61,20 +59,20 @@ def model(start: Callable[..., DeviceModel]) -> DeviceModel:
 
 @pytest.fixture
 def engine(dom0: Dom0, model: DeviceModel, tmp_path: Path) -> Iterator[Attached]:
-    """An engine at an HVM guest with drivers for Xen."""
+    """An engine attached to an HVM guest with PV drivers."""
     dom0.guest.emulated = True
     dom0.guest.drivers = 1
     with closing(Attached(dom0, tmp_path, info=HVM)) as attached:
         yield attached
 
 
-def state(engine: Attached, room: int = ROOM) -> bytes | int:
-    buffer = xen.ffi.new("uint8_t[]", room)
-    size = int(engine.table.devices(engine.table.domain, buffer, room))
+def state(engine: Attached, capacity: int = STATE_MAX) -> bytes | int:
+    buffer = xen.ffi.new("uint8_t[]", capacity)
+    size = int(engine.table.devices(engine.table.domain, buffer, capacity))
     return bytes(xen.ffi.buffer(buffer, size)) if size >= 0 else size
 
 
-def test_each_epoch_has_the_device_models_state(dom0: Dom0, engine: Attached, model: DeviceModel) -> None:
+def test_each_checkpoint_saves_device_model_state(dom0: Dom0, engine: Attached, model: DeviceModel) -> None:
     sizes = set()
     for epoch in range(1, 4):
         assert engine.suspend() == 0
@@ -84,7 +82,7 @@ def test_each_epoch_has_the_device_models_state(dom0: Dom0, engine: Attached, mo
         kind, length, emulator, index, signature, version = struct.unpack_from("<6I", record)
         assert (kind, emulator, index, signature.to_bytes(4, "little"), version) == (3, 2, 0, b"QEVM", 3 << 24)
         assert len(record) % 8 == 0
-        assert len(record) - 8 < length + 8 <= len(record), "but for the zeros at the end"
+        assert len(record) - 8 < length + 8 <= len(record), "except for padding"
         sizes.add(length)
         assert engine.resume() == 0
         assert model.runs
@@ -92,7 +90,7 @@ def test_each_epoch_has_the_device_models_state(dom0: Dom0, engine: Attached, mo
     assert len(sizes) == 1
 
 
-def test_a_pause_that_took_no_state_spoils_no_later_one(engine: Attached, model: DeviceModel) -> None:
+def test_unread_state_does_not_affect_later_checkpoint(engine: Attached, model: DeviceModel) -> None:
     for _ in range(2):
         assert engine.suspend() == engine.resume() == 0
     assert engine.suspend() == 0
@@ -102,9 +100,11 @@ def test_a_pause_that_took_no_state_spoils_no_later_one(engine: Attached, model:
 
 
 @pytest.mark.parametrize("sleeps", [0, 3])
-def test_xen_stops_a_guest_that_cannot_hear(dom0: Dom0, engine: Attached, model: DeviceModel, sleeps: int) -> None:
-    """A guest without drivers for Xen, or asleep, was in no hypercall. So its registers stay as they are: the fake Xen
-    refuses anything else.
+def test_guest_without_active_pv_drivers_is_suspended_by_xen(
+    dom0: Dom0, engine: Attached, model: DeviceModel, sleeps: int
+) -> None:
+    """A guest without PV drivers, or in S3, is not in a hypercall, so its registers must stay unchanged. The fake Xen
+    enforces that.
     """
     dom0.guest.sleeps = sleeps
     dom0.guest.drivers = sleeps
@@ -116,7 +116,7 @@ def test_xen_stops_a_guest_that_cannot_hear(dom0: Dom0, engine: Attached, model:
     assert model.runs
 
 
-def test_a_guest_that_waits_for_its_device_model_is_not_kept_from_running(dom0: Dom0, engine: Attached) -> None:
+def test_timed_out_forced_suspend_is_cancelled(dom0: Dom0, engine: Attached) -> None:
     dom0.guest.drivers = 0
     dom0.guest.deferred = True
     assert engine.suspend(1) == -errno.ETIMEDOUT
@@ -127,8 +127,8 @@ def test_a_guest_that_waits_for_its_device_model_is_not_kept_from_running(dom0: 
 
 @pytest.fixture
 def volume(tmp_path: Path) -> Iterator[tuple[str, Path]]:
-    """A block device, and the file behind it. The file gets a write when the recorder would: once the write has left
-    dom0's page cache.
+    """A loop device and its backing file. As with the write log, a write reaches the file only when it leaves dom0's
+    page cache.
     """
     file = tmp_path / "volume"
     file.write_bytes(bytes(1 << 20))
@@ -141,11 +141,11 @@ def volume(tmp_path: Path) -> Iterator[tuple[str, Path]]:
 
 
 @pytest.mark.parametrize("planted", [False, True], ids=["as it is", "planted: closed before QEMU has stopped"])
-def test_a_write_that_the_guest_saw_end_is_in_the_disks_epoch(
+def test_write_completed_for_guest_is_in_disk_epoch(
     dom0: Dom0, start: Callable[..., DeviceModel], volume: tuple[str, Path], tmp_path: Path, *, planted: bool
 ) -> None:
-    """QEMU tells the guest that a write has ended while it is still in dom0's page cache, and flushes that at `stop`.
-    The pause closes the disks' epoch after suspend() (test_native_pause), so suspend() has to wait for that answer.
+    """QEMU completes a write while it is still in dom0's page cache, and flushes it on `stop`. The checkpoint closes
+    the disk epoch after suspend(), so suspend() must wait for that reply.
     """
     device, file = volume
     model = start(*device_model.ide_disk(device))
@@ -154,7 +154,7 @@ def test_a_write_that_the_guest_saw_end_is_in_the_disks_epoch(
     with closing(Attached(dom0, tmp_path, info=HVM)) as engine:
         model.write_first_sector(written)
         if planted:
-            model.hang()  # so the guest stands still, and `stop` has no answer
+            model.hang()  # the guest is suspended, but `stop` gets no reply
         assert engine.suspend(SHORT if planted else 10**10) == (-errno.ETIMEDOUT if planted else 0)
         assert dom0.suspended
         in_the_epoch = file.read_bytes()[:SECTOR]
@@ -170,11 +170,11 @@ def fake_pause(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 @pytest.mark.parametrize("drivers", [0, 1])
 @pytest.mark.parametrize("within", [True, False])
-def test_a_guest_that_libxl_saves_is_left_to_it(
+def test_guest_saved_by_libxl_is_not_resumed(
     fake_pause: Any, model: DeviceModel, drivers: int, *, within: bool
 ) -> None:
-    """Nothing in xenstore tells for whom Xen has stopped a guest. And libxl ends the device model's log."""
-    guest = Guest(fake_pause, model.directory)
+    """Xenstore does not show who requested a forced suspend. libxl also disables the device model's log."""
+    guest = SuspendRig(fake_pause, model.directory)
     try:
         guest.facts.drivers = drivers
         assert guest.suspend() == guest.resume() == 0
@@ -191,27 +191,27 @@ def test_a_guest_that_libxl_saves_is_left_to_it(
         guest.lib.fake_detach()
 
 
-def test_libxl_is_known_by_its_process(tmp_path: Path) -> None:
+def test_save_scan_detects_libxl_helper(tmp_path: Path) -> None:
     program = tmp_path / "libxl-save-helper"
     source = b"int pause(void); int main(void) { return pause(); }"
     subprocess.run(["gcc", "-x", "c", "-", "-o", program], input=source, check=True)
-    savers = xen.ffi.new("struct xen_savers *")
-    for _ in range(3):  # the first look is at all processes, the later ones at those that are new
-        assert not xen.lib.xen_savers_look(savers, UNUSED)
+    savers = xen.ffi.new("struct xen_save_scan *")
+    for _ in range(3):  # the first scan covers all processes, and later ones only new processes
+        assert not xen.lib.xen_save_running(savers, UNUSED)
         process = subprocess.Popen([program, "--save-domain", "9", "-1", str(UNUSED), "0"])
         try:
             until(
                 Path(f"/proc/{process.pid}/cmdline").read_bytes, "the process's arguments, which its start leaves open"
             )
-            assert xen.lib.xen_savers_look(savers, UNUSED)
-            assert xen.lib.xen_savers_look(savers, UNUSED), "it may have been something else at the first look"
+            assert xen.lib.xen_save_running(savers, UNUSED)
+            assert xen.lib.xen_save_running(savers, UNUSED), "new processes are scanned twice"
         finally:
             process.kill()
             process.wait()
 
 
-def test_a_log_that_somebody_has_ended_kills_nobody_and_is_on_again(engine: Attached, model: DeviceModel) -> None:
-    """QEMU aborts if its log is ended twice."""
+def test_device_model_log_disabled_by_another_program_is_reenabled(engine: Attached, model: DeviceModel) -> None:
+    """QEMU aborts if its log is disabled twice."""
     for _ in range(2):
         model.ask("xen-set-global-dirty-log", enable=False)
         assert engine.suspend() == engine.resume() == 0
@@ -220,10 +220,8 @@ def test_a_log_that_somebody_has_ended_kills_nobody_and_is_on_again(engine: Atta
     assert model.runs
 
 
-def test_a_device_that_cannot_be_saved_refuses_the_guest(
-    dom0: Dom0, start: Callable[..., DeviceModel], tmp_path: Path
-) -> None:
-    """QEMU would crash as it tries to."""
+def test_guest_with_unsavable_device_is_refused(dom0: Dom0, start: Callable[..., DeviceModel], tmp_path: Path) -> None:
+    """QEMU would crash while saving it."""
     model = start(*device_model.WITHOUT_STATE)
     dom0.guest.emulated = True
     with pytest.raises(UnsupportedGuestError, match="nvme"):
@@ -231,9 +229,7 @@ def test_a_device_that_cannot_be_saved_refuses_the_guest(
     assert model.runs
 
 
-def test_an_ahci_disk_in_use_refuses_the_guest_until_drivers_are_there(
-    dom0: Dom0, model: DeviceModel, tmp_path: Path
-) -> None:
+def test_guest_with_ahci_disk_is_refused_until_pv_drivers_load(dom0: Dom0, model: DeviceModel, tmp_path: Path) -> None:
     config = '{"c_info": {"type": "hvm"}, "b_info": {"type.hvm": {"hdtype": "ahci"}}}'
     info = replace(HVM, config={**HVM.config, "xl": config})
     dom0.guest.emulated = True
@@ -243,12 +239,12 @@ def test_an_ahci_disk_in_use_refuses_the_guest_until_drivers_are_there(
     Attached(dom0, tmp_path, info=info).close()
 
 
-# -------------------------------------------------------------------- deaths
+# -------------------------------------------------------------------- crashes
 
 
 @pytest.mark.parametrize("saved", [True, False])
 @pytest.mark.parametrize("unmapped", [True, False])
-def test_the_guest_of_a_dead_engine_runs_with_its_device_model(
+def test_cleanup_resumes_guest_and_device_model(
     dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, tmp_path: Path, *, saved: bool, unmapped: bool
 ) -> None:
     """The kernel closes a dead engine's socket only after it has unmapped the guest."""
@@ -256,17 +252,17 @@ def test_the_guest_of_a_dead_engine_runs_with_its_device_model(
     if saved:
         assert isinstance(state(engine), bytes)
     if unmapped:
-        xen.lib.xen_emulator_end(engine.domain._domain)
+        xen.lib.xen_emulator_close(engine.domain._domain)
     assert engine.state is not None
     assert "resumed the guest" in releases.clean_up(tmp_path, engine.state, ops).done
     assert model.runs
     assert not dom0.suspended
 
 
-def test_a_guest_waits_for_a_device_model_that_hangs(
+def test_resume_with_hung_device_model_keeps_guest_suspended(
     dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise it would lose what it writes to its devices."""
+    """A running guest would lose its device writes."""
     monkeypatch.setattr(ops, "_emulator_timeout", SHORT / 1e9)
     model.hang()
     assert engine.suspend(SHORT) == -errno.ETIMEDOUT
@@ -281,10 +277,10 @@ def test_a_guest_waits_for_a_device_model_that_hangs(
     assert model.runs
 
 
-def test_release_waits_longer_for_a_device_model_than_the_watcher_does(
+def test_recover_waits_longer_for_device_model_than_supervisor(
     dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, tmp_path: Path
 ) -> None:
-    """The watcher asks again and again. `checkpointd recover` and a new engine ask only once."""
+    """The supervisor retries. `checkpointd recover` and a new engine try only once."""
     model.hang()
     assert engine.suspend(SHORT) == -errno.ETIMEDOUT
     assert engine.state is not None
@@ -295,9 +291,7 @@ def test_release_waits_longer_for_a_device_model_than_the_watcher_does(
 
 
 @pytest.mark.parametrize("when", ["before", "stopped", "saved"])
-def test_a_guest_runs_on_though_its_device_model_dies(
-    dom0: Dom0, engine: Attached, model: DeviceModel, when: str
-) -> None:
+def test_guest_is_resumed_when_device_model_dies(dom0: Dom0, engine: Attached, model: DeviceModel, when: str) -> None:
     if when == "before":
         model.kill()
         assert engine.suspend() == -errno.ECONNRESET
@@ -311,12 +305,12 @@ def test_a_guest_runs_on_though_its_device_model_dies(
     resumes = dom0.guest.resumes
     assert engine.suspend() == -errno.ECONNRESET
     assert engine.resume() == 0
-    assert dom0.guest.resumes == resumes, "it is not stopped in vain"
+    assert dom0.guest.resumes == resumes, "it is not suspended needlessly"
     assert engine.domain.ended() is None
     assert "device model" in str(engine.domain.problem)
 
 
-def test_a_guest_waits_for_a_device_model_that_answers_and_does_not_run(
+def test_resume_with_non_running_device_model_keeps_guest_suspended(
     dom0: Dom0, start: Callable[..., DeviceModel], ops: XenDomainOps
 ) -> None:
     """Without it the guest would have no devices."""
@@ -329,7 +323,7 @@ def test_a_guest_waits_for_a_device_model_that_answers_and_does_not_run(
         assert dom0.suspended
 
 
-def test_a_guest_that_stopped_late_for_a_dead_engine(dom0: Dom0, model: DeviceModel, ops: XenDomainOps) -> None:
+def test_late_suspend_of_hvm_guest_is_resumed(dom0: Dom0, model: DeviceModel, ops: XenDomainOps) -> None:
     dom0.guest.emulated = True
     dom0.guest.drivers = 1
     dom0.stop(SUSPEND)

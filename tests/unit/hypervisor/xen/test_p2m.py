@@ -1,5 +1,5 @@
-"""The Xen adapter's p2m and invalidations (csrc/p2m.c, csrc/invalidation.c) on fake libraries: no page is ever taken
-from a frame that the guest has given back (invariant 8), and no vcpu is left waiting.
+"""The Xen backend's p2m tracking (csrc/p2m.c, csrc/invalidation.c) on fake libraries: no page is ever copied from a
+frame that the guest has released (invariant 8), and no vCPU stays blocked.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ def fake_p2m(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 @pytest.fixture
 def make(fake_p2m: Any) -> Iterator[Callable[..., XenGuest]]:
-    """Makes guests on fake Xen, and checks in the end what they left."""
+    """Create guests on the fake Xen, and check for leaks at the end."""
     with ExitStack() as made:
         yield lambda **options: made.enter_context(closing(XenGuest(fake_p2m, **options)))
 
 
 @pytest.fixture
 def guest(make: Callable[..., XenGuest]) -> XenGuest:
-    """A guest of which one epoch was taken."""
+    """A guest after its first checkpoint."""
     guest = make()
     guest.epoch()
     return guest
 
 
 @pytest.mark.parametrize("marks", [False, True], ids=["4.17", "4.20.3"])
-def test_out_and_in_within_one_epoch_is_taken_from_the_new_frame(make: Callable[..., XenGuest], *, marks: bool) -> None:
+def test_page_replaced_within_epoch_is_copied_from_new_frame(make: Callable[..., XenGuest], *, marks: bool) -> None:
     guest = make(marks=marks)
     guest.epoch()
     assert not guest.wrong()
@@ -55,7 +55,7 @@ def test_out_and_in_within_one_epoch_is_taken_from_the_new_frame(make: Callable[
 
 
 @pytest.mark.parametrize("marks", [False, True], ids=["4.17", "4.20.3"])
-def test_switched_off_the_old_contents_are_taken(make: Callable[..., XenGuest], *, marks: bool) -> None:
+def test_ignored_p2m_change_copies_stale_content(make: Callable[..., XenGuest], *, marks: bool) -> None:
     guest = make(marks=marks, ignore_changes=True)
     guest.epoch()
     guest.out(5)
@@ -84,14 +84,14 @@ def put_grant(guest: XenGuest, **other: int) -> bool:
     return bool(guest.lib.fake_put_grant(PUT | other))
 
 
-def test_a_resume_that_puts_the_grant_table_where_it_was_changes_nothing(guest: XenGuest) -> None:
-    """Every epoch ends with one: it must not make the next a full copy."""
+def test_grant_table_readded_on_resume_is_no_change(guest: XenGuest) -> None:
+    """Every epoch ends with a resume, which must not turn the next epoch into a full sync."""
     guest.epoch()
     assert put_grant(guest), "it is answered"
     assert guest.mappings.refresh() == 0
     assert guest.lib.fake_requests() == 0
     guest.out(5)
-    assert put_grant(guest), "beside a change it hides nothing"
+    assert put_grant(guest), "it does not hide a real change"
     assert guest.mappings.refresh() > 0
 
 
@@ -100,7 +100,7 @@ def test_a_resume_that_puts_the_grant_table_where_it_was_changes_nothing(guest: 
     [{"last": 2, "stack": 600}, {"last": 3}, {"levels": 5}, {"offset": PAGE - 16}],
     ids=["2 MiB", "1 GiB", "five levels", "over a page's end"],
 )
-def test_the_argument_is_found_wherever_it_lies(guest: XenGuest, where: dict[str, int]) -> None:
+def test_hypercall_argument_is_found_in_any_page_table_layout(guest: XenGuest, where: dict[str, int]) -> None:
     assert put_grant(guest, **where)
     assert guest.lib.fake_requests() == 0
 
@@ -110,14 +110,14 @@ def test_the_argument_is_found_wherever_it_lies(guest: XenGuest, where: dict[str
     [{"pfn": 7}, {"command": DECREASE}, {"space": MOVE}, {"space": SHARED_INFO}, {"is_64bit": False}, {"last": 0}],
     ids=["over a page", "gives pages back", "moves a page", "shared info", "32 bits", "not to be read"],
 )
-def test_any_other_request_counts_as_a_change(guest: XenGuest, other: dict[str, int]) -> None:
+def test_other_invalidation_request_is_change(guest: XenGuest, other: dict[str, int]) -> None:
     guest.epoch()
     assert put_grant(guest, **other)
     assert guest.mappings.refresh() > 0
 
 
-def test_a_guest_that_resumes_does_not_wait_for_mappings(guest: XenGuest) -> None:
-    """The whole guest stands still until it is answered, once for each frame of its grant table."""
+def test_repeated_resume_reuses_cached_mappings(guest: XenGuest) -> None:
+    """The entire guest is blocked until the reply, once for each grant table frame."""
     assert put_grant(guest)
     maps = guest.facts.calls[MAP]
     for _ in range(3):
@@ -125,11 +125,11 @@ def test_a_guest_that_resumes_does_not_wait_for_mappings(guest: XenGuest) -> Non
     assert guest.facts.calls[MAP] == maps
     for stack in range(100, 150):
         assert put_grant(guest, stack=stack)
-    assert guest.facts.calls[MAP] == maps + 50, "the tables are kept, whatever else comes and goes"
+    assert guest.facts.calls[MAP] == maps + 50, "the page tables stay mapped"
     assert guest.lib.fake_requests() == 0
 
 
-def test_a_page_that_was_looked_at_is_uncharged_as_soon_as_it_leaves(guest: XenGuest) -> None:
+def test_cached_page_is_uncharged_when_ballooned_out(guest: XenGuest) -> None:
     assert put_grant(guest)
     guest.mappings.invalidate_all()
     before = guest.facts.tot_pages
@@ -137,15 +137,15 @@ def test_a_page_that_was_looked_at_is_uncharged_as_soon_as_it_leaves(guest: XenG
     assert guest.facts.tot_pages == before - 1
 
 
-def test_a_pfn_of_which_nothing_is_known_may_have_had_a_page(make: Callable[..., XenGuest]) -> None:
+def test_grant_frame_at_unknown_pfn_is_change(make: Callable[..., XenGuest]) -> None:
     guest = make()
     assert put_grant(guest)
     assert guest.lib.fake_requests() == 1
 
 
 @pytest.mark.parametrize("fails", [{"fail_size": errno.ENOMEM}, {"unseen_at": 1}], ids=["size", "state"])
-def test_a_change_that_cannot_be_told_is_told_by_the_next_call(guest: XenGuest, fails: dict[str, int]) -> None:
-    """If the news were missed, the page that came in would still be taken for a hole."""
+def test_change_is_reported_by_next_call_after_failure(guest: XenGuest, fails: dict[str, int]) -> None:
+    """Otherwise the added page would still be treated as a hole."""
     guest.epoch()
     assert guest.put(HOLE, 77)
     for name, value in fails.items():
@@ -156,15 +156,15 @@ def test_a_change_that_cannot_be_told_is_told_by_the_next_call(guest: XenGuest, 
     assert not guest.wrong()
 
 
-def test_a_page_that_comes_in_is_found_though_no_log_has_it(guest: XenGuest) -> None:
-    assert guest.put(900, 78)  # nothing was there, nothing left: no request, no dirty bit
+def test_added_page_is_found_without_dirty_bit(guest: XenGuest) -> None:
+    assert guest.put(900, 78)  # a pure addition: no request, and no dirty bit
     guest.epoch()
     assert guest.replica[900] == 78
     assert guest.lib.fake_requests() == 0
 
 
-def test_one_page_out_and_another_in_at_a_constant_number_of_frames(guest: XenGuest) -> None:
-    guest.mappings.invalidate_all()  # what is not mapped leaves the number at once
+def test_page_swap_with_constant_frame_count_is_found(guest: XenGuest) -> None:
+    guest.mappings.invalidate_all()  # an unmapped frame leaves the count immediately
     tot = guest.facts.tot_pages
     guest.out(5)
     assert guest.put(900, 79)
@@ -173,11 +173,11 @@ def test_one_page_out_and_another_in_at_a_constant_number_of_frames(guest: XenGu
     assert not guest.wrong()
 
 
-def test_a_page_that_came_in_as_another_s_frame_went_is_found_once_it_is_written_to(guest: XenGuest) -> None:
-    """The number of frames is as it was, and nobody told."""
+def test_added_page_masked_by_released_frame_is_found_when_written(guest: XenGuest) -> None:
+    """The frame count is unchanged, and there is no request."""
     guest.epoch()
     assert guest.put(900, 80)
-    guest.facts.tot_pages -= 1  # which a program of dom0 had kept since an earlier balloon
+    guest.facts.tot_pages -= 1  # a frame that a dom0 program had pinned since an earlier balloon
     guest.epoch()  # the log has it from now on
     assert guest.mappings.refresh() == 0
     guest.write(900, 81)
@@ -188,7 +188,7 @@ def test_a_page_that_came_in_as_another_s_frame_went_is_found_once_it_is_written
     guest.facts.tot_pages += 1
 
 
-def test_frames_are_given_back_by_the_next_look_and_the_guest_may_grow_again(make: Callable[..., XenGuest]) -> None:
+def test_refresh_unpins_released_frames_so_that_guest_can_grow(make: Callable[..., XenGuest]) -> None:
     guest = make(nr_frames=800)  # 400 in use, the rest is for growing
     guest.epoch()
     before = guest.facts.tot_pages
@@ -203,18 +203,18 @@ def test_frames_are_given_back_by_the_next_look_and_the_guest_may_grow_again(mak
     assert not guest.wrong()
 
 
-def test_nothing_is_told_when_nothing_happened(guest: XenGuest) -> None:
+def test_refresh_reports_change_only_after_invalidation(guest: XenGuest) -> None:
     for _ in range(5):
         guest.write(3, 4)
         assert guest.mappings.refresh() == 0
         assert guest.pause().pages == 1
     guest.out(9)
     assert guest.mappings.refresh() > 0
-    assert guest.mappings.refresh() > 0, "frames were mapped until then: what came in meanwhile?"
+    assert guest.mappings.refresh() > 0, "pinned frames may have masked an addition"
     assert guest.mappings.refresh() == 0
 
 
-def test_what_was_learnt_before_the_watch_began_is_not_trusted(make: Callable[..., XenGuest]) -> None:
+def test_types_queried_before_first_refresh_are_discarded(make: Callable[..., XenGuest]) -> None:
     guest = make()
     words = guest.ffi.new("uint64_t[]", [900])
     assert _function(guest, "types")(words, 1) == 0
@@ -224,7 +224,7 @@ def test_what_was_learnt_before_the_watch_began_is_not_trusted(make: Callable[..
     assert guest.replica[900] == 5
 
 
-def test_a_hole_is_asked_for_once(guest: XenGuest) -> None:
+def test_hole_is_queried_once(guest: XenGuest) -> None:
     assert guest.facts.pfns_asked <= 2 * guest.nr_pfns, "the first listing, and audits"
     guest.pending.fill()
     asked = guest.facts.pfns_asked
@@ -236,10 +236,8 @@ def test_a_hole_is_asked_for_once(guest: XenGuest) -> None:
     assert guest.facts.calls[TYPES] - calls == 1  # of the audit
 
 
-def test_what_a_pause_takes_for_present_is_asked_for_once_the_guest_runs(guest: XenGuest) -> None:
-    """The engine need not ask during the pause: the guest has done nothing since it began, and earlier changes are
-    known.
-    """
+def test_types_assumed_in_checkpoint_are_verified_after_resume(guest: XenGuest) -> None:
+    """No query is needed while the guest is suspended, because its earlier changes are known."""
     guest.mappings.refresh()
     asked = guest.facts.pfns_asked
     for pfn in (3, 5, 700):
@@ -252,8 +250,8 @@ def test_what_a_pause_takes_for_present_is_asked_for_once_the_guest_runs(guest: 
         assert guest.facts.pfns_asked - asked == 4 + 3
 
 
-def test_a_clean_page_of_which_nobody_told_that_it_went_is_not_read(guest: XenGuest) -> None:
-    """The guest may have survived a memory error in such a page. If it were read again, Xen would end the guest."""
+def test_clean_page_removed_without_request_is_not_read(guest: XenGuest) -> None:
+    """The guest may have survived a memory error in such a page. Reading it again would make Xen crash the guest."""
     guest.mappings.refresh()
     guest.lib.fake_take(2)
     assert guest.pause().status == 0
@@ -262,13 +260,13 @@ def test_a_clean_page_of_which_nobody_told_that_it_went_is_not_read(guest: XenGu
     assert 2 not in audited
 
 
-def test_a_page_that_a_toolstack_took_out_is_found_once_the_guest_runs(guest: XenGuest) -> None:
-    """No vcpu asks then, and our own mapping keeps it in the number of frames."""
+def test_page_removed_by_toolstack_is_found_after_resume(guest: XenGuest) -> None:
+    """No vCPU sends a request, and the engine's mapping keeps the frame in the count."""
     guest.mappings.refresh()
     guest.write(5, 55)
     guest.lib.fake_take(5)
     assert guest.pause().status == 0
-    assert guest.mappings.refresh() == guest.nr_pfns, "everything is asked for anew"
+    assert guest.mappings.refresh() == guest.nr_pfns, "all pfns are invalidated"
     outcome = guest.pause()
     while outcome.status == TOO_MANY:
         guest.precopy()
@@ -277,11 +275,11 @@ def test_a_page_that_a_toolstack_took_out_is_found_once_the_guest_runs(guest: Xe
     assert outcome.status == 0
 
 
-def test_types_of_holes_and_pages_in_any_order(make: Callable[..., XenGuest]) -> None:
+def test_types_handles_holes_and_pages_in_any_order(make: Callable[..., XenGuest]) -> None:
     guest = make(nr_frames=200)
     words = guest.ffi.new("uint64_t[]", [150, 3, 151, 3, 150, 99, 100])
     types = _function(guest, "types")
-    for _ in range(2):  # once asked, once known
+    for _ in range(2):  # first queried, then cached
         words[0:7] = [150, 3, 151, 3, 150, 99, 100]
         assert types(words, 7) == 0
         hole = XTAB << 60
@@ -292,7 +290,7 @@ def test_types_of_holes_and_pages_in_any_order(make: Callable[..., XenGuest]) ->
 
 
 def _function(guest: XenGuest, name: str) -> Callable[..., int]:
-    """A function of the adapter's table."""
+    """Return a function of the backend's table."""
     ffi = FFI()
     ffi.cdef(TABLE)
     table: Any = ffi.cast("struct ck_hypervisor *", guest.table)
@@ -312,7 +310,7 @@ def _function(guest: XenGuest, name: str) -> Callable[..., int]:
 
 
 @pytest.mark.parametrize("error", [errno.ENOMEM, errno.EPERM])
-def test_a_host_without_room_for_mappings(make: Callable[..., XenGuest], error: int) -> None:
+def test_map_failure_returns_errno(make: Callable[..., XenGuest], error: int) -> None:
     guest = make()
     base = guest.ffi.new("void **")
     guest.facts.fail_map = error
@@ -320,21 +318,21 @@ def test_a_host_without_room_for_mappings(make: Callable[..., XenGuest], error: 
     assert _function(guest, "map")(0, 512, base) == expected
 
 
-def test_a_page_that_is_not_there_in_the_pause_though_nobody_took_it_is_an_error(make: Callable[..., XenGuest]) -> None:
+def test_page_missing_in_checkpoint_without_reported_change_is_error(make: Callable[..., XenGuest]) -> None:
     guest = make(ignore_changes=True)
     guest.epoch()
-    guest.out(3)  # unheard
+    guest.out(3)  # ignored
     guest.mappings.invalidate_all()
-    guest.pending.add(4)  # of the same extent; of page 3 it is remembered that it has memory
+    guest.pending.add(4)  # in the same extent; page 3 is still recorded as populated
     outcome = guest.pause()
     assert (outcome.status, outcome.step) == (-errno.EIO, "map")
 
 
-def test_a_page_that_leaves_while_its_extent_is_mapped_is_not_touched(guest: XenGuest) -> None:
+def test_page_removed_during_mapping_is_not_touched(guest: XenGuest) -> None:
     guest.mappings.invalidate_all()
     guest.write(3, 33)
     guest.write(4, 44)
-    # It has left, and neither the number of frames nor a request tells of it yet: touching it would be a SIGSEGV.
+    # Neither the frame count nor a request shows the removal yet. Touching the page would cause a SIGSEGV.
     guest.lib.fake_hook(TYPES, 1, LEAVE, 3)
     guest.precopy()
     assert guest.value(3) == -1
@@ -344,15 +342,15 @@ def test_a_page_that_leaves_while_its_extent_is_mapped_is_not_touched(guest: Xen
     assert not guest.wrong()
 
 
-def test_a_guest_that_grows_beyond_its_p2m_is_refused(guest: XenGuest) -> None:
+def test_p2m_growth_is_error(guest: XenGuest) -> None:
     guest.facts.nr_pfns += 1
     assert guest.put(900, 1)
-    for _ in range(2):  # once is easily missed
+    for _ in range(2):  # the error must persist
         with pytest.raises(HypervisorError, match="out of range"):
             guest.mappings.refresh()
 
 
-def test_a_domain_that_is_gone(guest: XenGuest) -> None:
+def test_destroyed_domain_fails_refresh_and_needs_no_cleanup(guest: XenGuest) -> None:
     guest.facts.gone = True
     guest.gone = True
     with pytest.raises(HypervisorError, match="shutdown"):
@@ -363,9 +361,9 @@ def test_a_domain_that_is_gone(guest: XenGuest) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_whatever_the_guest_does_and_when_the_replica_is_exact(make: Callable[..., XenGuest], seed: int) -> None:
-    """Against a model: the guest's own memory. Pages leave, come, change places and are written to, also between any
-    two calls of a live round.
+def test_replica_is_exact_under_random_ballooning(make: Callable[..., XenGuest], seed: int) -> None:
+    """Compares the replica with the guest's memory. Pages are removed, added, replaced and written, also between any
+    two calls of a pre-copy iteration.
     """
     rng = random.Random(seed)
     guest = make(marks=bool(seed % 2), budget=rng.choice([1, 2, 64]))
@@ -407,15 +405,15 @@ def test_whatever_the_guest_does_and_when_the_replica_is_exact(make: Callable[..
 # ------------------------------------------------------------ the ioreq server
 
 
-def test_a_vcpu_is_answered_though_nobody_looks(make: Callable[..., XenGuest]) -> None:
+def test_vcpu_is_unblocked_without_engine_calls(make: Callable[..., XenGuest]) -> None:
     guest = make()
     for pfn in range(50):
         guest.out(pfn)  # each waits for the answer, on both vcpus
     assert guest.lib.fake_requests() == 50
 
 
-def test_an_engine_that_sees_no_requests_any_more_is_no_use(guest: XenGuest) -> None:
-    """Such an engine ends at once, because the next one will see the requests. The guest does not wait for that."""
+def test_failed_ioreq_thread_loses_tracking_and_unblocks_guest(guest: XenGuest) -> None:
+    """The engine then exits, so that a new one can track the requests. The guest does not wait for that."""
     guest.facts.fail_event = errno.EIO
     guest.out(5)
     for _ in range(2):
@@ -424,12 +422,12 @@ def test_an_engine_that_sees_no_requests_any_more_is_no_use(guest: XenGuest) -> 
     guest.facts.fail_event = 0
 
 
-def test_the_vcpus_of_a_dead_holder_are_woken_and_its_server_goes(make: Callable[..., XenGuest]) -> None:
+def test_ioreq_destroy_wakes_vcpus_of_dead_owner(make: Callable[..., XenGuest]) -> None:
     guest = make()
     lib, facts = guest.lib, guest.facts
     facts.mute = True
     lib.fake_ask(1)
-    assert lib.fake_waits(1), "nobody answers"
+    assert lib.fake_waits(1), "no reply"
     assert lib.fake_ioreq_destroy(guest.server) == -errno.EBUSY, "its ports are bound"
     assert facts.server
     assert lib.fake_waits(1)
@@ -442,7 +440,7 @@ def test_the_vcpus_of_a_dead_holder_are_woken_and_its_server_goes(make: Callable
     assert lib.fake_ioreq_destroy(guest.server) == -errno.ENOENT, "a second time"
 
 
-def test_closing_answers_who_still_waits(make: Callable[..., XenGuest]) -> None:
+def test_close_unblocks_waiting_vcpus(make: Callable[..., XenGuest]) -> None:
     guest = make()
     lib, facts = guest.lib, guest.facts
     facts.mute = True  # the event is lost
@@ -456,7 +454,7 @@ def test_closing_answers_who_still_waits(make: Callable[..., XenGuest]) -> None:
 
 @pytest.fixture
 def fresh(fake_p2m: Any) -> Iterator[tuple[Any, Any, int]]:
-    """A guest whose ioreq server is not enabled yet; both its vcpus ask as soon as it is."""
+    """A guest whose ioreq server is not enabled yet. Both vCPUs send a request as soon as it is."""
     _, lib = fake_p2m
     assert lib.fake_new(1000, 800, False)
     server = lib.fake_begin(False)
@@ -466,8 +464,8 @@ def fresh(fake_p2m: Any) -> Iterator[tuple[Any, Any, int]]:
     lib.fake_end()
 
 
-def test_a_server_that_cannot_be_enabled_leaves_nobody_waiting(fresh: tuple[Any, Any, int]) -> None:
-    """Dom0 has one event channel left: the second vcpu asks, and no port of it can be bound."""
+def test_failed_enable_leaves_no_vcpu_blocked_after_close(fresh: tuple[Any, Any, int]) -> None:
+    """dom0 has one event channel left, so the second vCPU's port cannot be bound."""
     lib, facts, _ = fresh
     facts.free_ports = 1
     assert lib.fake_watch() == -errno.ENOSPC
@@ -478,8 +476,8 @@ def test_a_server_that_cannot_be_enabled_leaves_nobody_waiting(fresh: tuple[Any,
     assert not facts.server
 
 
-def test_a_server_somebody_waits_for_is_left_to_the_watcher(fresh: tuple[Any, Any, int]) -> None:
-    """Destroyed, it would take with it all that could still let them go on."""
+def test_server_with_blocked_vcpu_is_left_for_supervisor(fresh: tuple[Any, Any, int]) -> None:
+    """After its destruction, the vCPUs could never be unblocked."""
     lib, facts, server = fresh
     facts.free_ports = 0
     assert lib.fake_watch() == -errno.ENOSPC

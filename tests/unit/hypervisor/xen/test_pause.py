@@ -1,6 +1,4 @@
-"""The Xen adapter's suspend, dirty log and records on fake libraries: whose suspend it is, whose log, and what Xen's
-own reader of the stream expects.
-"""
+"""The Xen backend's suspend, dirty log and stream records on fake libraries, including races with xl save."""
 
 from __future__ import annotations
 
@@ -13,10 +11,10 @@ import pytest
 
 from tests.support.fakes.hypervisor import SECOND
 from tests.support.fakes.libxen import ANSWERS_ONLY, IGNORES, STOPS, STOPS_UNANSWERED
-from tests.support.fakes.pause import CLEAN, FINAL, PEEK, Guest, compile_fake_pause
+from tests.support.fakes.pause import CLEAN, FINAL, PEEK, SuspendRig, compile_fake_pause
 
 POWEROFF, REBOOT, SUSPEND, CRASH = 0, 1, 2, 3  # shutdown reasons
-SHORT = 1  # ns: a timeout that has passed at the first look
+SHORT = 1  # ns; expires before the first poll
 
 
 @pytest.fixture(scope="session")
@@ -25,8 +23,8 @@ def fake_pause(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 @pytest.fixture
-def guest(fake_pause: Any) -> Iterator[Guest]:
-    made = Guest(fake_pause)
+def guest(fake_pause: Any) -> Iterator[SuspendRig]:
+    made = SuspendRig(fake_pause)
     yield made
     made.lib.fake_detach()
 
@@ -34,19 +32,17 @@ def guest(fake_pause: Any) -> Iterator[Guest]:
 # -------------------------------------------------------------------- suspend and resume
 
 
-def test_epochs_come_and_go(guest: Guest) -> None:
+def test_suspend_and_resume_are_repeatable_and_idempotent(guest: SuspendRig) -> None:
     for epoch in range(1, 6):
         assert guest.suspend() == 0
-        assert guest.suspend() == 0  # it stands already, and it is ours
+        assert guest.suspend() == 0  # already suspended by this engine
         assert guest.resume() == guest.resume() == 0
-        assert guest.facts.resumes == guest.facts.told == epoch
+        assert guest.facts.resumes == guest.facts.store_resumes == epoch
     assert not guest.foreign
 
 
-def test_a_guest_goes_on_with_all_its_registers(guest: Guest) -> None:
-    """Xen forgets some registers when the result of the guest's hypercall is set, and the guest's kernel would not
-    notice.
-    """
+def test_resume_preserves_extended_registers(guest: SuspendRig) -> None:
+    """Xen clears them when the hypercall's result is set, which the guest kernel would not notice."""
     guest.facts.vectors = 0xA5A5
     guest.facts.fail_vectors = 2
     assert guest.suspend() == 0
@@ -55,7 +51,7 @@ def test_a_guest_goes_on_with_all_its_registers(guest: Guest) -> None:
     assert guest.facts.vectors == 0xA5A5
 
 
-def test_a_pause_allocates_nothing(guest: Guest) -> None:
+def test_checkpoint_allocates_nothing(guest: SuspendRig) -> None:
     assert guest.begin_log() == 0
     before = guest.facts.buffers
     assert guest.suspend() == 0
@@ -64,23 +60,23 @@ def test_a_pause_allocates_nothing(guest: Guest) -> None:
     assert guest.facts.buffers == before > 0
 
 
-def test_only_a_suspended_guest_has_a_context(guest: Guest) -> None:
+def test_context_and_final_harvest_require_suspended_guest(guest: SuspendRig) -> None:
     assert guest.context() == -errno.EINVAL
     assert guest.harvest(FINAL)[0] == -errno.EINVAL
 
 
-def test_a_request_that_is_not_taken_is_withdrawn(guest: Guest) -> None:
+def test_unacknowledged_request_is_withdrawn(guest: SuspendRig) -> None:
     guest.facts.manner = IGNORES
     assert guest.suspend(SHORT) == -errno.ETIMEDOUT
     assert guest.node == b""
     assert guest.resume() == 0
     assert guest.facts.resumes == 0
     guest.facts.manner = STOPS
-    assert guest.suspend() == guest.resume() == 0  # and nobody else is suspected
+    assert guest.suspend() == guest.resume() == 0  # and no foreign suspend is suspected
     assert not guest.foreign
 
 
-def test_a_write_in_between_does_not_lose_the_withdrawal(guest: Guest) -> None:
+def test_withdrawal_survives_transaction_conflict(guest: SuspendRig) -> None:
     guest.facts.manner = IGNORES
     guest.facts.broken_in = True
     assert guest.suspend(SHORT) == -errno.ETIMEDOUT
@@ -88,13 +84,13 @@ def test_a_write_in_between_does_not_lose_the_withdrawal(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("when", ["before-resume", "before-suspend", "never"])
-def test_a_guest_that_stops_late_is_still_ours(guest: Guest, when: str) -> None:
+def test_late_suspend_is_resumed(guest: SuspendRig, when: str) -> None:
     guest.facts.manner = ANSWERS_ONLY
     assert guest.suspend(SHORT) == -errno.EINPROGRESS
     assert guest.late
     if when == "before-resume":
         guest.lib.fake_stop(SUSPEND)
-    assert guest.resume() == (when == "before-resume"), "it says so"
+    assert guest.resume() == (when == "before-resume"), "a late suspend is reported"
     assert guest.facts.resumes == (when == "before-resume")
     if when == "before-suspend":
         guest.lib.fake_stop(SUSPEND)
@@ -104,8 +100,8 @@ def test_a_guest_that_stops_late_is_still_ours(guest: Guest, when: str) -> None:
     assert not guest.foreign
 
 
-def test_a_guest_that_stops_after_a_failure_is_still_ours(guest: Guest) -> None:
-    """The request is out, and nobody can tell whether it was taken."""
+def test_suspend_after_query_failure_is_resumed(guest: SuspendRig) -> None:
+    """The request is pending, and it is unknown whether the guest has acknowledged it."""
     guest.facts.manner = ANSWERS_ONLY
     guest.facts.unseen_at = 2
     assert guest.suspend() == -errno.ENOMEM
@@ -116,7 +112,7 @@ def test_a_guest_that_stops_after_a_failure_is_still_ours(guest: Guest) -> None:
     assert not guest.foreign
 
 
-def test_only_the_last_harvest_asks_for_what_xen_holds_writable(guest: Guest) -> None:
+def test_only_final_harvest_uses_final_mode(guest: SuspendRig) -> None:
     assert guest.begin_log() == 0
     assert guest.harvest(CLEAN)[0] == 0
     assert guest.facts.log_mode == 0
@@ -126,19 +122,19 @@ def test_only_the_last_harvest_asks_for_what_xen_holds_writable(guest: Guest) ->
 
 
 @pytest.mark.parametrize("reason", [POWEROFF, REBOOT, CRASH])
-def test_an_end_is_no_suspend(guest: Guest, reason: int) -> None:
+def test_suspend_of_terminated_guest_fails(guest: SuspendRig, reason: int) -> None:
     guest.lib.fake_stop(reason)
     assert guest.suspend() == -errno.ESHUTDOWN
 
 
-def test_a_domain_that_vanishes_suspended_is_not_resumed(guest: Guest) -> None:
+def test_domain_destroyed_while_suspended_is_not_resumed(guest: SuspendRig) -> None:
     assert guest.suspend() == 0
     guest.facts.gone = True
     guest.facts.flags = 0  # Xen refuses to resume it
     assert guest.resume() == guest.suspend() == -errno.ESHUTDOWN
 
 
-def test_a_suspend_by_somebody_else_is_left_alone(guest: Guest) -> None:
+def test_foreign_suspend_is_not_resumed(guest: SuspendRig) -> None:
     guest.ask(b"suspend")
     guest.lib.fake_stop(SUSPEND)
     assert guest.suspend() == -errno.EBUSY
@@ -147,7 +143,7 @@ def test_a_suspend_by_somebody_else_is_left_alone(guest: Guest) -> None:
     assert guest.facts.resumes == 0
 
 
-def test_the_log_of_a_guest_that_stopped_for_somebody_else_is_left_to_him(guest: Guest) -> None:
+def test_harvest_during_foreign_suspend_keeps_log(guest: SuspendRig) -> None:
     assert guest.begin_log() == 0
     guest.lib.fake_dirty(3)
     guest.ask(b"suspend")
@@ -158,7 +154,7 @@ def test_the_log_of_a_guest_that_stopped_for_somebody_else_is_left_to_him(guest:
 
 
 @pytest.mark.parametrize("word", [b"poweroff", b"suspend"])
-def test_what_others_asked_before_is_not_overwritten(guest: Guest, word: bytes) -> None:
+def test_pending_foreign_request_is_not_overwritten(guest: SuspendRig, word: bytes) -> None:
     guest.facts.manner = IGNORES
     guest.ask(word)
     assert guest.suspend() == -errno.EBUSY
@@ -166,8 +162,8 @@ def test_what_others_asked_before_is_not_overwritten(guest: Guest, word: bytes) 
     assert guest.resume() == 0
 
 
-def test_one_who_asks_while_ours_is_under_way_has_the_guest(guest: Guest) -> None:
-    """xl save writes between our request and the guest's answer: the guest answers both, and xl reads its memory."""
+def test_foreign_request_during_own_request_takes_guest(guest: SuspendRig) -> None:
+    """xl save writes between the request and its acknowledgement. The guest acknowledges both, and xl reads memory."""
     assert guest.suspend() == guest.resume() == 0
     guest.facts.interposed = b"suspend"
     assert guest.suspend() == 0
@@ -176,8 +172,8 @@ def test_one_who_asks_while_ours_is_under_way_has_the_guest(guest: Guest) -> Non
     assert guest.facts.resumes == 1
 
 
-def test_what_is_on_its_way_yet_is_waited_for(guest: Guest) -> None:
-    """Our request and xl's have come to us, and the guest's answer to both not yet: it is not the answer to ours."""
+def test_resume_waits_for_watch_events_in_transit(guest: SuspendRig) -> None:
+    """The events of both requests have arrived, but not that of the acknowledgement. xl's must not pass for it."""
     guest.facts.interposed = b"suspend"
     guest.facts.prompt = 2
     assert guest.suspend() == 0
@@ -186,15 +182,15 @@ def test_what_is_on_its_way_yet_is_waited_for(guest: Guest) -> None:
     assert guest.facts.resumes == 0
 
 
-def test_the_pause_does_not_wait_for_xenstored(guest: Guest) -> None:
-    """Another thread asks it meanwhile who else has."""
+def test_checkpoint_does_not_block_on_xenstored(guest: SuspendRig) -> None:
+    """A separate thread reads control/shutdown."""
     for _ in range(5):
         assert guest.suspend() == guest.resume() == 0
     assert guest.facts.waited == 0
 
 
-def test_a_guest_that_stops_for_somebody_else_is_not_taken_for_ours(guest: Guest) -> None:
-    """The guest has answered xl, and stops. Our request comes in between, and must not be obeyed later."""
+def test_suspend_for_earlier_foreign_request_is_not_resumed(guest: SuspendRig) -> None:
+    """The guest has acknowledged xl's request. The engine's request follows, and must not be served later."""
     guest.ask(b"suspend")
     guest.ask(b"")  # the guest's answer
     guest.facts.manner = STOPS_UNANSWERED
@@ -204,23 +200,23 @@ def test_a_guest_that_stops_for_somebody_else_is_not_taken_for_ours(guest: Guest
     assert guest.node == b""
 
 
-def test_one_who_asks_in_the_pause_has_the_guest(guest: Guest) -> None:
+def test_foreign_request_during_checkpoint_takes_guest(guest: SuspendRig) -> None:
     assert guest.suspend() == 0
     guest.ask(b"suspend")
     assert guest.resume() == -errno.ESHUTDOWN
     assert guest.foreign
     assert guest.facts.resumes == 0
-    assert guest.node == b""  # else he would wait for the guest's answer
+    assert guest.node == b""  # otherwise xl would wait for the acknowledgement
 
 
-def test_a_guest_runs_on_though_xenstored_dies_in_the_pause(guest: Guest) -> None:
+def test_guest_is_resumed_when_xenstored_dies_during_checkpoint(guest: SuspendRig) -> None:
     assert guest.suspend() == 0
     guest.facts.no_store = True
     assert guest.resume() < 0, "the engine has to know"
     assert guest.facts.resumes == 1
 
 
-def test_a_poweroff_asked_in_the_pause_is_the_guests_to_answer(guest: Guest) -> None:
+def test_poweroff_request_during_checkpoint_is_kept(guest: SuspendRig) -> None:
     assert guest.suspend() == 0
     guest.ask(b"poweroff")
     assert guest.resume() == 0
@@ -229,8 +225,8 @@ def test_a_poweroff_asked_in_the_pause_is_the_guests_to_answer(guest: Guest) -> 
 
 
 @pytest.mark.parametrize("word", [b"poweroff", b"reboot"])
-def test_a_guest_that_is_powering_off_goes_on_suspending_for_us(guest: Guest, word: bytes) -> None:
-    """The guest has answered xl, and takes its time. Unless we undo each of our suspends, it never powers off."""
+def test_guest_that_is_shutting_down_is_still_resumed(guest: SuspendRig, word: bytes) -> None:
+    """The guest has acknowledged xl's request and is shutting down slowly. It finishes only if it is resumed."""
     assert guest.suspend() == guest.resume() == 0
     guest.ask(word)
     guest.ask(b"")  # the guest's answer
@@ -240,8 +236,8 @@ def test_a_guest_that_is_powering_off_goes_on_suspending_for_us(guest: Guest, wo
     assert guest.facts.resumes == 3
 
 
-def test_a_request_that_somebody_wrote_over_ours_is_his(guest: Guest) -> None:
-    """xl takes an emptied node for the guest's answer, and our next suspend for its own, of a guest that runs again."""
+def test_foreign_request_that_overwrote_own_is_not_withdrawn(guest: SuspendRig) -> None:
+    """xl would take the empty node for an acknowledgement, and the engine's next suspend for its own."""
     guest.facts.manner = IGNORES
     guest.facts.interposed = b"suspend"
     assert guest.suspend(SHORT) == -errno.EBUSY
@@ -253,7 +249,7 @@ def test_a_request_that_somebody_wrote_over_ours_is_his(guest: Guest) -> None:
     assert guest.facts.resumes == 0
 
 
-def test_a_guest_that_stops_late_for_an_older_request_of_ours_is_ours(guest: Guest) -> None:
+def test_late_suspend_for_earlier_own_request_is_resumed(guest: SuspendRig) -> None:
     guest.facts.manner = ANSWERS_ONLY
     assert guest.suspend(SHORT) == -errno.EINPROGRESS
     guest.facts.manner = STOPS_UNANSWERED  # asked once more, it stops for the first request
@@ -264,7 +260,7 @@ def test_a_guest_that_stops_late_for_an_older_request_of_ours_is_ours(guest: Gue
     assert guest.facts.resumes == 1
 
 
-def test_one_who_asks_a_late_guest_has_it(guest: Guest) -> None:
+def test_foreign_request_to_late_guest_takes_guest(guest: SuspendRig) -> None:
     guest.facts.manner = ANSWERS_ONLY
     assert guest.suspend(SHORT) == -errno.EINPROGRESS
     guest.facts.manner = STOPS_UNANSWERED
@@ -275,7 +271,7 @@ def test_one_who_asks_a_late_guest_has_it(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("when", ["before-suspend", "in-suspend"])
-def test_a_guest_that_stops_late_for_a_dead_engine_is_ours(guest: Guest, when: str) -> None:
+def test_late_suspend_for_dead_engine_is_resumed(guest: SuspendRig, when: str) -> None:
     guest.inherit()
     if when == "before-suspend":
         guest.lib.fake_stop(SUSPEND)
@@ -285,14 +281,14 @@ def test_a_guest_that_stops_late_for_a_dead_engine_is_ours(guest: Guest, when: s
     assert not guest.foreign
     assert not guest.late
     assert guest.facts.resumes == 1
-    guest.lib.fake_stop(SUSPEND)  # by somebody else: nothing of the dead one's is out any more
+    guest.lib.fake_stop(SUSPEND)  # a foreign suspend: the dead engine's request is no longer pending
     assert guest.suspend() == -errno.EBUSY
 
 
-# -------------------------------------------------------------------- what those know who find us dead
+# -------------------------------------------------------------------- the suspend marker, for cleanup after a crash
 
 
-def test_a_request_is_known_to_be_out_until_the_guest_has_been_resumed(guest: Guest) -> None:
+def test_marker_is_set_until_resume(guest: SuspendRig) -> None:
     assert guest.asked == 0
     assert guest.suspend(10 * SECOND) == 0
     assert guest.asked == 10 * SECOND
@@ -300,7 +296,7 @@ def test_a_request_is_known_to_be_out_until_the_guest_has_been_resumed(guest: Gu
     assert guest.asked == 0
 
 
-def test_a_request_that_was_withdrawn_is_not_out_and_one_that_was_taken_is(guest: Guest) -> None:
+def test_marker_is_cleared_by_withdrawal_but_kept_after_acknowledgement(guest: SuspendRig) -> None:
     guest.facts.manner = IGNORES
     assert guest.suspend(SHORT) == -errno.ETIMEDOUT
     assert guest.asked == 0
@@ -309,10 +305,10 @@ def test_a_request_that_was_withdrawn_is_not_out_and_one_that_was_taken_is(guest
     assert guest.asked == SHORT
     guest.facts.manner = IGNORES
     assert guest.suspend(SHORT) == -errno.ETIMEDOUT
-    assert guest.asked == SHORT, "that of before is"
+    assert guest.asked == SHORT, "the earlier request is still pending"
 
 
-def test_of_a_guest_that_is_somebody_elses_nothing_is_out(guest: Guest) -> None:
+def test_marker_is_cleared_by_foreign_suspend(guest: SuspendRig) -> None:
     guest.facts.interposed = b"suspend"
     assert guest.suspend() == 0
     assert guest.resume() == -errno.ESHUTDOWN
@@ -320,7 +316,7 @@ def test_of_a_guest_that_is_somebody_elses_nothing_is_out(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("word", [b"poweroff", b"suspend"])
-def test_what_was_not_asked_is_not_out(guest: Guest, word: bytes) -> None:
+def test_marker_is_not_set_by_refused_suspend(guest: SuspendRig, word: bytes) -> None:
     guest.facts.manner = IGNORES
     guest.ask(word)
     assert guest.suspend() == -errno.EBUSY
@@ -335,7 +331,7 @@ def test_what_was_not_asked_is_not_out(guest: Guest, word: bytes) -> None:
 CANARIES = {0, 256, 512, 768}
 
 
-def test_canaries_are_all_that_an_idle_guest_dirties(guest: Guest) -> None:
+def test_idle_guest_has_only_canaries_dirty(guest: SuspendRig) -> None:
     assert guest.begin_log() == 0
     seen = [guest.harvest() for _ in range(6)]
     assert {status for status, _ in seen} == {0}
@@ -343,7 +339,7 @@ def test_canaries_are_all_that_an_idle_guest_dirties(guest: Guest) -> None:
     assert set.union(*(pages for _, pages in seen)) == CANARIES
 
 
-def test_canaries_sit_where_the_guest_does_not_write(guest: Guest) -> None:
+def test_canaries_avoid_pages_that_guest_writes(guest: SuspendRig) -> None:
     assert guest.begin_log() == 0
     guest.harvest()
     for _ in range(5):
@@ -354,19 +350,19 @@ def test_canaries_sit_where_the_guest_does_not_write(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("theft", ["clean", "restart", "off"])
-def test_a_log_in_other_hands_is_noticed(guest: Guest, theft: str) -> None:
+def test_foreign_use_of_log_is_detected(guest: SuspendRig, theft: str) -> None:
     assert guest.begin_log() == 0
     assert guest.harvest()[0] == 0
     if theft == "off":
         guest.facts.log_on = False
     else:
-        guest.lib.fake_clean()  # a new beginning is all clean, too
+        guest.lib.fake_clean()  # a restarted log is clean, too
     assert guest.harvest()[0] < 0
     assert guest.thefts == 1
 
 
-def test_what_is_taken_out_of_anothers_log_goes_back(guest: Guest) -> None:
-    """xl migrate begins its own log, and reads it only after a first copy: it would never send those pages."""
+def test_pages_harvested_from_foreign_log_are_marked_again(guest: SuspendRig) -> None:
+    """xl migrate restarts the log and reads it only after its first pass, so it would never send those pages."""
     assert guest.begin_log() == 0
     guest.lib.fake_clean()
     pages = {3, 130, 131, 700, guest.NR_PFNS - 2}
@@ -379,8 +375,8 @@ def test_what_is_taken_out_of_anothers_log_goes_back(guest: Guest) -> None:
     assert guest.NR_PFNS - 1 not in left, "Xen refuses to mark the last one"
 
 
-def test_a_guest_that_writes_to_a_canary_hides_no_theft(guest: Guest) -> None:
-    """A thief misses all pages in its log that become dirty from then on."""
+def test_write_to_one_canary_does_not_hide_theft(guest: SuspendRig) -> None:
+    """Otherwise the other process would miss every page that becomes dirty from then on."""
     assert guest.begin_log() == 0
     guest.lib.fake_clean()
     guest.lib.fake_dirty(256)
@@ -388,8 +384,8 @@ def test_a_guest_that_writes_to_a_canary_hides_no_theft(guest: Guest) -> None:
     assert guest.thefts == 1
 
 
-def test_a_page_that_was_given_back_is_no_theft(guest: Guest) -> None:
-    """The page is clean, and so is the one that comes in its place."""
+def test_ballooned_out_canary_is_no_theft(guest: SuspendRig) -> None:
+    """The page is clean, and so is its replacement."""
 
     def forget(pfn: int) -> None:
         guest.facts.log[pfn // 64] &= ~(1 << pfn % 64)
@@ -399,7 +395,7 @@ def test_a_page_that_was_given_back_is_no_theft(guest: Guest) -> None:
     forget(0)
     assert guest.harvest() == (0, CANARIES - {0})
     assert guest.harvest()[0] == 0
-    guest.lib.fake_request()  # another one's: gone and back before the harvest
+    guest.lib.fake_request()  # the others are removed and added again before the harvest
     for pfn in CANARIES:
         forget(pfn)
     assert guest.harvest()[0] == 0
@@ -408,8 +404,8 @@ def test_a_page_that_was_given_back_is_no_theft(guest: Guest) -> None:
     assert guest.harvest()[0] == -errno.ESTALE
 
 
-def test_what_is_taken_out_of_a_log_that_may_be_anothers_goes_back_until_that_is_known(guest: Guest) -> None:
-    """xl migrate may begin while the guest gives pages back; our next canaries would hide it."""
+def test_pages_from_suspect_log_are_marked_again_until_resolved(guest: SuspendRig) -> None:
+    """xl migrate may start while the guest balloons, and the next canaries would hide that."""
     assert guest.begin_log() == 0
     guest.lib.fake_request()
     guest.lib.fake_clean()
@@ -417,17 +413,17 @@ def test_what_is_taken_out_of_a_log_that_may_be_anothers_goes_back_until_that_is
     for pfn in (*pages, guest.NR_PFNS - 1):
         guest.lib.fake_dirty(pfn)
     assert guest.harvest() == (0, pages | {guest.NR_PFNS - 1})
-    assert guest.doubts == 1
+    assert guest.suspicions == 1
     for _ in range(2):
         assert guest.harvest()[1] - CANARIES == pages, "they went back, and no others"
-    guest.lib.xen_log_is_ours(guest.domain, guest.doubts)
-    assert guest.doubts == 0
+    guest.lib.xen_log_resolve(guest.domain, guest.suspicions)
+    assert guest.suspicions == 0
     guest.harvest()
     assert guest.harvest()[1] <= CANARIES
     assert guest.thefts == 0
 
 
-def test_a_pfn_that_has_no_memory_holds_no_canary(guest: Guest) -> None:
+def test_unpopulated_pfn_is_no_canary(guest: SuspendRig) -> None:
     """Xen marks nothing there; and up to 4.19.4 and 4.20.2 not even the page that comes in later."""
     assert guest.begin_log() == 0
     assert guest.harvest() == (0, CANARIES)
@@ -438,7 +434,7 @@ def test_a_pfn_that_has_no_memory_holds_no_canary(guest: Guest) -> None:
     assert guest.thefts == 0
 
 
-def test_harvest_adds_to_what_is_there_and_peek_keeps_the_log(guest: Guest) -> None:
+def test_peek_keeps_log_and_clean_clears_it(guest: SuspendRig) -> None:
     assert guest.harvest()[0] == -errno.EINVAL  # it is off
     assert guest.thefts == 0
     assert guest.begin_log() == 0
@@ -450,7 +446,7 @@ def test_harvest_adds_to_what_is_there_and_peek_keeps_the_log(guest: Guest) -> N
 
 
 @pytest.mark.parametrize("error", [errno.EINTR, errno.EAGAIN, errno.EBUSY])
-def test_an_interrupted_harvest_has_lost_nothing(guest: Guest, error: int) -> None:
+def test_interrupted_harvest_loses_nothing(guest: SuspendRig, error: int) -> None:
     assert guest.begin_log() == 0
     guest.lib.fake_dirty(5)
     guest.facts.fail_log = error
@@ -458,23 +454,23 @@ def test_an_interrupted_harvest_has_lost_nothing(guest: Guest, error: int) -> No
     assert guest.harvest() == (0, {5} | CANARIES)
 
 
-def test_a_log_for_which_there_was_no_memory_is_of_no_use_any_more(guest: Guest) -> None:
-    """Xen gives it to nobody until it is begun anew; and whose it is then, only an attach can tell."""
+def test_log_after_allocation_failure_is_unrecoverable(guest: SuspendRig) -> None:
+    """Xen refuses to read it until it is restarted, and only a new attach can determine its owner then."""
     assert guest.begin_log() == 0
     guest.facts.fail_log = errno.ENOMEM
     assert guest.harvest()[0] == -errno.ENOTRECOVERABLE
     assert guest.facts.logs_ended == 0
 
 
-def test_a_log_that_cannot_begin_is_left_off(guest: Guest) -> None:
-    """A log that was left on would look like somebody else's to every later engine."""
+def test_failed_log_start_leaves_log_disabled(guest: SuspendRig) -> None:
+    """Every later engine would take an enabled log for that of another process."""
     guest.facts.fail_mark = errno.ENOMEM
     assert guest.begin_log() == -errno.ENOMEM
     guest.facts.fail_mark = 0
     assert guest.begin_log() == 0
 
 
-def test_a_harvest_that_may_have_lost_pages_says_so(guest: Guest) -> None:
+def test_harvest_that_may_have_lost_pages_fails(guest: SuspendRig) -> None:
     assert guest.begin_log() == 0
     guest.facts.short_log = 64
     assert guest.harvest()[0] == -errno.EPROTO
@@ -500,20 +496,20 @@ def records(data: bytes) -> list[tuple[int, bytes]]:
     return found
 
 
-def test_the_tail_of_an_epoch(guest: Guest) -> None:
+def test_context_has_tsc_registers_and_params(guest: SuspendRig) -> None:
     assert guest.suspend() == 0
     tail = guest.context()
     assert isinstance(tail, bytes)
     (tsc, context, params) = records(tail)
     assert tsc == (0x08, struct.pack("<IIQII", 1, 2400000, 0x1122334455667788, 3, 0))
-    assert context == (0x09, b"\xc7" * 1003)  # as long as Xen said this time
+    assert context == (0x09, b"\xc7" * 1003)  # the actual size
     assert params == (0x0A, struct.pack("<IIQQQQ", 2, 0, 1, 0xFEFFC, 17, 0xFEFFF))
-    # Xen is asked for no more than it said it needs (1008): all of that has to fit.
-    assert [guest.context(room) for room in (8, 40, 1047, len(tail) - 1)] == [-errno.ENOSPC] * 4
+    # The buffer must hold the maximum size that Xen reports (1008).
+    assert [guest.context(capacity) for capacity in (8, 40, 1047, len(tail) - 1)] == [-errno.ENOSPC] * 4
     assert guest.context(len(tail)) == tail
 
 
-def test_what_begins_the_stream(guest: Guest) -> None:
+def test_static_records_have_headers_and_cpu_policies(guest: SuspendRig) -> None:
     start = guest.static_records()
     assert isinstance(start, bytes)
     assert start[:24] == struct.pack(">QIIHHI", (1 << 64) - 1, 0x58454E46, 3, 0, 0, 0)
