@@ -59,3 +59,8 @@ def print_error(text: str) -> None:
         print(f"checkpointd: {text}", file=sys.stderr)
     except OSError:
         discard(2)
+
+
+def printable(text: str) -> str:
+    """Replace non-printable characters with `?`. Names come from guests and peers, and may contain anything."""
+    return "".join(c if c.isprintable() else "?" for c in text)

@@ -1,3 +1,1 @@
-"""Finds out whether protection would begin and a failover would work: gather.py collects facts, local_checks.py
-judges.
-"""
+"""`checkpointd check`: gather.py collects facts, and local_checks.py and peer_checks.py evaluate them."""

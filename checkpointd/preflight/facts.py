@@ -1,4 +1,4 @@
-"""Defines the facts that a preflight judges: plain values, so that the judgement can be tested without a host."""
+"""The inputs of the preflight checks: plain values, so that the checks can be tested without a host."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.xen.eligibility import BuildInfo
     from checkpointd.net.checks import InterfaceProblems
     from checkpointd.util.errors import CheckpointdError
+    from checkpointd.util.problem import Problem
     from checkpointd.wire.messages import CheckReply
 
 
 @dataclass(frozen=True, slots=True)
-class Engine:
-    """The engine that is attached to a domain, or a dead one that has left its state file behind."""
+class EngineFacts:
+    """The engine that is attached to a domain, or a dead one that has left its state file."""
 
-    pid: int | None  # None: its host does not say
+    pid: int | None  # None: unknown
     alive: bool
-    # From the status of a running `checkpointd primary`: its --secondary (None: no primary of this run directory
-    # reports the guest), and why the guest is not protected ("": it is).
+    # From the status of a running primary: its --secondary (None: no primary in this run directory has the guest), and
+    # why the guest is not protected.
     secondary: str | None = None
-    problem: str = ""
+    problem: Problem | None = None
 
     @property
     def protects(self) -> bool:
@@ -36,73 +37,69 @@ class Engine:
 
 @dataclass(frozen=True, slots=True)
 class DomainFacts:
-    """Describes the guest, and what was seen of it on its own host: its state, its engine, its devices."""
+    """The guest on its own host: state, engine and devices."""
 
     info: DomainInfo
-    build: BuildInfo | None  # None: an embedded guest, which has nothing that could make it unfit
+    build: BuildInfo | None  # None: an embedded guest, which is always eligible
     state: str  # "running", "paused", "suspended", "ended", "crashed"
-    engine: Engine | None = None
-    says_it_suspends: bool = True  # the guest's kernel has said that it can suspend
-    log_trouble: str | None = ""  # why the dirty log cannot begin; None: not tried
+    engine: EngineFacts | None = None
+    advertises_suspend: bool = True  # the guest's kernel has set control/feature-suspend
+    dirty_log_problem: Problem | None = None  # why the dirty log cannot be enabled
     devices: tuple[Device, ...] = ()
-    pod_pages: int = 0  # pages promised to the guest that have no memory yet (populate on demand)
+    pod_pages: int = 0  # populate-on-demand pages that are not backed by memory yet
     vcpus: int = 1
-    cpu: CpuPolicy = field(default_factory=CpuPolicy)  # what the guest sees of its CPU
-    # Why the output of a vif in dom0 cannot be held, by the vif's name there. One that is missing here can be held.
+    cpu: CpuPolicy = field(default_factory=CpuPolicy)  # the CPU features visible to the guest
+    # The vifs whose output cannot be buffered, by their name in dom0.
     obstacles: InterfaceProblems = field(default_factory=dict)
-    boot_file: str = ""  # the file by which this host starts the guest when it boots; "": there is none
-    missing_modules: tuple[str, ...] = ()  # that dom0's kernel would need to replicate the guest's disks
+    boot_file: str = ""  # the file that makes this host start the guest at boot; "": none
+    missing_modules: tuple[str, ...] = ()  # kernel modules that dom0 needs to replicate the guest's disks
     # By a vif's name in dom0: the smallest burst of its ingress policers, as a time (ns) at the policer's rate.
     policers: dict[str, int] = field(default_factory=dict, kw_only=True)
-    drivers: tuple[str, ...] = ()  # what a Windows guest says of its PV drivers
+    drivers: tuple[str, ...] = ()  # the PV driver versions that a Windows guest reports
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
-    """Describes the secondary: its answer, and what was seen while it answered."""
+class PeerFacts:
+    """The secondary's reply, and what was measured while querying it."""
 
-    checked: CheckReply
+    reply: CheckReply
     clock_ahead_ns: int  # how far its wall clock is ahead of ours
-    bulk_trouble: str = ""  # why the bulk port does not answer; "": it does
-    shared_link: str = ""  # how guests of this host share its link to the secondary; "": they do not
+    bulk_problem: Problem | None = None
+    shared_link: str = ""  # describes how this host's guests share the replication link, if they do
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """The options of `checkpointd primary` that are judged. Sizes are in bytes."""
+class PrimaryConfig:
+    """The options of `checkpointd primary` that the checks depend on. Sizes are in bytes."""
 
-    arena: int
-    arenas: int
-    mapping_budget: int | None  # None: not set by the user
-    delta_cache: int  # 0: there is none
+    checkpoint_buffer: int
+    checkpoint_buffers: int
+    mapping_budget: int | None  # None: the default
+    delta_cache: int  # 0: compression is off
     unsafe_disk: bool
     unsafe_output: bool
     unsafe_untested_xen: bool
-    secondary: str  # its address, for messages
-    # Why --peer-fence-command cannot be run; "": it can, as far as is known; None: there is none.
-    standby_fence: str | None = None
-    interval: int = 0  # ns; the longest time between two epochs; 0: not known
+    secondary: str  # its address
+    has_peer_fence: bool = False
+    peer_fence_problem: Problem | None = None  # why --peer-fence-command cannot be executed
+    interval: int = 0  # ns; the longest time between two epochs; 0: unknown
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """All facts of one preflight. In place of a fact that could not be seen stands the error that says why; `primary`
-    would meet the same error.
-    """
+    """All inputs of one preflight. An unavailable fact is replaced by its error, which `primary` would also raise."""
 
-    wanted: Wanted
-    # "xen" or "embedded". The judgement compares with these names, because many of its items exist for one kind only:
-    # Xen's release, CPU policies, vNUMA. A question to the hypervisor would only hide that, and a judgement asks
-    # nobody.
+    config: PrimaryConfig
+    # "xen" or "embedded". The checks are pure, and many apply only to Xen: its version, CPU policies, vNUMA.
     hypervisor: str
     release: str  # of checkpointd
-    tested: tuple[str, ...]  # releases of Xen that tests have run on
+    tested: tuple[str, ...]  # the Xen versions that this release was tested with
     may_call_xen: bool = True  # this process may make hypercalls
     libraries: tuple[str, ...] = ()  # file names of Xen's libraries in this process
-    native_trouble: CheckpointdError | None = None
-    hypervisor_trouble: CheckpointdError | None = None
-    domain: DomainFacts | CheckpointdError | None = None  # None: there is no hypervisor to ask
-    here: Capacity | CheckpointdError | None = None
-    keys_trouble: CheckpointdError | None = None
-    peer: Peer | CheckpointdError | None = None  # None: the secondary was not asked
-    not_asked: str = ""  # why the secondary was not asked
+    native_error: CheckpointdError | None = None
+    hypervisor_error: CheckpointdError | None = None
+    domain: DomainFacts | CheckpointdError | None = None  # None: the hypervisor is unavailable
+    capacity: Capacity | CheckpointdError | None = None  # of this host
+    keys_error: CheckpointdError | None = None
+    peer: PeerFacts | CheckpointdError | None = None  # None: the secondary was not queried
+    no_secondary: Problem | None = None  # none was specified, and none runs on this host

@@ -1,7 +1,7 @@
-"""Gathers the facts that a preflight judges, in the order in which `checkpointd primary` would meet them.
+"""Gathers the facts for the preflight checks, in the order in which `checkpointd primary` would encounter them.
 
-Nothing here changes the guest, attaches to it or opens a session. A fact that cannot be seen is kept as the error that
-says why, so that one run finds everything that is wrong.
+Nothing here changes the guest, attaches to it or opens a session. If a fact is unavailable, the error is stored in its
+place, so that one run reports every problem.
 """
 
 from __future__ import annotations
@@ -27,41 +27,44 @@ from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.hypervisor.xen import inspection, versions
 from checkpointd.hypervisor.xen.devices import devices_of
 from checkpointd.net import shared_link
-from checkpointd.preflight.client import TIMEOUT, ask
-from checkpointd.preflight.facts import DomainFacts, Engine, Facts, Wanted
+from checkpointd.preflight.client import TIMEOUT, query_secondary
+from checkpointd.preflight.facts import DomainFacts, EngineFacts, Facts, PrimaryConfig
 from checkpointd.primary import main
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
 from checkpointd.wire.messages import CheckRequest
 from checkpointd.wire.sockets import new_context
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
-    from checkpointd.preflight.facts import Peer
+    from checkpointd.preflight.facts import PeerFacts
 
-NOBODY: Final = str(UUID(int=0))  # the UUID in CHECK if no guest was found
+NIL_UUID: Final = str(UUID(int=0))  # sent in CHECK if the guest was not found
 
-# Xen's libraries that the adapter calls (hypervisor/xen/csrc/libs.c), without those that they load themselves.
+# The Xen libraries that the backend calls (hypervisor/xen/csrc/libs.c), without their dependencies.
 _LIBRARY: Final = re.compile(r"/(libxen(?:ctrl|guest|foreignmemory|evtchn|devicemodel|store)\.so[.\d]*)$", re.MULTILINE)
 
 
 def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
-    """Gather all facts that can be seen now. `timeout`, in seconds, is that of ask()."""
+    """Gather all available facts. `timeout`: see query_secondary()."""
     kind = options.hypervisor
     if kind == "auto":
         kind = "xen" if versions.is_dom0() else "embedded"
+    fence = options.peer_fence_command
     facts = Facts(
-        wanted=Wanted(
-            arena=options.checkpoint_buffer,
-            arenas=options.checkpoint_buffers,
+        config=PrimaryConfig(
+            checkpoint_buffer=options.checkpoint_buffer,
+            checkpoint_buffers=options.checkpoint_buffers,
             mapping_budget=options.mapping_budget,
             delta_cache=options.delta_cache if options.compression != "off" else 0,
             unsafe_disk=options.unsafe_disk,
             unsafe_output=options.unsafe_output,
             unsafe_untested_xen=options.unsafe_untested_xen,
             secondary=str(options.secondary),
-            standby_fence=_trouble_of(options.peer_fence_command),
+            has_peer_fence=fence is not None,
+            peer_fence_problem=check_executable("--peer-fence-command", fence) if fence else None,
             interval=options.interval or options.max_interval,  # --interval auto has no fixed value: assume a long one
         ),
         hypervisor=kind,
@@ -73,26 +76,21 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
     try:
         native.self_test()
     except CheckpointdError as error:
-        facts = replace(facts, native_trouble=error)
+        facts = replace(facts, native_error=error)
     generations: tuple[str, ...] = ()
     try:
-        facts = replace(facts, here=measure(kind))
-        # Accept any release of Xen here: local_checks.py says whether tests have run on it.
+        facts = replace(facts, capacity=measure(kind))
+        # Accept any Xen version here. The checks report whether it is tested.
         allow = UnsafeOptions(disk=True, output=True, untested=True)
         hypervisor = choose_hypervisor(kind, options.run_dir, options.namespace, allow)
     except CheckpointdError as error:
-        facts = replace(facts, hypervisor_trouble=error)
+        facts = replace(facts, hypervisor_error=error)
     else:
         libraries = xen_libraries() if kind == "xen" else ()
         facts = replace(facts, libraries=libraries, domain=_domain(hypervisor, options))
         if isinstance(facts.domain, DomainFacts):
             generations = _generations(hypervisor, options.state_dir, facts.domain.info)
-    return _other_side(facts, options, timeout, generations)
-
-
-def _trouble_of(standby_fence: tuple[str, ...] | None) -> str | None:
-    """See Wanted.standby_fence."""
-    return None if standby_fence is None else str(check_executable("--peer-fence-command", standby_fence) or "")
+    return _with_peer(facts, options, timeout, generations)
 
 
 def xen_libraries(maps: Path = Path("/proc/self/maps")) -> tuple[str, ...]:
@@ -115,13 +113,14 @@ def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | Ch
     return replace(domain, engine=_with_status(domain.engine, info, options.run_dir))
 
 
-def _with_status(engine: Engine, info: DomainInfo, run_dir: Path) -> Engine:
-    """Add what the guest's primary reports. Returns `engine` unchanged if no primary answers."""
+def _with_status(engine: EngineFacts, info: DomainInfo, run_dir: Path) -> EngineFacts:
+    """Add what the guest's primary reports. Returns `engine` unchanged if no primary responds."""
     with suppress(CheckpointdError):
         for entry in registry.running(run_dir):
             if (entry.role, entry.id, entry.domid) == ("primary", info.uuid, info.domid):
                 status = control.send_command(entry, "status")
-                return replace(engine, pid=entry.pid, secondary=status.get("secondary"), problem=status["not_ready"])
+                problem = Problem("not-ready", status["not_ready"]) if status["not_ready"] else None
+                return replace(engine, pid=entry.pid, secondary=status.get("secondary"), problem=problem)
     return engine
 
 
@@ -136,7 +135,7 @@ def _embedded_domain(info: DomainInfo) -> DomainFacts:
 
     view = toolstack.look(info)
     return DomainFacts(
-        info, None, "paused" if view.paused else "running", Engine(None, alive=True) if view.engine else None
+        info, None, "paused" if view.paused else "running", EngineFacts(None, alive=True) if view.engine else None
     )
 
 
@@ -149,17 +148,17 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
 
     libs = lib.open_libs(untested=True)
     left = engine_state.load(run_dir, info.domid)
-    engine = Engine(left.engine.pid, left.engine_running) if left else None
+    engine = EngineFacts(left.engine.pid, left.engine_running) if left else None
     attached = engine is not None and engine.alive
     described = lib.ffi.new("struct xen_dominfo *")
     status = lib.lib.xen_domain_state(libs, info.domid, described)
-    lib.check(status, f"Xen does not describe domain {info.domid}")
-    look = inspection.inspect_domain(info.domid, engine_attached=attached)
+    lib.check(status, f"Cannot query domain {info.domid}")
+    inspected = inspection.inspect_domain(info.domid, engine_attached=attached)
     config = xl.configuration(info.domid)
     store = lib.Xenstore(libs)
     try:
         devices = devices_of(store, info.domid)
-        says = store.read(f"/local/domain/{info.domid}/control/feature-suspend")
+        suspend = store.read(f"/local/domain/{info.domid}/control/feature-suspend")
         drivers = f"/local/domain/{info.domid}/drivers"
         named = tuple(store.read(f"{drivers}/{number}") or "" for number in store.list(drivers))
     finally:
@@ -169,12 +168,12 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
         config,
         _state(described.flags, attached=attached),
         engine,
-        says == "1",
-        str(look.dirty_log_problem or ""),
+        suspend == "1",
+        inspected.dirty_log_problem,
         devices,
-        look.pod_pages,
+        inspected.pod_pages,
         int(described.max_vcpu_id) + 1,
-        look.cpu,
+        inspected.cpu,
         obstacles_for(info.domid, devices),
         str(autostart.starts_at_boot(info.uuid, info.name) or ""),
         missing_modules(),
@@ -184,9 +183,7 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
 
 
 def _state(flags: int, *, attached: bool) -> str:
-    """Return the state of a Xen guest, as DomainFacts names it. A guest that an engine has stopped for an epoch counts
-    as running.
-    """
+    """Return DomainFacts.state for a Xen guest. One that an engine has suspended for a checkpoint counts as running."""
     from checkpointd.hypervisor.xen.lib import end_reason, lib
 
     end = end_reason(flags)
@@ -197,16 +194,16 @@ def _state(flags: int, *, attached: bool) -> str:
     return "paused" if flags & lib.XEN_STATE_PAUSED else "running"
 
 
-# -------------------------------------------------------------------- the other side
+# -------------------------------------------------------------------- the secondary
 
 
-def _other_side(facts: Facts, options: PrimaryOptions, timeout: float, generations: tuple[str, ...]) -> Facts:
+def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, generations: tuple[str, ...]) -> Facts:
     try:
         keys, endpoint = main.client_keys(options)
     except CheckpointdError as error:
-        return replace(facts, keys_trouble=error)
+        return replace(facts, keys_error=error)
     info = facts.domain.info if isinstance(facts.domain, DomainFacts) else None
-    check = CheckRequest(NOBODY, "", boot_id())
+    check = CheckRequest(NIL_UUID, "", boot_id())
     if info:
         config = str(info.config.get("xl", ""))
         volumes = str(info.config.get("volumes", ""))
@@ -222,13 +219,14 @@ def _other_side(facts: Facts, options: PrimaryOptions, timeout: float, generatio
         )
     context = new_context()
     try:
-        answered = ask(context, endpoint, keys, check, timeout)
-        peer: Peer | CheckpointdError = replace(answered, shared_link=shared_link.describe(endpoint.host))
+        found = query_secondary(context, endpoint, keys, check, timeout)
+        peer: PeerFacts | CheckpointdError = replace(found, shared_link=shared_link.describe(endpoint.host))
     except CheckpointdError as error:
         peer = error
     finally:
         context.term()
     default = PrimaryOptions.__dataclass_fields__["secondary"].default
     if isinstance(peer, CheckpointdError) and options.secondary == default:
-        return replace(facts, not_asked=f"none was named, and none runs on this machine: {peer}")
+        message = f"No secondary was specified, and none is running on this host: {peer}"
+        return replace(facts, no_secondary=Problem("no-secondary", message, "Add --secondary HOST."))
     return replace(facts, peer=peer)

@@ -1,7 +1,7 @@
-"""Judges whether a guest can be protected: one item for each fact that decides it (pure).
+"""Checks whether a guest can be protected from this host (pure).
 
-The items come in the order in which `checkpointd primary` would meet them, so it would end with the first refusal. Some
-facts are refused here although `primary` accepts them: those with which a failover could not succeed.
+The checks run in the order in which `checkpointd primary` would encounter them, so the first refusal is the error with
+which it would exit. They also refuse conditions that `primary` accepts, if a failover could not succeed under them.
 """
 
 from __future__ import annotations
@@ -14,8 +14,20 @@ from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY
 from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH, check_devices
 from checkpointd.hypervisor.xen.eligibility import CHECK_NAMES, SMALLER_P2M, outdated_driver, problems
 from checkpointd.native import DIGEST_SIZE
-from checkpointd.preflight.peer_checks import judge_secondary
-from checkpointd.preflight.result import MIB, PER_PFN, Item, Verdict, failed, mib, refused, version_item
+from checkpointd.preflight.peer_checks import check_secondary
+from checkpointd.preflight.result import (
+    MIB,
+    PER_PFN,
+    CheckResult,
+    Verdict,
+    check_xen_version,
+    failed,
+    mib,
+    ok,
+    refused,
+    unknown,
+    warning,
+)
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, UnsupportedGuestError
 
 if TYPE_CHECKING:
@@ -23,285 +35,268 @@ if TYPE_CHECKING:
 
     from checkpointd.hypervisor.capacity import Capacity
     from checkpointd.hypervisor.xen.devices import Device
-    from checkpointd.preflight.facts import DomainFacts, Facts
+    from checkpointd.preflight.facts import DomainFacts, Facts, PrimaryConfig
+
+_DEVICE_CHECKS: Final = {DISK: "disk", NETWORK: "output", **dict.fromkeys(PASSTHROUGH, "passthrough")}
+_NO_DEVICE: Final = {"disk": "None.", "output": "The guest has no network interface.", "passthrough": "None."}
+# dom0 cannot detect a disk that the guest attaches over the network, so every guest with a vif and no disk gets this.
+_POSSIBLE_NETWORK_DISK: Final = warning(
+    "disk",
+    "possible-network-disk",
+    "The guest has no Xen disk. A guest with a network disk (iSCSI, NBD, RBD) cannot be protected: it does not suspend "
+    "while it waits for that disk, and its requests are buffered until the next checkpoint is acknowledged.",
+    "If it has such a disk, attach the disk in dom0 and pass it to the guest as a Xen disk.",
+)
 
 
-def judge(facts: Facts) -> list[Item]:
-    """Return one item for each fact that decides whether the guest can be protected."""
-    items = [*_software(facts)]
-    domain, here, peer = facts.domain, facts.here, facts.peer
+def run_checks(facts: Facts) -> list[CheckResult]:
+    """Run all checks, those of the secondary included."""
+    results = [*_software(facts)]
+    domain, capacity, peer = facts.domain, facts.capacity, facts.peer
     if isinstance(domain, CheckpointdError):
-        items.append(failed("domain", domain))
+        results.append(failed("domain", domain))
     elif domain is not None:
-        items += _guest(domain, facts)
-    if facts.keys_trouble:
-        items.append(failed("keys", facts.keys_trouble))
+        results += _guest(domain, facts)
+    if facts.keys_error:
+        results.append(failed("keys", facts.keys_error))
     else:
-        items.append(Item("keys", Verdict.OK, "this side has its key, and one to know the secondary by"))
-    if isinstance(here, CheckpointdError):
-        items.append(failed("memory here", here))
-    elif here is not None and not isinstance(domain, CheckpointdError | None):
-        items += [_memory_here(domain, facts, here), *_mappings(domain, facts, here)]
+        results.append(ok("keys", "This host has a key pair and the secondary's public key."))
+    if isinstance(capacity, CheckpointdError):
+        results.append(failed("memory", capacity))
+    elif capacity is not None and not isinstance(domain, CheckpointdError | None):
+        results += [_memory(domain, facts.config, capacity), *_mappings(domain, facts.config, capacity)]
     if isinstance(peer, CheckpointdError):
-        items.append(failed("ports", peer))
+        results.append(failed("ports", peer))
     elif peer is not None:
-        items += judge_secondary(peer, facts)
-    elif facts.keys_trouble:
-        items.append(Item("secondary", Verdict.UNKNOWN, "not asked, for want of keys", "see `keys`"))
-    elif facts.not_asked:
-        items.append(Item("secondary", Verdict.UNKNOWN, facts.not_asked, "say --secondary ADDRESS"))
-    return items
+        results += check_secondary(peer, facts)
+    elif facts.keys_error:
+        results.append(unknown("secondary", "no-keys", "Not queried, because a key is missing.", "Fix `keys` first."))
+    elif problem := facts.no_secondary:
+        results.append(unknown("secondary", problem.code, problem.message, problem.hint))
+    return results
 
 
-def exit_code(items: Sequence[Item]) -> int:
-    """Return 0 if nothing is refused, otherwise the exit code of the first refusal."""
-    return next((item.exit_code for item in items if item.verdict is Verdict.REFUSED), 0)
+def exit_code(results: Sequence[CheckResult]) -> int:
+    """Return the exit code of the first refusal, or 0."""
+    return next((result.exit_code for result in results if result.verdict is Verdict.REFUSED), 0)
 
 
-# -------------------------------------------------------------------- this host
-
-
-def _software(facts: Facts) -> Iterator[Item]:
-    if facts.native_trouble:
-        yield failed("checkpointd", facts.native_trouble)
+def _software(facts: Facts) -> Iterator[CheckResult]:
+    if facts.native_error:
+        yield failed("checkpointd", facts.native_error)
     else:
-        yield Item("checkpointd", Verdict.OK, f"release {facts.release}, its compiled half passes its self-test")
-    here = facts.here
+        yield ok("checkpointd", f"Version {facts.release}. The native module passes its self-test.")
     if facts.hypervisor == "xen" and not facts.may_call_xen:
-        yield refused("privilege", "this process may not call Xen", "run it as root, in dom0")
+        yield refused("privilege", "no-privilege", "This process cannot make hypercalls.", "Run it as root in dom0.")
     elif facts.hypervisor == "xen":
-        yield Item("privilege", Verdict.OK, "this process may call Xen")
-    if facts.hypervisor_trouble:
-        yield failed("hypervisor", facts.hypervisor_trouble)
+        yield ok("privilege", "This process can make hypercalls.")
+    if facts.hypervisor_error:
+        yield failed("hypervisor", facts.hypervisor_error)
     elif facts.hypervisor != "xen":
-        yield Item("hypervisor", Verdict.OK, "embedded: guests are processes of this machine")
-    elif here is not None and not isinstance(here, CheckpointdError):
-        yield version_item(
-            "hypervisor", here.xen, facts.tested, allowed=facts.wanted.unsafe_untested_xen, libraries=facts.libraries
+        yield ok("hypervisor", "Embedded: guests are processes on this host.")
+    elif not isinstance(facts.capacity, CheckpointdError | None):
+        allowed = facts.config.unsafe_untested_xen
+        yield check_xen_version(
+            "hypervisor", facts.capacity.xen, facts.tested, allowed=allowed, libraries=facts.libraries
         )
 
 
-def _guest(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
+def _guest(domain: DomainFacts, facts: Facts) -> Iterator[CheckResult]:
     info = domain.info
-    yield Item(
-        "domain", Verdict.OK, f"{info.domid} ({info.name}), {info.ram_pages * PAGE_SIZE // MIB} MiB, UUID {info.uuid}"
-    )
-    unfit = problems(domain.build) if domain.build else []
-    if not any(CHECK_NAMES[reason.code] == "type" for reason in unfit):
-        yield Item("type", Verdict.OK, domain.build.kind.upper() if domain.build else "embedded")
-    yield from (
-        refused(CHECK_NAMES[reason.code], reason.message, reason.hint, UnsupportedGuestError) for reason in unfit
-    )
-    if info.p2m_problem:
-        yield refused("address space", info.p2m_problem.message, SMALLER_P2M, UnsupportedGuestError)
+    yield ok("domain", f"{info.domid} ({info.name}), {info.ram_pages * PAGE_SIZE // MIB} MiB, UUID {info.uuid}")
+    unsupported = problems(domain.build) if domain.build else []
+    if not any(CHECK_NAMES[problem.code] == "type" for problem in unsupported):
+        yield ok("type", domain.build.kind.upper() if domain.build else "embedded")
+    for problem in unsupported:
+        yield refused(CHECK_NAMES[problem.code], problem.code, problem.message, problem.hint, UnsupportedGuestError)
+    if p2m := info.p2m_problem:
+        yield refused("address space", p2m.code, p2m.message, SMALLER_P2M, UnsupportedGuestError)
     yield _state(domain)
     yield _engine(domain)
-    # Xen itself stops an HVM guest that has no drivers for it.
-    if not domain.says_it_suspends and not (domain.build and domain.build.kind == "hvm"):
-        yield Item(
+    # Xen itself suspends an HVM guest that has no PV drivers.
+    if not domain.advertises_suspend and not (domain.build and domain.build.kind == "hvm"):
+        yield warning(
             "suspend",
-            Verdict.WARNING,
-            "the guest's kernel has not said that it can suspend, which is how it is stopped for an epoch",
-            "if it is booting, look again; if it came here by a failover or a migration, it does not say so again, and "
-            "all is well; Linux needs CONFIG_XEN and CONFIG_HIBERNATE_CALLBACKS",
+            "suspend-not-advertised",
+            "The guest's kernel has not advertised support for suspend, which every checkpoint requires.",
+            "If the guest is booting, repeat this check. After a failover or a migration this warning is harmless. "
+            "Linux needs CONFIG_XEN and CONFIG_HIBERNATE_CALLBACKS.",
         )
     if driver := outdated_driver(domain.drivers):
-        yield Item(
+        yield warning(
             "drivers",
-            Verdict.WARNING,
-            f"{driver}: this driver of Windows connects all devices anew after each epoch",
-            "update the guest's PV drivers to 8.2 or later",
+            "outdated-driver",
+            f"The Windows driver {driver} reconnects all devices after every checkpoint.",
+            "Update the guest's PV drivers to 8.2 or later.",
         )
-    if domain.log_trouble:
-        yield refused("dirty log", domain.log_trouble, "end what has it, and look again")
-    elif domain.log_trouble is None:
-        yield Item("dirty log", Verdict.UNKNOWN, "not tried", "ask on the guest's host, as root in dom0")
-    elif domain.engine and domain.engine.alive:
-        yield Item("dirty log", Verdict.OK, "an engine has it")
+    if log := domain.dirty_log_problem:
+        yield refused("dirty log", log.code, log.message, log.hint or "Stop whatever uses the dirty log, and retry.")
     else:
-        yield Item("dirty log", Verdict.OK, "can begin")
-    yield from _devices(domain, facts)
-    yield from _policers(domain, facts.wanted.interval)
+        yield ok("dirty log", "In use by the primary." if domain.engine and domain.engine.alive else "Available.")
+    yield from _devices(domain, facts.config)
+    yield from _policers(domain, facts.config.interval)
     if facts.hypervisor == "xen":
-        yield from _layout(domain)
+        yield _populate_on_demand(domain)
+        yield _autostart(domain)
 
 
-def _state(domain: DomainFacts) -> Item:
+def _state(domain: DomainFacts) -> CheckResult:
     match domain.state:
         case "running":
-            return Item("state", Verdict.OK, "running")
+            return ok("state", "Running.")
         case "paused":
             return refused(
                 "state",
-                "paused: a guest that does not run cannot be asked to stop for an epoch",
-                "unpause it, unless it was taken over: an engine leaves it paused then (look on the other host first)",
+                "guest-paused",
+                "The guest is paused, so it cannot respond to a suspend request.",
+                "Check the other host first: a primary leaves its guest paused after a failover. Otherwise unpause it.",
             )
         case "suspended" if domain.engine is not None:
-            return Item(
+            return warning(
                 "state",
-                Verdict.WARNING,
-                "suspended, by an engine that is gone",
-                "a new primary lets it go on, and so does `checkpointd recover`",
+                "guest-left-suspended",
+                "The guest was left suspended by a primary that has died.",
+                "A new primary resumes it, and so does `checkpointd recover`.",
             )
         case "suspended":
             return refused(
                 "state",
-                "suspended, and not by an engine of ours: a save or a migration is under way, or was broken off",
-                f"wait for its end; if none is under way, `checkpointd recover --domid {domain.info.domid} --force`",
+                "guest-suspended",
+                "The guest is suspended, and not by checkpointd: a save or a migration is running or was interrupted.",
+                f"Wait for it. If none is running: `checkpointd recover --domid {domain.info.domid} --force`.",
             )
         case state:
-            return refused("state", f"{state}: it will not run again", "start it anew")
+            return refused("state", "guest-stopped", f"The guest has {state}.", "Restart the guest.")
 
 
-def _engine(domain: DomainFacts) -> Item:
-    engine, domid = domain.engine, domain.info.domid
+def _engine(domain: DomainFacts) -> CheckResult:
+    engine = domain.engine
     if engine is None:
-        return Item("engine", Verdict.OK, "none is attached")
-    who = f"process {engine.pid}" if engine.pid is not None else "another process"
+        return ok("engine", "None is attached.")
+    who = f"Process {engine.pid}" if engine.pid is not None else "Another process"
     if engine.protects:
-        return Item("engine", Verdict.OK, f"{who} protects it, with the secondary at {engine.secondary}")
+        return ok("engine", f"{who} protects the guest, with the secondary at {engine.secondary}.")
     if engine.alive and engine.secondary is not None:
-        text = f"{who} is attached, but the guest is not protected: {engine.problem}"
-        return refused("engine", text, "see `checkpointd status`", DomainBusyError)
+        message = f"{who} is attached, but the guest is not protected: {engine.problem}"
+        return refused("engine", "engine-not-ready", message, "See `checkpointd status`.", DomainBusyError)
     if engine.alive:
-        return refused("engine", f"{who} protects it already", "one engine at a time: end that first", DomainBusyError)
-    return Item(
+        hint = "A guest can have only one primary. Stop that process first."
+        return refused("engine", "engine-attached", f"{who} already protects the guest.", hint, DomainBusyError)
+    return warning(
         "engine",
-        Verdict.WARNING,
-        f"{who} protected it and is gone, and its traces are still there",
-        f"a new primary takes over from it; to do without: `checkpointd recover --domid {domid}`",
+        "engine-died",
+        f"{who} protected the guest, and died without cleaning up.",
+        f"A new primary cleans up. To continue without one: `checkpointd recover --domid {domain.info.domid}`.",
     )
 
 
-_DEVICE_ITEMS: Final = {DISK: "disk", NETWORK: "output", **dict.fromkeys(PASSTHROUGH, "passthrough")}
-_WITHOUT: Final = {  # texts for a Xen guest that has no such device
-    "disk": "none",
-    "output": "the guest has no network",
-    "passthrough": "none",
-}
-
-# Whether a guest has its disk on the network cannot be seen from dom0. So each guest that has a network and no disk is
-# told.
-_DISK_ELSEWHERE: Final = Item(
-    "disk",
-    Verdict.WARNING,
-    "Xen knows of none. A guest that has its disk on the network (iSCSI, NBD, RBD) cannot be protected: while it waits "
-    "for the disk it does not stop for an epoch, and what it asks of the disk is held until that epoch is acknowledged",
-    "if it has such a disk, connect it in dom0, and give it to the guest from there",
-)
-
-
-def _devices(domain: DomainFacts, facts: Facts) -> Iterator[Item]:
-    wanted = facts.wanted
-    allow = UnsafeOptions(wanted.unsafe_disk, wanted.unsafe_output, wanted.unsafe_untested_xen)
+def _devices(domain: DomainFacts, config: PrimaryConfig) -> Iterator[CheckResult]:
+    allow = UnsafeOptions(config.unsafe_disk, config.unsafe_output, config.unsafe_untested_xen)
     for device in domain.devices:
-        name = _DEVICE_ITEMS.get(device.kind, "device")
-        judgement = check_devices((device,), allow, domain.obstacles)
-        for problem in judgement.refused:
-            yield refused(name, problem.message, problem.hint, UnsupportedGuestError)
-        for problem in judgement.unprotected:
-            yield Item(name, Verdict.WARNING, problem.message, "status shows it for as long as it holds")
-        if not judgement.refused and not judgement.unprotected:
-            yield Item(name, Verdict.OK, *_fitting(device))
+        name = _DEVICE_CHECKS.get(device.kind, "device")
+        check = check_devices((device,), allow, domain.obstacles)
+        for problem in check.refused:
+            yield refused(name, problem.code, problem.message, problem.hint, UnsupportedGuestError)
+        for problem in check.unprotected:
+            yield warning(name, problem.code, problem.message, "`checkpointd status` will report this as unsafe.")
+        if not check.refused and not check.unprotected:
+            yield _supported_device(name, device)
     if domain.missing_modules and any(device.ours for device in domain.devices):
         yield refused(
             "disk",
-            f"dom0's kernel lacks modules to replicate it: {', '.join(domain.missing_modules)}",
-            "install a kernel that has them (Debian: linux-image-amd64), and boot it",
+            "missing-modules",
+            f"Disk replication needs kernel modules that dom0 does not have: {', '.join(domain.missing_modules)}.",
+            "Install and boot a kernel that has them (Debian: linux-image-amd64).",
             UnsupportedGuestError,
         )
     if domain.build is None:
-        yield Item("output", Verdict.OK, "held until its epoch is acknowledged")
+        yield ok("output", "Network output is buffered until its epoch is acknowledged.")
         return
-    there = {_DEVICE_ITEMS.get(device.kind) for device in domain.devices}
-    for name, text in _WITHOUT.items():
-        if name == "disk" and "disk" not in there and "output" in there:
-            yield _DISK_ELSEWHERE
-        elif name not in there:
-            yield Item(name, Verdict.OK, text)
+    present = {_DEVICE_CHECKS.get(device.kind) for device in domain.devices}
+    for name, message in _NO_DEVICE.items():
+        if name not in present:
+            yield _POSSIBLE_NETWORK_DISK if name == "disk" and "output" in present else ok(name, message)
 
 
-def _policers(domain: DomainFacts, interval_ns: int) -> Iterator[Item]:
+def _supported_device(name: str, device: Device) -> CheckResult:
+    if device.kind == DISK and device.ours:
+        return ok(name, f"{device} is replicated.")
+    if device.kind == DISK:
+        return ok(name, str(device), "The other host needs the same image at the same path.")
+    if device.kind == NETWORK:
+        return ok(name, f"{device} is buffered at {device.interface} in dom0 until its epoch is acknowledged.")
+    return ok(name, str(device))
+
+
+def _policers(domain: DomainFacts, interval_ns: int) -> Iterator[CheckResult]:
     """Warn about a policer whose burst is shorter than two intervals. The second one is for an epoch that is late."""
     for name, burst_ns in domain.policers.items():
         if burst_ns < 2 * interval_ns:
-            yield Item(
+            yield warning(
                 "policer",
-                Verdict.WARNING,
-                f"the tc policer on {name} has a burst of {burst_ns // 1_000_000} ms at its rate. An epoch's packets "
-                "are released at once, so it drops packets of a guest that stays below that rate",
-                f"raise its burst to {2 * interval_ns // 1_000_000} ms at its rate, or limit the guest with `rate=` in "
-                "its vif configuration instead",
+                "policer-burst",
+                f"The tc policer on {name} has a burst of {burst_ns // 1_000_000} ms at its rate. An epoch's packets "
+                "are released together, so the policer drops packets even if the guest stays below that rate.",
+                f"Raise the burst to {2 * interval_ns // 1_000_000} ms at that rate, or limit the guest with `rate=` "
+                "in its vif configuration instead.",
             )
 
 
-def _fitting(device: Device) -> tuple[str, str]:
-    """Describe a device that is no problem, and say what to see to."""
-    if device.kind == DISK and device.ours:
-        return f"{device}: what the guest writes is a part of its epochs", ""
-    if device.kind == DISK:
-        return str(device), "the other host needs the same image by the same name"
-    if device.kind == NETWORK:
-        return f"{device}: held at {device.interface} in dom0 until its epoch is acknowledged", ""
-    return str(device), ""
+def _populate_on_demand(domain: DomainFacts) -> CheckResult:
+    if not domain.pod_pages:
+        return ok("populate on demand", "Not in use.")
+    return refused(
+        "populate on demand",
+        "populate-on-demand",
+        f"{domain.pod_pages} pages are not backed by memory yet, and reading them would populate them.",
+        "Start the guest with memory equal to maxmem, or wait until it has ballooned down.",
+    )
 
 
-def _layout(domain: DomainFacts) -> Iterator[Item]:
-    if domain.pod_pages:
-        yield refused(
-            "populate on demand",
-            f"{domain.pod_pages} pages have nothing behind them yet, and looking at one would populate it",
-            "start the guest with memory equal to maxmem, or let it boot until it has ballooned down",
-        )
-    else:
-        yield Item("populate on demand", Verdict.OK, "no page of that kind")
-    if domain.boot_file:
-        yield Item(
-            "start at boot",
-            Verdict.WARNING,
-            f"this host starts it when it boots ({domain.boot_file}): after a failover it would run twice",
-            "remove that file; who runs the guest is checkpointd's business from now on",
-        )
-    else:
-        yield Item("start at boot", Verdict.OK, "not by this host")
+def _autostart(domain: DomainFacts) -> CheckResult:
+    if not domain.boot_file:
+        return ok("autostart", "This host does not start the guest at boot.")
+    return warning(
+        "autostart",
+        "autostart",
+        f"This host starts the guest at boot ({domain.boot_file}). After a failover it would run on both hosts.",
+        "Remove that file.",
+    )
 
 
-def _mappings(domain: DomainFacts, facts: Facts, here: Capacity) -> Iterator[Item]:
-    """Warn if this host lets a process keep less of the guest mapped than the engine would keep."""
+def _mappings(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> Iterator[CheckResult]:
+    """Warn if vm.max_map_count limits how much of the guest the primary can keep mapped."""
     ram = domain.info.ram_pages * PAGE_SIZE
-    if here.mappable is None or here.ballooned or min(ram, facts.wanted.mapping_budget or ram) <= here.mappable:
+    if capacity.mappable is None or capacity.ballooned or min(ram, config.mapping_budget or ram) <= capacity.mappable:
         return
     enough = 1 << (2 * ram // (EXTENT_PAGES * PAGE_SIZE)).bit_length()  # some extents have only a few pages
-    yield Item(
+    yield warning(
         "mappings",
-        Verdict.WARNING,
-        f"{mib(here.mappable)} of the guest's {mib(ram)} can be kept mapped; what it writes beyond that is mapped anew "
-        "in its pauses, which may take seconds",
-        f"`sysctl vm.max_map_count={enough}`, and the same in /etc/sysctl.d",
+        "map-count-limit",
+        f"Only {mib(capacity.mappable)} of the guest's {mib(ram)} can stay mapped. Other dirty pages are mapped during "
+        "each pause, which may take seconds.",
+        f"Run `sysctl vm.max_map_count={enough}`, and add the setting to /etc/sysctl.d.",
     )
 
 
-def _memory_here(domain: DomainFacts, facts: Facts, here: Capacity) -> Item:
+def _memory(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> CheckResult:
     if domain.engine and domain.engine.protects:
-        return Item("memory here", Verdict.OK, f"the engine has its memory, and {mib(here.memory_free)} more are free")
-    wanted, info = facts.wanted, domain.info
-    arenas = wanted.arenas * min(wanted.arena, info.nr_pfns * PAGE_SIZE)
+        return ok("memory", f"The primary has allocated its memory, and {mib(capacity.memory_free)} are still free.")
+    info = domain.info
     ram = info.ram_pages * PAGE_SIZE
-    most = wanted.mapping_budget or (MAPPED_WITH_MEMORY if here.ballooned else ram)
-    mapped = min(ram, most)
-    # A PV dom0, and any process elsewhere, pays for a mapping with entries of page tables, 8 bytes a page.
-    mappings = mapped if here.ballooned else mapped // 512
-    history = min(wanted.delta_cache, info.ram_pages * PAGE_SIZE)
-    digests = DIGEST_SIZE * info.ram_pages  # for a copy to a secondary that has an image already
-    record = RING_BYTES if any(device.ours for device in domain.devices) else 0  # of what the guest writes to its disks
-    need = arenas + mappings + history + digests + record + PER_PFN * info.nr_pfns
-    text = (
-        f"{mib(need)} of {mib(here.memory_free)}: {mib(arenas)} arenas, {mib(mappings)} mappings, "
-        f"{mib(history)} history, {mib(digests)} digests, {mib(record)} disk writes, "
-        f"{mib(PER_PFN * info.nr_pfns)} bitmaps"
-    )
-    if need <= here.memory_free:
-        return Item("memory here", Verdict.OK, text)
-    return refused(
-        "memory here", text, "lower --checkpoint-buffer, --mapping-budget or --delta-cache; or give this machine memory"
-    )
+    mapped = min(ram, config.mapping_budget or (MAPPED_WITH_MEMORY if capacity.ballooned else ram))
+    needs = {
+        "checkpoint buffers": config.checkpoint_buffers * min(config.checkpoint_buffer, info.nr_pfns * PAGE_SIZE),
+        # Except in a PVH dom0, a mapping costs only its page table entries: 8 bytes per page.
+        "mappings": mapped if capacity.ballooned else mapped // 512,
+        "delta cache": min(config.delta_cache, ram),
+        "digests": DIGEST_SIZE * info.ram_pages,  # for a resync to a secondary that already has an image
+        "write log": RING_BYTES if any(device.ours for device in domain.devices) else 0,
+        "bitmaps": PER_PFN * info.nr_pfns,
+    }
+    total, details = sum(needs.values()), ", ".join(f"{mib(size)} {name}" for name, size in needs.items())
+    message = f"The primary needs {mib(total)}, and {mib(capacity.memory_free)} are free: {details}."
+    if total <= capacity.memory_free:
+        return ok("memory", message)
+    hint = "Reduce --checkpoint-buffer, --mapping-budget or --delta-cache, or add memory to this host."
+    return refused("memory", "insufficient-memory", message, hint)

@@ -1,4 +1,4 @@
-"""Judges whether the secondary and its host could take the guest over (pure)."""
+"""Checks whether the secondary and its host could fail over the guest (pure)."""
 
 from __future__ import annotations
 
@@ -6,173 +6,166 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.preflight.result import MIB, PER_PFN, Item, Verdict, mib, refused, version_item
+from checkpointd.preflight.result import (
+    MIB,
+    PER_PFN,
+    CheckResult,
+    check_xen_version,
+    mib,
+    ok,
+    refused,
+    unknown,
+    warning,
+)
 from checkpointd.util.errors import CheckpointdError, FenceError, RefusedError, SplitBrainError, WireError
 from checkpointd.wire.messages import CheckReply, FenceStatus, parse_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.preflight.facts import DomainFacts, Facts, Peer
+    from checkpointd.preflight.facts import DomainFacts, Facts, PeerFacts, PrimaryConfig
     from checkpointd.util.domain import CpuPolicy
 
-# Memory that Xen needs for a guest beside the guest's own: page tables of HAP as libxl sizes them, 1 MiB for each vcpu
-# and 8 KiB for each MiB (libs/light: paging memory), and some for the domain itself, rounded up.
+# Xen's overhead for a guest: HAP page tables as libxl sizes them, 1 MiB per vcpu and 8 KiB per MiB (libs/light: paging
+# memory), and a rounded-up allowance for the domain itself.
 PER_VCPU: Final = MIB
 PAGING_SHARE: Final = 128
 PER_DOMAIN: Final = 4 * MIB
-# How many times the guest's memory xl may hold while it is fed: MAX_EPOCH_GROWTH of hypervisor/xen/restore/feed.py.
+# The multiple of the guest's memory that xl may buffer: MAX_EPOCH_GROWTH of hypervisor/xen/restore/feed.py.
 XL_ROUNDS: Final = 2
-# A larger difference of the clocks misleads whoever compares the logs of both hosts. Nothing else depends on it.
-CLOCKS_DIFFER_NS: Final = 1_000_000_000
+# A larger clock skew makes the logs of the two hosts hard to compare. Nothing else depends on it.
+MAX_CLOCK_SKEW_NS: Final = 1_000_000_000
 
 
-def judge_secondary(peer: Peer, facts: Facts) -> Iterator[Item]:
-    checked, domain = peer.checked, facts.domain
-    if peer.bulk_trouble:
-        yield refused("ports", peer.bulk_trouble, "open both ports, control and bulk, for this machine", WireError)
+def check_secondary(peer: PeerFacts, facts: Facts) -> Iterator[CheckResult]:
+    reply, domain = peer.reply, facts.domain
+    if problem := peer.bulk_problem:
+        yield refused("ports", problem.code, problem.message, problem.hint, WireError)
     else:
-        yield Item("ports", Verdict.OK, f"{facts.wanted.secondary} answers on both")
-    for name, shared in (("link", peer.shared_link), ("link there", checked.shared_link)):
+        yield ok("ports", f"{facts.config.secondary} responds on both ports.")
+    for name, shared in (("link", peer.shared_link), ("peer link", reply.shared_link)):
         if shared:
-            yield Item(
+            yield warning(
                 name,
-                Verdict.WARNING,
-                f"{shared}. A guest that floods this link can get the primary's host fenced",
-                "replicate over a dedicated link, or use a qdisc and switches that honour the heartbeats' priority "
-                "(docs/design/network.md, A shared link)",
+                "shared-link",
+                f"{shared.removesuffix('.')}. A guest that floods this link can get the primary's host fenced.",
+                "Replicate over a dedicated link, or use a qdisc and switches that honour the heartbeats' priority.",
             )
-    yield _release(checked, facts)
-    if domain is not None and not isinstance(domain, CheckpointdError):
-        if domain.engine and domain.engine.protects and domain.engine.secondary == facts.wanted.secondary:
-            # The free memory there no longer includes the replica and the prepared domain.
-            yield Item(
-                "memory there", Verdict.OK, f"the replica is there, and {mib(checked.memory_free)} more are free"
-            )
+    yield _versions(reply, facts)
+    if not isinstance(domain, CheckpointdError | None):
+        if domain.engine and domain.engine.protects and domain.engine.secondary == facts.config.secondary:
+            # The secondary's free memory already excludes the replica and the warm domain.
+            yield ok("peer memory", f"The replica is allocated, and {mib(reply.memory_free)} are still free.")
         else:
-            yield _memory_there(domain, checked)
+            yield _memory(domain, reply)
         if facts.hypervisor == "xen":
-            yield _cpu(domain.cpu, checked)
+            yield _cpu(domain.cpu, reply)
             if domain.build and domain.build.kind == "hvm":
-                yield _emulator(facts, checked)
-    yield _there(checked)
-    if checked.start_problem:
+                yield _device_model(facts, reply)
+    yield _existing_guest(reply)
+    if problem := reply.start_problem:
+        message = f"A failover would fail, because the other host cannot start the guest: {problem.message}"
         yield refused(
-            "start there",
-            f"the other host could not start the guest: {checked.start_problem}",
-            "mend it there: until then a failover would fail",
-            RefusedError,
+            "peer restore", problem.code, message, problem.hint or "Fix this on the other host.", RefusedError
         )
-    if checked.unverified:
-        yield Item(
-            "failover there",
-            Verdict.UNKNOWN,
-            f"cannot be tested before a failover: {checked.unverified}",
-            "test it: create a scratch guest with the same settings on the other host",
+    if reply.unverified:
+        yield unknown(
+            "peer requirements",
+            "untestable-requirement",
+            f"Cannot be tested before a failover: {reply.unverified}",
+            "To test it, create a scratch guest with the same settings on the other host.",
         )
-    if checked.starts_at_boot:
-        yield Item(
-            "start at boot there",
-            Verdict.WARNING,
-            "the other host starts such a guest when it boots: it would run twice",
-            "remove its link in /etc/xen/auto or /etc/libvirt/libxl/autostart there, and its save in /var/lib/xen/save",
+    if reply.starts_at_boot:
+        yield warning(
+            "peer autostart",
+            "peer-autostart",
+            "The other host starts this guest at boot, so the guest could run on both hosts.",
+            "On that host, remove its link in /etc/xen/auto or /etc/libvirt/libxl/autostart, and its image in "
+            "/var/lib/xen/save.",
         )
-    if checked.announce_problem:
-        yield Item(
-            "network there",
-            Verdict.WARNING,
-            f"the other host could not announce the guest on its network after a failover: {checked.announce_problem}",
-            "repair that there: otherwise others may reach the guest late",
+    if problem := reply.announce_problem:
+        message = (
+            f"Clients may reach the guest late after a failover, because it cannot be announced: {problem.message}"
         )
-    yield _fence(checked)
-    yield _without_standby(facts.wanted.standby_fence)
+        yield warning("peer network", problem.code, message, problem.hint or "Fix this on the other host.")
+    yield _fence(reply)
+    yield _peer_loss(facts.config)
     yield _clock(peer.clock_ahead_ns)
 
 
-def _release(checked: CheckReply, facts: Facts) -> Item:
-    name = "releases"
-    if checked.release != facts.release:
+def _versions(reply: CheckReply, facts: Facts) -> CheckResult:
+    name, local = "versions", facts.capacity
+    if reply.release != facts.release:
+        message = f"The secondary runs checkpointd {reply.release}, and this host {facts.release}."
+        return refused(name, "version-mismatch", message, "Install the same version on both hosts.", WireError)
+    if reply.hypervisor != facts.hypervisor:
+        message = f"The secondary uses the {reply.hypervisor} backend, and this host {facts.hypervisor}."
+        return refused(name, "hypervisor-mismatch", message, "Use the same --hypervisor on both hosts.")
+    if facts.hypervisor != "xen" or isinstance(local, CheckpointdError | None):
+        return ok(name, f"Both hosts run checkpointd {reply.release}.")
+    if _version(reply.xen) < _version(local.xen):
         return refused(
             name,
-            f"checkpointd {checked.release} there, {facts.release} here",
-            "run one release on both sides (docs/guide/operations.md, Changes)",
-            WireError,
+            "peer-xen-older",
+            f"Xen {reply.xen} on the other host is older than {local.xen} on this host. Xen supports restoring a "
+            "guest only on the same or a later version.",
+            "Upgrade the other host.",
         )
-    if checked.hypervisor != facts.hypervisor:
-        return refused(name, f"{checked.hypervisor} there, {facts.hypervisor} here", "pair hosts of one kind")
-    here = facts.here
-    if facts.hypervisor != "xen" or here is None or isinstance(here, CheckpointdError):
-        return Item(name, Verdict.OK, f"checkpointd {checked.release} on both sides")
-    if _number(checked.xen) < _number(here.xen):
-        return refused(
-            name,
-            f"Xen {checked.xen} there is older than {here.xen} here: Xen promises restoring on the same or a later one",
-            "upgrade the other host",
-        )
-    return version_item(name, checked.xen, facts.tested, allowed=facts.wanted.unsafe_untested_xen)
+    return check_xen_version(name, reply.xen, facts.tested, allowed=facts.config.unsafe_untested_xen)
 
 
-def _number(version: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in version.split(".") if part.isdecimal())
+def _version(text: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in text.split(".") if part.isdecimal())
 
 
-def _memory_there(domain: DomainFacts, checked: CheckReply) -> Item:
-    info = domain.info
+def _memory(domain: DomainFacts, reply: CheckReply) -> CheckResult:
+    name, info, storage = "peer memory", domain.info, reply.replica_storage
     ram = info.ram_pages * PAGE_SIZE
-    disk = info.nr_pfns * PAGE_SIZE  # all of the p2m, holes too (secondary/replica/image.py)
-    bookkeeping = PER_PFN * info.nr_pfns
-    xen = checked.hypervisor == "xen"
-    # libxenguest keeps a whole epoch before it applies it, beside our copy of it.
-    epochs = checked.receive_buffer * (2 if xen else 1)
-    # Memory that the daemon needs, by the choice of --replica-storage.
-    domain0 = {"memory": ram + epochs + bookkeeping, "disk": epochs + bookkeeping}
-    needs = f"{mib(domain0['memory'])} for a replica in memory, or {mib(domain0['disk'])} and {mib(disk)} of disk"
-    text = (
-        f"the daemon has {mib(checked.memory_free)} and needs: {needs}; it runs with "
-        f"--replica-storage {checked.replica_storage}"
+    disk = info.nr_pfns * PAGE_SIZE  # the entire p2m, holes included (secondary/replica/image.py)
+    xen = reply.hypervisor == "xen"
+    # libxenguest buffers each epoch before it applies it, in addition to the secondary's copy.
+    buffers = reply.receive_buffer * (2 if xen else 1)
+    overhead = buffers + PER_PFN * info.nr_pfns
+    need = {"memory": ram + overhead, "disk": overhead}.get(storage, 0)
+    message = (
+        f"The secondary has {mib(reply.memory_free)} free, and its replica storage is {storage}. It needs "
+        f"{mib(ram + overhead)} with --replica-storage memory, or {mib(overhead)} and {mib(disk)} of disk space with "
+        "--replica-storage disk."
     )
-    short = []
-    if domain0.get(checked.replica_storage, 0) > checked.memory_free:
-        short.append(f"its memory is too small for --replica-storage {checked.replica_storage}")
-    if checked.replica_storage == "disk" and disk > checked.disk_free:
-        short.append(f"its disk has {mib(checked.disk_free)} free")
+    shortages = []
+    if need > reply.memory_free:
+        shortages.append("The secondary has too little memory.")
+    if storage == "disk" and disk > reply.disk_free:
+        shortages.append(f"The secondary has only {mib(reply.disk_free)} of disk space.")
     if xen:
         guest = ram + ram // PAGING_SHARE + PER_VCPU * domain.vcpus + PER_DOMAIN
-        text += f"; Xen has {mib(checked.guest_memory_free)} and the guest needs {mib(guest)}"
-        if guest > checked.guest_memory_free:
-            short.append("Xen has not enough for the guest")
-    most = ram * XL_ROUNDS
-    if (
-        not short
-        and xen
-        and domain0.get(checked.replica_storage, 0) - checked.receive_buffer + most > checked.memory_free
-    ):
-        return Item(
-            "memory there",
-            Verdict.WARNING,
-            f"{text}; a guest that changes faster than xl takes it in may make xl hold up to {mib(most)}, too",
-            "give dom0 there so much more, or raise the interval if its memory gets short",
+        message += f" Xen has {mib(reply.guest_memory_free)} free, and the guest needs {mib(guest)}."
+        if guest > reply.guest_memory_free:
+            shortages.append("Xen has too little memory for the guest.")
+    if shortages:
+        hint = "Add memory to the other host, or change its --replica-storage"
+        if 0 < (available := reply.memory_free - (need - buffers)) < buffers:
+            hint += f", or reduce its --receive-buffer to {available * reply.receive_buffer // buffers >> 20} MiB"
+        return refused(name, "peer-insufficient-memory", " ".join([*shortages, message]), f"{hint}.", RefusedError)
+    if xen and need - reply.receive_buffer + ram * XL_ROUNDS > reply.memory_free:
+        return warning(
+            name,
+            "peer-memory-tight",
+            f"{message} If the guest writes faster than xl restores, xl may buffer up to {mib(ram * XL_ROUNDS)}.",
+            "Add that much memory to the other host's dom0, or increase --interval if it runs short.",
         )
-    if not short:
-        return Item("memory there", Verdict.OK, text)
-    hint = "give that host memory, or choose another --replica-storage there"
-    room = checked.memory_free - (domain0.get(checked.replica_storage, 0) - epochs)
-    if 0 < room < epochs:
-        hint += f", or an --receive-buffer of {room * checked.receive_buffer // epochs >> 20} MiB at most"
-    return refused("memory there", f"{' and '.join(short)}: {text}", hint, RefusedError)
+    return ok(name, message)
 
 
-def _cpu(guest: CpuPolicy, checked: CheckReply) -> Item:
-    """Judge whether the other host can give the guest the CPU that it sees. Compares as Xen does when it restores a
-    guest's CPU policy (xen/lib/x86/policy.c).
-    """
-    features, leaves = parse_words(checked.cpu_features), parse_words(checked.cpu_leaves)
+def _cpu(guest: CpuPolicy, reply: CheckReply) -> CheckResult:
+    """Check that the other host supports the guest's CPU policy, as Xen does on restore (xen/lib/x86/policy.c)."""
+    features, leaves = parse_words(reply.cpu_features), parse_words(reply.cpu_leaves)
     if not guest.features or not features or len(leaves) != len(guest.leaves):
-        return Item(
+        return unknown(
             "CPU",
-            Verdict.UNKNOWN,
-            "one of the hosts does not say what its CPU can do",
-            "compare `xl info hw_caps` of both: the other host must have all that the guest sees",
+            "cpu-unknown",
+            "One of the hosts does not report its CPU features.",
+            "Compare `xl info hw_caps` on both hosts. The other host needs every feature that the guest uses.",
         )
     missing = [
         f"{number}.{bit}"
@@ -183,105 +176,110 @@ def _cpu(guest: CpuPolicy, checked: CheckReply) -> Item:
     if missing:
         return refused(
             "CPU",
-            f"the guest sees {len(missing)} features that the other host cannot give it (word.bit of Xen's feature "
-            f"set: {', '.join(missing[:8])}{', ...' if len(missing) > 8 else ''})",
-            "mask them in the guest's configuration (cpuid=) and start it anew, or choose a host with such a CPU",
+            "cpu-features-missing",
+            f"The other host does not support {len(missing)} features of the guest's CPU (word.bit in Xen's feature "
+            f"set: {', '.join(missing[:8])}{', ...' if len(missing) > 8 else ''}).",
+            "Mask them in the guest's configuration (cpuid=) and restart the guest, or use a host with a matching CPU.",
         )
-    higher = [f"{seen:#x}, there {most:#x}" for seen, most in zip(guest.leaves, leaves, strict=True) if seen > most]
+    higher = [f"{used:#x} > {limit:#x}" for used, limit in zip(guest.leaves, leaves, strict=True) if used > limit]
     if higher:
         return refused(
             "CPU",
-            f"the guest sees higher leaves of CPUID than the other host has: up to {'; up to '.join(higher)}",
-            "start the guest on the host with the older CPU, and protect it from there",
+            "cpuid-leaves-missing",
+            f"The guest has higher CPUID leaves than the other host supports: {', '.join(higher)}.",
+            "Start the guest on the host with the older CPU, and protect it from there.",
         )
-    return Item("CPU", Verdict.OK, "all that the guest sees of its CPU is there on the other host, too")
+    return ok("CPU", "The other host supports all of the guest's CPU features.")
 
 
-def _emulator(facts: Facts, checked: CheckReply) -> Item:
-    """Judge whether the other host's device model can go on with the state of this host's."""
-    name = "device model there"
-    here = "" if isinstance(facts.here, CheckpointdError | None) else facts.here.emulator
-    if not here or not checked.emulator:
-        return Item(
+def _device_model(facts: Facts, reply: CheckReply) -> CheckResult:
+    """Check that the other host's QEMU can load the state of this host's QEMU."""
+    name = "peer device model"
+    local = "" if isinstance(facts.capacity, CheckpointdError | None) else facts.capacity.emulator
+    if not local or not reply.emulator:
+        return unknown(
             name,
-            Verdict.UNKNOWN,
-            "one of the hosts does not say which QEMU it has",
-            "the other host needs the same or a later one: see what /usr/libexec/xen-qemu-system-i386 --version says",
+            "qemu-unknown",
+            "One of the hosts does not report its QEMU version.",
+            "The other host needs the same or a later version. Compare `/usr/libexec/xen-qemu-system-i386 --version`.",
         )
-    if _number(checked.emulator) < _number(here):
+    if _version(reply.emulator) < _version(local):
         return refused(
             name,
-            f"QEMU {checked.emulator} there is older than {here} here, and does not read its state",
-            "upgrade the other host (Debian: qemu-system-xen)",
+            "peer-qemu-older",
+            f"QEMU {reply.emulator} on the other host cannot load the state of QEMU {local} on this host.",
+            "Upgrade the other host (Debian: qemu-system-xen).",
         )
-    return Item(name, Verdict.OK, f"QEMU {checked.emulator}, and {here} here")
+    return ok(name, f"QEMU {reply.emulator} on the other host, {local} on this host.")
 
 
-def _there(checked: CheckReply) -> Item:
-    if checked.split_brain:
+def _existing_guest(reply: CheckReply) -> CheckResult:
+    name = "peer guest"
+    if problem := reply.split_brain:
+        hint = f"{problem.hint} See `checkpointd runbook split brain`.".lstrip()
+        return refused(name, problem.code, problem.message, hint, SplitBrainError)
+    if reply.protected_from:
         return refused(
-            "guest there", str(checked.split_brain), "see `checkpointd runbook split brain`", SplitBrainError
-        )
-    if checked.protected_from:
-        return refused(
-            "guest there",
-            f"another guest with this one's UUID is protected by that host already, from {checked.protected_from}",
-            "if yours is a copy, give it a UUID of its own; else end the one there first",
+            name,
+            "duplicate-uuid",
+            f"The secondary already protects another guest with this UUID, from {reply.protected_from}.",
+            "If this guest is a clone, give it a new UUID. Otherwise stop the other guest first.",
             RefusedError,
         )
-    if checked.guest_here:
+    if reply.guest_here:
         return refused(
-            "guest there",
-            "a domain with this guest's UUID lives on the other host already",
-            "if it is the guest, protect it from there to another host; if it is a leftover, destroy it",
+            name,
+            "guest-on-peer",
+            "A domain with this guest's UUID already exists on the other host.",
+            "If that domain is the current guest, protect it from that host. If it is a leftover, destroy it.",
             RefusedError,
         )
-    return Item("guest there", Verdict.OK, "none of this UUID")
+    return ok(name, "The other host has no domain with this UUID.")
 
 
-def _fence(checked: CheckReply) -> Item:
-    if checked.fence is FenceStatus.DISABLED:
-        return Item("fence", Verdict.WARNING, checked.fence_detail, "give the secondary a --fence-command")
-    if checked.fence is FenceStatus.FAILING:
-        return refused(
-            "fence",
-            checked.fence_detail,
-            "mend it on the other host: until then it never activates the guest",
-            FenceError,
-        )
-    if checked.fence is FenceStatus.UNTESTED:
-        return Item("fence", Verdict.UNKNOWN, checked.fence_detail, "give the secondary a --fence-check")
-    if checked.fence is FenceStatus.READY:
-        return Item("fence", Verdict.OK, checked.fence_detail)
-    return refused(
-        "fence",
-        "the secondary has no way to stop this host, and so would never activate the guest",
-        "give it a --fence-command; or --unsafe-no-fencing, with which both may run",
-        FenceError,
+def _fence(reply: CheckReply) -> CheckResult:
+    detail = reply.fence_detail
+    match reply.fence:
+        case FenceStatus.READY:
+            return ok("fence", detail)
+        case FenceStatus.DISABLED:
+            return warning("fence", "fencing-disabled", detail, "Set --fence-command on the secondary.")
+        case FenceStatus.UNTESTED:
+            return unknown("fence", "fence-untested", detail, "Set --fence-check on the secondary.")
+        case FenceStatus.FAILING:
+            hint = "Fix this on the other host. Until then, the secondary cannot fail over."
+            return refused("fence", "fence-failing", detail, hint, FenceError)
+        case FenceStatus.UNAVAILABLE:
+            return refused(
+                "fence",
+                "no-fence",
+                "The secondary cannot fence this host, so it would never fail over.",
+                "Set --fence-command on the secondary, or accept the risk of a split brain with --unsafe-no-fencing.",
+                FenceError,
+            )
+
+
+def _peer_loss(config: PrimaryConfig) -> CheckResult:
+    """Report what happens to the guest's output if the secondary's host is lost."""
+    if problem := config.peer_fence_problem:
+        return warning("peer loss", problem.code, problem.message, problem.hint or "Correct --peer-fence-command.")
+    if config.has_peer_fence:
+        return ok("peer loss", "If the secondary is lost, its host is fenced and network output resumes.")
+    return warning(
+        "peer loss",
+        "no-peer-fence",
+        "If the secondary's host is lost, network output stays blocked until an operator confirms that it is off.",
+        "Set --on-peer-loss continue and a --peer-fence-command that powers off that host.",
     )
 
 
-def _without_standby(trouble: str | None) -> Item:
-    """Say what becomes of the guest's users if the secondary's host is lost. `trouble`: see Wanted.standby_fence."""
-    if trouble == "":
-        return Item(
-            "standby lost", Verdict.OK, "its host is switched off, and then the guest's users have answers again"
-        )
-    return Item(
-        "standby lost",
-        Verdict.WARNING,
-        trouble or "the guest's users get no answers until somebody says that the secondary's host is off",
-        "give this side --on-peer-loss continue and a --peer-fence-command, which switches that host off",
-    )
-
-
-def _clock(ahead_ns: int) -> Item:
-    if abs(ahead_ns) <= CLOCKS_DIFFER_NS:
-        return Item("clock", Verdict.OK, "both hosts agree within a second")
-    shown = format_duration(abs(ahead_ns) // 1_000_000 * 1_000_000)
-    return Item(
+def _clock(ahead_ns: int) -> CheckResult:
+    if abs(ahead_ns) <= MAX_CLOCK_SKEW_NS:
+        return ok("clock", "The clocks of both hosts agree within a second.")
+    skew = format_duration(abs(ahead_ns) // 1_000_000 * 1_000_000)
+    return warning(
         "clock",
-        Verdict.WARNING,
-        f"the other host's is {shown} {'ahead' if ahead_ns > 0 else 'behind'}",
-        "run NTP on both: nothing here depends on it, but comparing their logs does, and the guest may",
+        "clock-skew",
+        f"The other host's clock is {skew} {'ahead' if ahead_ns > 0 else 'behind'}.",
+        "Run NTP on both hosts. Replication does not depend on it, but log comparison does, and the guest may.",
     )

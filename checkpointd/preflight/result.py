@@ -1,7 +1,8 @@
-"""Defines a finding of a preflight: an item with its verdict."""
+"""The result of one preflight check, and helpers that the local checks and the peer checks share."""
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
@@ -9,7 +10,7 @@ from typing import Final
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 
 MIB: Final = 1 << 20
-# Bytes of bookkeeping for each pfn of the p2m, holes included: up to twelve bitmaps, and the places of mapped extents.
+# Bytes of metadata for each pfn of the p2m, holes included: up to twelve bitmaps, and the table of mapped extents.
 PER_PFN: Final = 2
 
 
@@ -21,47 +22,57 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class CheckResult:
+    """One line of `checkpointd check`. `code`, `message` and `hint` are as in a Problem; a passed check has "ok"."""
+
     name: str
     verdict: Verdict
-    text: str  # what was found
-    hint: str = ""  # what to do
-    exit_code: int = 0  # of a refusal: the exit code with which `primary` would end
+    code: str
+    message: str
+    hint: str = ""
+    exit_code: int = 0  # of a refusal: the code with which `primary` would exit
 
 
-def refused(name: str, text: str, hint: str, error: type[CheckpointdError] = HypervisorError) -> Item:
-    """Return a refusal. `error` is the error by which `checkpointd primary` would end, and gives the exit code."""
-    return Item(name, Verdict.REFUSED, text, hint, error.exit_code)
+def ok(name: str, message: str, hint: str = "") -> CheckResult:
+    return CheckResult(name, Verdict.OK, "ok", message, hint)
 
 
-def failed(name: str, error: CheckpointdError) -> Item:
-    """Return a refusal because of `error`, by which something could not be looked at.
+def warning(name: str, code: str, message: str, hint: str) -> CheckResult:
+    return CheckResult(name, Verdict.WARNING, code, message, hint)
 
-    The error's text says what is wrong and, behind its last colon, what to do, which becomes the hint. If the kernel's
-    own message stands behind that colon, there is no hint.
-    """
-    text, _, hint = str(error).rpartition(": ")
-    cause = error.__cause__
-    if not text or (isinstance(cause, OSError) and hint == cause.strerror):
-        text, hint = str(error), ""
-    return Item(name, Verdict.REFUSED, text, hint, error.exit_code)
+
+def unknown(name: str, code: str, message: str, hint: str) -> CheckResult:
+    return CheckResult(name, Verdict.UNKNOWN, code, message, hint)
+
+
+def refused(
+    name: str, code: str, message: str, hint: str, error: type[CheckpointdError] = HypervisorError
+) -> CheckResult:
+    """Return a refusal. `error` is what `checkpointd primary` would raise, and determines the exit code."""
+    return CheckResult(name, Verdict.REFUSED, code, message, hint, error.exit_code)
+
+
+def failed(name: str, error: CheckpointdError) -> CheckResult:
+    """Return the refusal for a fact that could not be gathered. Its code is the error's class: "key-file-error"."""
+    code = re.sub(r"(?<=.)(?=[A-Z])", "-", type(error).__name__).lower()
+    return refused(name, code, str(error), "", type(error))
 
 
 def mib(nbytes: int) -> str:
-    """Format a size in MiB, rounded up, because that much is needed."""
+    """Format a size in MiB, rounded up."""
     return f"{-(-nbytes // MIB)} MiB"
 
 
-def version_item(
+def check_xen_version(
     name: str, version: str, tested: tuple[str, ...], *, allowed: bool, libraries: tuple[str, ...] = ()
-) -> Item:
-    """Judge whether tests have run on this version of Xen, on either host. `allowed`: the user accepts any version.
-    `libraries`: file names of Xen's libraries, to be shown.
-    """
-    found = f"; its libraries: {', '.join(libraries)}" if libraries else ""
+) -> CheckResult:
+    """Check that a host's Xen version is tested. `allowed`: --unsafe-untested-xen. `libraries`: file names to show."""
+    found = f" Libraries: {', '.join(libraries)}." if libraries else ""
     if version in tested:
-        return Item(name, Verdict.OK, f"Xen {version}: tests have run on it{found}")
-    text = f"Xen {version}: tests have run on {' and '.join(tested)} only{found}"
+        return ok(name, f"Xen {version} is supported.{found}")
+    message = f"Xen {version} is untested. This release was tested with {' and '.join(tested)}.{found}"
     if allowed:
-        return Item(name, Verdict.WARNING, text, "allowed by --unsafe-untested-xen")
-    return refused(name, text, "run one of those, or accept the risk with --unsafe-untested-xen")
+        return warning(name, "untested-xen", message, "Allowed by --unsafe-untested-xen.")
+    return refused(
+        name, "untested-xen", message, "Use a tested version, or accept the risk with --unsafe-untested-xen."
+    )

@@ -15,7 +15,7 @@ import shtab
 
 from checkpointd import __version__
 from checkpointd.cli.main import COMMANDS, exit_codes
-from tests.support.docs.command_line import commands, options, subcommands, usage, whole
+from tests.support.docs.command_line import commands, full_parser, options, subcommands, usage
 
 if TYPE_CHECKING:
     import argparse
@@ -74,7 +74,7 @@ def escaped(text: str) -> str:
 
 
 def main(root: Path) -> None:
-    parser = whole()
+    parser = full_parser()
     pages = {"checkpointd": first_page(parser)}
     for name, command in subcommands(parser).items():
         pages[f"checkpointd-{name}"] = page(f"checkpointd {name}", COMMANDS[name], command)

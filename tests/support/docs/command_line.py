@@ -1,4 +1,4 @@
-"""The whole command line at once, for what is made from it: the reference, manual pages, completions of shells."""
+"""The complete command line, as input for the reference, the manual pages and shell completion."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import importlib
 import os
 from collections.abc import Iterator
 
-# The defaults of the daemons' user, whoever makes the documents.
+# Document root's defaults, regardless of the current user.
 os.environ |= {"CHECKPOINTD_STATE_DIR": "/var/lib/checkpointd", "CHECKPOINTD_RUN_DIR": "/run/checkpointd"}
 os.environ.pop("COLUMNS", None)
 
-from checkpointd.cli import main  # only now: it reads the environment
+from checkpointd.cli import main  # imported late, because it reads the environment
 
 
-def whole() -> argparse.ArgumentParser:
-    """Make a parser that has each command with all its options. (main() makes only the one that it runs.)"""
+def full_parser() -> argparse.ArgumentParser:
+    """Build a parser with every command and all its options. (main() builds only the command that it runs.)"""
     parser = main.build_parser(None)
     for name, command in subcommands(parser).items():
         module = importlib.import_module(f"checkpointd.cli.{name}")
@@ -45,7 +45,7 @@ def usage(parser: argparse.ArgumentParser) -> str:
 
 
 def options(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
-    """Yield what a command takes, except other commands: how it is written, and what it is."""
+    """Yield the syntax and the help of each argument of a command, except its subcommands."""
     formatter = parser._get_formatter()
     for action in parser._actions:
         if action.help is not argparse.SUPPRESS and not isinstance(action, argparse._SubParsersAction):

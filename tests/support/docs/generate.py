@@ -1,6 +1,7 @@
-"""Writes the documents that are made from others or from the code (`deploy/docs`).
+"""Writes the generated documents (`deploy/docs`).
 
-The runbook as a web page lies beside the dashboard, so that the Prometheus that raises an alert also says what to do.
+The HTML runbook is installed beside the dashboard, so that the Prometheus server that raises an alert also serves its
+runbook section.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ td {{ padding: 2px 12px 2px 0; vertical-align: top }}
 
 
 def anchor(heading: str) -> str:
-    """Return the name that GitHub gives to a heading."""
+    """Return GitHub's anchor for a heading."""
     return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
@@ -49,13 +50,13 @@ def runbook_page() -> str:
         if token.type == "heading_open":
             token.attrSet("id", anchor(content.content))
     html = markdown.renderer.render(tokens, markdown.options, {})
-    # Other documents are not served there: their links become text.
+    # Other documents are not served there, so links to them become text.
     return PAGE.format(re.sub(r'<a href="[^#][^"]*">(.*?)</a>', r"\1", html))
 
 
 def of_reference(what: str) -> Callable[[], str]:
     def make() -> str:
-        from tests.support.docs import reference  # only now: it sets the defaults of root's daemons for this process
+        from tests.support.docs import reference  # imported late, because it changes the environment of this process
 
         return str(getattr(reference, what)())
 
@@ -72,7 +73,7 @@ MADE: dict[str, Callable[[], str]] = {
 def main(check: bool) -> int:
     old = [path for path, make in MADE.items() if _read(ROOT / path) != make()]
     for path in old:
-        print(f"{path}: {'is old, run deploy/docs' if check else 'written'}")
+        print(f"{path}: {'is out of date; run deploy/docs' if check else 'written'}")
         if not check:
             (ROOT / path).write_text(MADE[path](), encoding="utf-8")
     return int(check and bool(old))

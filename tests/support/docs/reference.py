@@ -22,7 +22,7 @@ from checkpointd.daemon.options import Setting
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
-from tests.support.docs.command_line import commands, options, whole
+from tests.support.docs.command_line import commands, full_parser, options
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 
@@ -248,7 +248,7 @@ def option(name: str, setting: Setting) -> tuple[str, ...]:
 def other_commands() -> Iterator[str]:
     """Yield a table for each command that has options, except those of the daemons."""
     known = {f"--{settings.name_of(name)}" for cls in (PrimaryOptions, SecondaryOptions) for name in settings.rows(cls)}
-    for name, command in commands(whole()):
+    for name, command in commands(full_parser()):
         of_a_daemon = name in ("primary", "secondary", "exporter", "check")
         rows = [
             (f"`{written}`", text)

@@ -80,9 +80,9 @@ def test_check_pvh_guest_passes_without_side_effects(tmp_path: Path, idle: int) 
     for _ in range(2):  # the second run shows that the first has disabled the dirty log again
         code, items = check(tmp_path, idle)
         assert code == 0, refused(items)
-        assert items["type"][0]["text"] == "PVH"
-        assert items["dirty log"][0]["text"] == "can begin"
-        assert items["output"][0]["verdict"] == items["memory here"][0]["verdict"] == "ok"
+        assert items["type"][0]["message"] == "PVH"
+        assert items["dirty log"][0]["message"] == "Available."
+        assert items["output"][0]["verdict"] == items["memory"][0]["verdict"] == "ok"
         assert items["secondary"][0]["verdict"] == "unknown"
 
 
@@ -95,7 +95,7 @@ def test_check_paused_or_missing_guest_is_refused(tmp_path: Path, idle: int) -> 
     assert (code, refused(items)) == (HypervisorError.exit_code, {"state"})
     code, items = check(tmp_path, 4000)
     assert (code, refused(items)) == (NoSuchDomainError.exit_code, {"domain"})
-    assert NAME in items["domain"][0]["text"]  # it lists the existing domains
+    assert NAME in items["domain"][0]["message"]  # it lists the existing domains
 
 
 def test_check_state_of_a_dead_engine_is_a_warning(tmp_path: Path, idle: int) -> None:
@@ -117,7 +117,7 @@ def test_check_autostart_guest_is_reported(tmp_path: Path, idle: int) -> None:
     finally:
         entry.unlink()
     assert code == 0
-    assert str(entry) in items["start at boot"][0]["text"]
+    assert str(entry) in items["autostart"][0]["message"]
 
 
 def test_check_secondary_on_the_same_host_finds_the_guest_running(tmp_path: Path, idle: int) -> None:
@@ -139,9 +139,9 @@ def test_check_secondary_on_the_same_host_finds_the_guest_running(tmp_path: Path
     finally:
         secondary.terminate()
         secondary.wait(LIMIT)
-    assert (code, refused(items)) == (RefusedError.exit_code, {"guest there"})
+    assert (code, refused(items)) == (RefusedError.exit_code, {"peer guest"})
     assert items["CPU"][0]["verdict"] == "ok", items["CPU"]
-    assert items["releases"][0]["verdict"] == items["memory there"][0]["verdict"] == "ok"
+    assert items["versions"][0]["verdict"] == items["peer memory"][0]["verdict"] == "ok"
     assert items["fence"][0]["verdict"] == "warning"
 
 
@@ -150,7 +150,7 @@ def test_check_writable_disk_needs_the_unsafe_option_and_output_is_buffered(tmp_
     with running(OTHER, config.replace("access=ro", "access=rw"), tmp_path) as domid:
         code, items = check(tmp_path, domid)
         assert (code, refused(items)) == (UnsupportedGuestError.exit_code, {"disk"})
-        assert f"held at vif{domid}.0 in dom0" in items["output"][0]["text"]
+        assert f"buffered at vif{domid}.0 in dom0" in items["output"][0]["message"]
         code, items = check(tmp_path, domid, "--unsafe-disk")
         assert (code, refused(items)) == (0, set())
         assert items["disk"][0]["verdict"] == "warning"
@@ -164,10 +164,10 @@ def test_check_read_only_disk_passes_only_without_persistent_grants(tmp_path: Pa
         code, items = check(tmp_path, domid, "--unsafe-disk")
     if persistent:
         assert (code, refused(items)) == (UnsupportedGuestError.exit_code, {"disk"})
-        assert "persistent grants" in items["disk"][0]["text"]
+        assert "persistent grants" in items["disk"][0]["message"]
     else:
         assert (code, refused(items)) == (0, set())
-        assert DISK in items["disk"][0]["text"]
+        assert DISK in items["disk"][0]["message"]
 
 
 def connected(domid: int) -> None:
@@ -194,5 +194,5 @@ def test_check_pv_guest_is_refused_with_the_reason(tmp_path: Path) -> None:
         UnsupportedGuestError.exit_code,
         {"type"} if "shadow" in capable else {"type", "dirty log"},
     )
-    assert "shadow paging" in items["type"][0]["text"]
-    assert "shadow" in capable or "shadow paging" in items["dirty log"][0]["text"]
+    assert "shadow paging" in items["type"][0]["message"]
+    assert "shadow" in capable or "shadow paging" in items["dirty log"][0]["message"]
