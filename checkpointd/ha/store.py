@@ -175,7 +175,7 @@ class EpochAllocator:
             except StateError as error:
                 if epoch >= self._end:
                     raise
-                log.error("protection ends in %d epochs: %s", self._end - epoch, error)
+                log.error("Protection ends in %d epochs unless more can be reserved. %s", self._end - epoch, error)
                 self._retry_from = epoch + RETRY_EPOCHS
 
 

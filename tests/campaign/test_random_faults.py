@@ -56,7 +56,7 @@ class FaultInjector:
                 proxy = self._random.choice(proxies)
                 proxy.cut()
                 self._wait()
-                proxy.mend()
+                proxy.heal()
             case "calls":
                 self._flaky = self._random.choice([0.005, 0.02, 0.1])
                 self._wait()

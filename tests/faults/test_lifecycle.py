@@ -416,8 +416,8 @@ def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair)
         second.cut()
         until(lambda: not engine.service._control.connected, "the loss of the connection")
         sent = engine.service._sender.sent_bytes
-        first.mend()
-        second.mend()
+        first.heal()
+        second.heal()
         engine.gate.hold(lambda header: header.epoch > held)
         until(lambda: engine.acked == held, "the ack of the epoch that was cut")
         assert engine.service._peer.session is session

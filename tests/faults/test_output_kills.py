@@ -24,7 +24,7 @@ from checkpointd.wire.messages import EngineLost, GuestCondition, Invalidate, In
 from tests.support.fakes.file_domain import DOMID, UUID
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import Network, frame, next_text
-from tests.support.rigs.wire import SESSION, Rig, answer, said, wire_rig
+from tests.support.rigs.wire import SESSION, Rig, answer, received, wire_rig
 from tests.support.rigs.xen_primary import Side, side_in
 
 VIF = "vif1.0"
@@ -191,10 +191,10 @@ def test_output_is_shut_until_the_secondary_has_retired_its_replica(rig: Rig, pl
     else:
         assert place.side.says(engine) == "bye"
     engine.kill()
-    until(lambda: said(rig, Invalidate) or released(rig), "a word of the watcher")
+    until(lambda: received(rig, Invalidate) or released(rig), "a word of the watcher")
     before = place.traffic.is_alive()
     assert not [number for number in place.traffic.seen if last < number <= before]
-    if said(rig, Invalidate):
+    if received(rig, Invalidate):
         answer(rig, Invalidate, Invalidated(SESSION))
         place.opened()
     else:
@@ -203,7 +203,7 @@ def test_output_is_shut_until_the_secondary_has_retired_its_replica(rig: Rig, pl
 
 def released(rig: Rig) -> bool:
     """Whether the watcher has said that all is undone. By then it has opened what may be opened."""
-    return any(word.guest is GuestCondition.RELEASED for word in said(rig, EngineLost))
+    return any(word.guest is GuestCondition.RELEASED for word in received(rig, EngineLost))
 
 
 @pytest.mark.parametrize("point", ["output.unplug-recorded", "output.passing", "output.cleared", "output.closed"])

@@ -1,4 +1,4 @@
-"""A process that lives is gone for nobody, whatever container he looks from, or by whatever /proc."""
+"""A live process is never reported as gone, from any namespace and with any /proc."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import wait_exit
 
 LIMIT = 60.0  # s, for an interpreter
-# Looks from there at a guest and a daemon that live here.
-LOOK = """
+# Probes, from another namespace, a guest and a daemon that run in this one.
+PROBE = """
 import json, os, sys
 from pathlib import Path
 from checkpointd.util.proc import HostIdentity, ProcessWatch, identify
@@ -43,14 +43,14 @@ FROM = {
 }
 
 
-def look(where: str, side: Side, host: Any) -> dict[str, Any]:
+def probe_from(where: str, side: Side, host: Any) -> dict[str, Any]:
     as_user = ["--user", "--map-root-user"] * (os.geteuid() != 0 and bool(FROM[where]))
     box = ["unshare", *as_user, *FROM[where]] if FROM[where] else []
     if box and subprocess.run([*box, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this user may make no such namespaces")
     run_dir = side.hypervisor.namespace.parent.parent
     done = subprocess.run(
-        [*box, sys.executable, "-P", "-c", LOOK, str(run_dir), json.dumps(asdict(host))],
+        [*box, sys.executable, "-P", "-c", PROBE, str(run_dir), json.dumps(asdict(host))],
         capture_output=True,
         text=True,
         timeout=LIMIT,
@@ -62,19 +62,19 @@ def look(where: str, side: Side, host: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("where", FROM)
-def test_who_lives_is_gone_for_nobody(primary: Side, where: str) -> None:
+def test_live_process_is_not_gone_from_any_namespace(primary: Side, where: str) -> None:
     info = primary.guest(domid=4)
     run_dir = primary.hypervisor.namespace.parent.parent
     with (
         ControlServer(run_dir, "primary-4", {}) as orders,
         Registration(run_dir, "primary", "4", domid=4, http=None, control_socket=str(orders.path)),
     ):
-        found = look(where, primary, info.host)
+        found = probe_from(where, primary, info.host)
     assert found["gone"] is not True
     assert found["alive"] is not False
     assert found["guests"] == [4]
     assert found["daemons"] == ["4"]
     assert found["itself"] is False
     wait_exit(info.host.pid, 9)
-    found = look(where, primary, info.host)
+    found = probe_from(where, primary, info.host)
     assert (found["guests"], found["daemons"]) == ([], [])

@@ -1,4 +1,4 @@
-"""Strangers and broken peers, while a good session goes on."""
+"""Unauthenticated and broken peers do not disturb a valid session."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
 
 
 class Watch:
-    """A good session whose heartbeats must go on while something happens."""
+    """A valid session whose heartbeats must continue throughout the test."""
 
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
@@ -51,36 +51,36 @@ class Watch:
 
 
 def answer_to(port: int, blob: bytes) -> bytes:
-    """Send something, and return all that comes back until the other side ends the connection."""
+    """Send `blob`, and return everything that is received until the other side closes the connection."""
     got = b""
     with socket.create_connection(("127.0.0.1", port)) as connection:
         connection.settimeout(LIMIT_S)
-        with suppress(ConnectionError):  # it may end the connection while we still speak
+        with suppress(ConnectionError):  # it may close the connection during the send
             connection.sendall(blob)
             while data := connection.recv(4096):
                 got += data
     return got
 
 
-def test_strangers_get_nothing(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+def test_unauthenticated_peers_are_denied(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     watch = Watch(rig)
     ports = (rig.endpoint.control_port, rig.endpoint.bulk_port)
-    authenticator = rig.secondary.acceptor.authenticator
+    authenticator = rig.secondary.server.authenticator
     accepted = authenticator.accepted
 
     with caplog.at_level(logging.WARNING):
-        # One who knows the secondary's public key, but is not on the list.
+        # An untrusted peer that has the secondary's public key.
         wrong = rig.link(keys=KeyPair(*zmq.curve_keypair()))
         wrong.hello(HELLO)
         until(lambda: authenticator.denied >= 1, "the denial")
-        until(lambda: "keys trust --role secondary" in str(wrong.problem), "a word of what to do")
-    assert sum("denied a connection" in record.getMessage() for record in caplog.records) == 1
+        until(lambda: "keys trust --role secondary" in str(wrong.problem), "the hint")
+    assert sum("Denied a connection" in record.getMessage() for record in caplog.records) == 1
 
-    # One who has an allowed key, but takes another for the secondary's.
+    # A trusted peer that has the wrong key for the secondary.
     elsewhere = Endpoint("127.0.0.1", zmq.curve_keypair()[0], *ports)
     fooled = rig.link(elsewhere)
     fooled.hello(HELLO)
-    until(lambda: "handshake" in str(fooled.problem), "a word of what is wrong")
+    until(lambda: "handshake" in str(fooled.problem), "the diagnosis")
 
     for port in ports:
         # No CURVE at all.
@@ -92,7 +92,7 @@ def test_strangers_get_nothing(rig: Rig, caplog: pytest.LogCaptureFixture) -> No
         plain.connect(f"tcp://127.0.0.1:{port}")
         assert monitor.poll(int(LIMIT_S * 1000))
 
-        # One who says ZMTP and then junk, and one who says junk at once: they hear the greeting.
+        # Junk, with and without a ZMTP signature, receives at most the greeting.
         for junk in (b"GET / HTTP/1.1\r\n\r\n" * 100, b"\xff" + bytes(8) + b"\x7f" + b"\xee" * 9000):
             assert len(answer_to(port, junk)) <= 64
     watch.is_alive()
@@ -102,12 +102,12 @@ def test_strangers_get_nothing(rig: Rig, caplog: pytest.LogCaptureFixture) -> No
 
 
 @pytest.mark.slow
-def test_a_flood_of_half_open_connections_costs_descriptors_for_some_seconds(rig: Rig) -> None:
+def test_half_open_flood_holds_descriptors_only_until_timeout(rig: Rig) -> None:
     watch = Watch(rig)
     files, memory = descriptors(), resident_bytes()
     opened: list[socket.socket] = []
     greeting = b"\xff" + bytes(8) + b"\x7f\x03\x01CURVE" + bytes(15 + 32)
-    # A frame that a stranger announces: below the limit (never completed) and above it.
+    # Frames that an attacker announces: below the limit (never completed) and above it.
     below = b"\x06" + (CONTROL_PAYLOAD_MAX - 100).to_bytes(8, "big")
     above = b"\x06" + (1 << 40).to_bytes(8, "big")
     try:
@@ -119,27 +119,25 @@ def test_a_flood_of_half_open_connections_costs_descriptors_for_some_seconds(rig
         watch.is_alive()
         assert resident_bytes() - memory < 64 * MIB
         # The secondary closes its ends after HANDSHAKE_MS; ours are left.
-        until(lambda: descriptors() <= files + len(opened), "the strangers' end")
+        until(lambda: descriptors() <= files + len(opened), "the handshake timeout")
         watch.is_alive()
         assert rig.secondary.errors == []
-        assert rig.secondary.acceptor.authenticator.denied == 0
+        assert rig.secondary.server.authenticator.denied == 0
     finally:
         for end in opened:
             end.close()
     assert resident_bytes() - memory < 64 * MIB
 
 
-def test_without_an_authenticator_nobody_is_let_in(rig: Rig) -> None:
-    rig.secondary.acceptor.authenticator.close()
+def test_without_authenticator_all_peers_are_denied(rig: Rig) -> None:
+    rig.secondary.server.authenticator.close()
     link = rig.link()
     link.hello(HELLO)
     until(lambda: "handshake" in str(link.problem) or "denies" in str(link.problem), "the refusal")
     assert not rig.secondary.control
 
 
-def test_a_broken_file_in_the_list_shuts_out_its_own_peer_and_says_so(
-    rig: Rig, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_damaged_key_file_denies_only_its_peer_and_is_logged(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     trusted = rig.secondary_keys.directory / "trusted"
     (mine,) = trusted.iterdir()
     text = mine.read_text()
@@ -153,10 +151,10 @@ def test_a_broken_file_in_the_list_shuts_out_its_own_peer_and_says_so(
         link.hello(HELLO)
         until(lambda: "denies" in str(link.problem), "the refusal")
     mine.write_text(text)
-    until(lambda: not link.problem, "the connection once the file is whole")
+    until(lambda: not link.problem, "the connection once the file is restored")
 
 
-def test_a_peer_is_let_in_as_soon_as_it_is_trusted(rig: Rig, tmp_path: Path) -> None:
+def test_newly_trusted_peer_connects_without_restart(rig: Rig, tmp_path: Path) -> None:
     keys = KeyStore(tmp_path / "new").own()
     link = rig.link(keys=keys)
     link.hello(HELLO)
@@ -186,7 +184,9 @@ BROKEN = {
 }
 
 
-def test_a_broken_peer_ends_nobody_elses_session(rig: Rig, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_messages_do_not_affect_other_sessions(
+    rig: Rig, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     watch = Watch(rig)
     keys = KeyStore(tmp_path / "broken").own()
     rig.secondary_keys.trust("broken", keys.public)
@@ -196,20 +196,20 @@ def test_a_broken_peer_ends_nobody_elses_session(rig: Rig, tmp_path: Path, caplo
         for parts in BROKEN.values():
             bare.send_multipart(parts)
         until(lambda: len(rig.secondary.errors) == len(BROKEN), "all faults")
-    assert [record.getMessage() for record in caplog.records if "malformed" in record.getMessage()] == [
-        f"{rig.secondary.errors[0][0]}: malformed message: header has 0 octets, not 64; its session ends"
+    assert [record.getMessage() for record in caplog.records if "Malformed" in record.getMessage()] == [
+        f"{rig.secondary.errors[0][0]}: Malformed message: header has 0 bytes, not 64. Its session is closed."
     ]
     assert {peer.key for peer, _ in rig.secondary.errors} == {keys.public}
-    assert rig.secondary.acceptor.bad_frames[keys.public] == len(BROKEN)
+    assert rig.secondary.server.bad_frames[keys.public] == len(BROKEN)
     assert bare.poll(0) == 0  # nothing was answered
     watch.is_alive()
 
-    # The same peer may begin anew on the same connection.
+    # The same peer may open a new session on the same connection.
     bare.send_multipart(encode(HELLO, session=SESSION, term=TERM))
     assert bare.poll(int(LIMIT_S * 1000))
 
 
-def test_a_primary_of_another_version_hears_which_one_this_is(rig: Rig, tmp_path: Path) -> None:
+def test_other_protocol_version_receives_reply_with_this_version(rig: Rig, tmp_path: Path) -> None:
     keys = KeyStore(tmp_path / "older").own()
     rig.secondary_keys.trust("older", keys.public)
     older = rig.raw(keys)
@@ -219,7 +219,7 @@ def test_a_primary_of_another_version_hears_which_one_this_is(rig: Rig, tmp_path
 
 
 @pytest.mark.parametrize("traffic", [CONTROL, BULK], ids=["control", "bulk"])
-def test_an_oversized_message_ends_its_connection_only(rig: Rig, tmp_path: Path, traffic: Traffic) -> None:
+def test_oversized_message_closes_only_its_connection(rig: Rig, tmp_path: Path, traffic: Traffic) -> None:
     watch = Watch(rig)
     keys = KeyStore(tmp_path / "big").own()
     rig.secondary_keys.trust("big", keys.public)
@@ -233,8 +233,8 @@ def test_an_oversized_message_ends_its_connection_only(rig: Rig, tmp_path: Path,
     assert not rig.secondary.bulk
 
 
-def test_one_authenticator_can_follow_another_at_once(tmp_path: Path) -> None:
-    """Many times, because libzmq frees a closed socket's address whenever its own thread comes to that."""
+def test_authenticator_can_be_recreated_immediately(tmp_path: Path) -> None:
+    """Repeated, because libzmq frees the address of a closed socket asynchronously."""
     keys, _ = loopback_pair(tmp_path)
     failures: list[BaseException] = []
     with new_context() as context:

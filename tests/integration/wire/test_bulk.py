@@ -35,10 +35,10 @@ def finish(rig: Rig, link: BulkLink, sequence: int, epoch: int = 1) -> None:
     """End the part, and wait until the secondary has all of it."""
     assert link.send(end(sequence, epoch), bytes(16), timeout_s=LIMIT_S)
     assert link.flush(LIMIT_S)
-    rig.secondary.on_its_thread(lambda: None)  # the acceptor confirms a frame before it hands it over
+    rig.secondary.on_its_thread(lambda: None)  # the server confirms a frame before it calls on_bulk
 
 
-def test_memory_may_be_written_as_soon_as_it_is_sent(rig: Rig) -> None:
+def test_send_buffer_may_be_reused_immediately(rig: Rig) -> None:
     link = rig.bulk()
     memory = bytearray(MIB)
     for number in range(32):
@@ -52,7 +52,7 @@ def test_memory_may_be_written_as_soon_as_it_is_sent(rig: Rig) -> None:
 
 
 def stalled(rig: Rig) -> threading.Event:
-    """The secondary takes one frame, and no other before this is set."""
+    """Block the secondary after one frame, until the returned event is set."""
     go = threading.Event()
     rig.secondary.before_bulk = lambda: assert_true(go.wait(LIMIT_S))
     return go
@@ -63,18 +63,18 @@ def assert_true(value: bool) -> None:
 
 
 def send_until_full(link: BulkLink) -> int:
-    """How many frames were taken."""
+    """Return the number of frames that the link accepted."""
     memory, sent = bytes(MIB), 0
     while sent < 500 and link.send(pages(sent), memory, timeout_s=0.5):
         sent += 1
     return sent
 
 
-def test_no_more_is_on_its_way_than_the_credit(rig: Rig) -> None:
+def test_bytes_in_flight_never_exceed_credit(rig: Rig) -> None:
     go = stalled(rig)
     link = rig.bulk()
     sent = send_until_full(link)
-    # The first one was confirmed before the secondary stood still.
+    # The first one was confirmed before the secondary stalled.
     assert sent == 1 + CREDIT // (MIB + HEADER_BYTES)
     assert link._unconfirmed <= CREDIT
     assert link.confirmed == MIB + HEADER_BYTES
@@ -84,7 +84,7 @@ def test_no_more_is_on_its_way_than_the_credit(rig: Rig) -> None:
     assert link.confirmed == sent * (MIB + HEADER_BYTES) + 16 + HEADER_BYTES
 
 
-def test_a_confirmation_waits_for_room_and_confirms_all_before_it(rig: Rig) -> None:
+def test_blocked_confirmation_is_retried_and_cumulative(rig: Rig) -> None:
     secondary = rig.secondary
     link = rig.bulk()
     finish(rig, link, 0)
@@ -92,9 +92,9 @@ def test_a_confirmation_waits_for_room_and_confirms_all_before_it(rig: Rig) -> N
     digests = Header(Kind.DIGESTS, SESSION, TERM, length=8 + MIB)
 
     def is_full() -> bool:
-        return secondary.acceptor.send_bulk(peer, digests, bytes(8 + MIB)) is SendResult.FULL
+        return secondary.server.send_bulk(peer, digests, bytes(8 + MIB)) is SendResult.FULL
 
-    until(lambda: all(secondary.on_its_thread(is_full) for _ in range(3)), "no room for an answer")
+    until(lambda: all(secondary.on_its_thread(is_full) for _ in range(3)), "a full send queue")
     assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S)
     assert link.send(end(1, epoch=2), bytes(16), timeout_s=LIMIT_S)
     until(lambda: len(secondary.bulk) == 3, "all frames")
@@ -102,17 +102,17 @@ def test_a_confirmation_waits_for_room_and_confirms_all_before_it(rig: Rig) -> N
     assert link.confirmed == MIB + 2 * 16 + 3 * HEADER_BYTES
 
 
-def test_each_large_frame_is_confirmed_by_itself(rig: Rig) -> None:
-    """A slow link takes seconds for one, and the shipper gives up what is not confirmed for so long."""
+def test_large_frames_are_confirmed_individually(rig: Rig) -> None:
+    """On a slow link one frame takes seconds, and the sender aborts if nothing is confirmed for too long."""
     link = rig.bulk()
-    size = MIB // 2  # a frame that was reduced
+    size = MIB // 2  # a compressed frame
     for sequence in range(4):
         assert link.send(pages(sequence, length=size), bytes(size), timeout_s=LIMIT_S)
     finish(rig, link, 4)
     assert [bool(header.flags) for _, header, _ in rig.secondary.bulk] == [True] * 5
 
 
-def test_many_small_frames_are_confirmed_together(rig: Rig) -> None:
+def test_small_frames_are_confirmed_together(rig: Rig) -> None:
     link = rig.bulk()
     for sequence in range(50):
         assert link.send(pages(sequence, length=4096), bytes(4096), timeout_s=LIMIT_S)
@@ -120,26 +120,26 @@ def test_many_small_frames_are_confirmed_together(rig: Rig) -> None:
     assert [header.sequence for _, header, _ in rig.secondary.bulk if header.flags] == [50]
 
 
-def test_what_was_given_up_does_not_come_later(rig: Rig) -> None:
+def test_close_discards_frames_in_flight(rig: Rig) -> None:
     go = stalled(rig)
     link = rig.bulk()
     sent = send_until_full(link)
     link.close()
-    assert link.flush(0.0), "nothing is under way any more"
+    assert link.flush(0.0), "nothing is in flight any more"
     assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S)
     go.set()
     finish(rig, link, 1, epoch=2)
     finish(rig, link, 0, epoch=3)
-    # Frames of the old connection may be taken after those of the new one; their epochs tell them apart.
+    # Frames of the old connection may arrive after those of the new one. Their epochs distinguish them.
     for epoch, most in ((1, sent), (2, 2)):
         taken = [header.sequence for _, header, _ in rig.secondary.bulk if header.epoch == epoch]
-        assert taken == list(range(len(taken))), "whole frames in order"
+        assert taken == list(range(len(taken))), "complete frames in order"
         assert len(taken) <= most
     assert not rig.secondary.errors
     assert not rig.secondary.fatal
 
 
-def test_a_connection_that_is_lost_ends_what_was_under_way_and_nothing_else(rig: Rig) -> None:
+def test_lost_connection_raises_only_with_frames_in_flight(rig: Rig) -> None:
     endpoint, _, proxy = rig.proxied()
     link = rig.bulk(endpoint)
     assert link.send(pages(0), bytes(MIB), timeout_s=LIMIT_S)
@@ -148,53 +148,53 @@ def test_a_connection_that_is_lost_ends_what_was_under_way_and_nothing_else(rig:
     proxy.heal()
     assert link._monitor is not None
     assert link._monitor.poll(int(LIMIT_S * 1000)), "the end of the connection"
-    assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S), "nobody waited for anything"
+    assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S), "nothing was in flight"
     finish(rig, link, 1, epoch=2)
     proxy.freeze()
     assert link.send(pages(0, epoch=3), bytes(MIB), timeout_s=LIMIT_S)
     proxy.cut()
     proxy.heal()
-    with pytest.raises(WireError, match="lost the connection"):
+    with pytest.raises(WireError, match="Lost the connection"):
         link.flush(LIMIT_S)
     assert link.send(pages(0, epoch=3), bytes(MIB), timeout_s=LIMIT_S)
     finish(rig, link, 1, epoch=3)
 
 
-def test_the_secondary_is_found_where_the_control_connection_is(rig: Rig) -> None:
-    """No name server is asked: one that hangs would hold up all that is sent."""
+def test_bulk_link_uses_address_of_control_link(rig: Rig) -> None:
+    """A DNS lookup that hangs would block all sending."""
     control = rig.link()
     control.hello(HELLO)
     until(lambda: rig.delivered, "welcome")
     assert control.peer_address == "127.0.0.1"
-    elsewhere = replace(rig.endpoint, host="nobody.invalid")
+    elsewhere = replace(rig.endpoint, host="nowhere.invalid")
     link = BulkLink(rig.peers, elsewhere, rig.primary_keys.own(), lambda: control.peer_address)
     rig.stack.callback(link.close)
     assert link.connect(LIMIT_S), link.problem
 
 
-def test_what_is_asked_for_is_given_up_with_its_connection(rig: Rig) -> None:
+def test_receive_lost_connection_raises(rig: Rig) -> None:
     endpoint, _, proxy = rig.proxied()
     link = rig.bulk(endpoint)
     assert link.send(Header(Kind.DIGESTS_REQUEST, SESSION, TERM), timeout_s=LIMIT_S)
     assert link.flush(LIMIT_S)
     proxy.cut()
-    with pytest.raises(WireError, match="lost the connection"):
+    with pytest.raises(WireError, match="Lost the connection"):
         link.receive(LIMIT_S)
 
 
-def test_a_bulk_frame_is_checked_before_it_is_sent(rig: Rig) -> None:
+def test_send_invalid_frame_raises(rig: Rig) -> None:
     link = rig.bulk()
     with pytest.raises(FrameError, match="length"):
         link.send(pages(0), bytes(16), timeout_s=LIMIT_S)
 
 
-def test_a_port_where_nobody_listens_is_named(rig: Rig) -> None:
+def test_closed_port_is_reported(rig: Rig) -> None:
     link = rig.bulk(Endpoint("127.0.0.1", rig.endpoint.key, rig.endpoint.control_port, 2))
     assert not link.send(pages(0, length=16), bytes(16), timeout_s=0.1)
     assert "No connection to 127.0.0.1:2" in str(link.problem)
 
 
-def test_digests_come_back_to_who_asked(rig: Rig) -> None:
+def test_digests_are_routed_to_requester(rig: Rig) -> None:
     link = rig.bulk()
     assert link.send(Header(Kind.DIGESTS_REQUEST, SESSION, TERM), timeout_s=LIMIT_S)
     until(lambda: rig.secondary.bulk, "the question")
@@ -202,30 +202,30 @@ def test_digests_come_back_to_who_asked(rig: Rig) -> None:
     assert (header.kind, payload.nbytes) == (Kind.DIGESTS_REQUEST, 0)
     answer = bytes(8) + bytes(range(32))
     digests = Header(Kind.DIGESTS, SESSION, TERM, flags=1, length=len(answer))
-    acceptor = rig.secondary.acceptor
-    assert rig.secondary.on_its_thread(lambda: acceptor.send_bulk(peer, digests, answer)) is SendResult.QUEUED
+    server = rig.secondary.server
+    assert rig.secondary.on_its_thread(lambda: server.send_bulk(peer, digests, answer)) is SendResult.QUEUED
     assert link.receive(LIMIT_S) == (digests, answer)
     assert link.receive(0.0) is None
 
     def flood() -> SendResult:
         own = Header(Kind.DIGESTS, SESSION, TERM, length=8 + MIB)
         for _ in range(300):
-            if (sent := acceptor.send_bulk(peer, own, bytes(8 + MIB))) is not SendResult.QUEUED:
+            if (sent := server.send_bulk(peer, own, bytes(8 + MIB))) is not SendResult.QUEUED:
                 break
         return sent
 
     assert rig.secondary.on_its_thread(flood) is SendResult.FULL
-    gone = Peer(peer.key, b"nobody")
-    assert rig.secondary.on_its_thread(lambda: acceptor.send_bulk(gone, digests, answer)) is SendResult.DISCONNECTED
+    gone = Peer(peer.key, b"unknown")
+    assert rig.secondary.on_its_thread(lambda: server.send_bulk(gone, digests, answer)) is SendResult.DISCONNECTED
 
 
-def test_a_heartbeat_waits_for_no_more_than_one_turn_of_bulk(rig: Rig) -> None:
+def test_heartbeat_waits_for_at_most_one_bulk_batch(rig: Rig) -> None:
     secondary = rig.secondary
     waited = threading.Event()
 
-    def hold() -> None:  # on the acceptor's thread: until a heartbeat lies there and bulk, too
+    def hold() -> None:  # on the server thread: until both a heartbeat and a bulk frame are pending
         if not waited.is_set():
-            for socket in (secondary.acceptor._control, secondary.acceptor._bulk):
+            for socket in (secondary.server._control, secondary.server._bulk):
                 assert socket.poll(int(LIMIT_S * 1000))
             waited.set()
             secondary.order.clear()

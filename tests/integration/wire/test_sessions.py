@@ -1,4 +1,4 @@
-"""A session over both links: its beginning, heartbeats, cuts, silence, and what ends it."""
+"""A session over both links: startup, heartbeats, broken and unresponsive networks, and errors."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
         yield rig
 
 
-def test_a_session_begins_and_its_heartbeats_come_back(rig: Rig) -> None:
+def test_session_opens_and_heartbeats_are_acknowledged(rig: Rig) -> None:
     link = rig.link()
     link.hello(HELLO)
     link.progress(epoch=5, phase=2, count=99)
@@ -65,8 +65,8 @@ def test_a_session_begins_and_its_heartbeats_come_back(rig: Rig) -> None:
     assert not rig.fatal
 
 
-def test_a_secondary_that_answers_at_once_is_not_missed(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread that dials may run again only after the connection is made, as on a busy machine."""
+def test_fast_handshake_is_not_missed_by_monitor(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine the connecting thread may not run again until the connection is established."""
     watch = zmq.Socket.get_monitor_socket
 
     def late(socket: Any, *arguments: Any) -> Any:
@@ -79,7 +79,7 @@ def test_a_secondary_that_answers_at_once_is_not_missed(rig: Rig, monkeypatch: p
     until(lambda: link.connected, "the connection", timeout=CONNECT_MS / 1000 + CLIENT_HANDSHAKE_MS / 1000)
 
 
-def test_nothing_can_be_sent_before_a_session_and_the_queue_is_bounded(rig: Rig) -> None:
+def test_send_requires_session_and_queue_is_bounded(rig: Rig) -> None:
     nowhere = Endpoint("127.0.0.1", rig.endpoint.key, 1, 2)
     link = rig.link(nowhere)
     with pytest.raises(WireError, match="hello"):
@@ -88,12 +88,12 @@ def test_nothing_can_be_sent_before_a_session_and_the_queue_is_bounded(rig: Rig)
         link.hello(Hello(SESSION, TERM, INFO, 0, bytes(32), b"", 1, resume=False))
     link.hello(HELLO)
     sent = [link.send(Query(1, 0)) for _ in range(200)]
-    # HELLO takes one of the 64 places until the link's thread comes to it, which may be at any time.
+    # HELLO occupies one of the 64 slots until the link's thread takes it, which may happen at any time.
     assert sum(sent) in (63, 64)
-    until(lambda: "secondary` is running" in str(link.problem), "a word of what is wrong")
+    until(lambda: "secondary` is running" in str(link.problem), "the diagnosis")
 
 
-def test_after_a_cut_both_links_resume(rig: Rig) -> None:
+def test_both_links_resume_after_cut(rig: Rig) -> None:
     endpoint, control, bulk_proxy = rig.proxied()
     link = rig.link(endpoint)
     bulk = rig.bulk(endpoint)
@@ -117,10 +117,10 @@ def test_after_a_cut_both_links_resume(rig: Rig) -> None:
     assert counts == sorted(set(counts))
     routes = {peer.route for peer, _, _ in rig.secondary.control}
     assert len(routes) == 2
-    # The old connection's route is gone, and the acceptor returns an error for it.
+    # The old connection's route is gone, and the server returns an error for it.
     old = rig.secondary.control[0][0]
     result = rig.secondary.on_its_thread(
-        lambda: rig.secondary.acceptor.send(old, Ack(1, 0, True), session=SESSION, term=TERM)
+        lambda: rig.secondary.server.send(old, Ack(1, 0, True), session=SESSION, term=TERM)
     )
     assert result is SendResult.DISCONNECTED
     bulk.send(pages(1), bytes(MIB), timeout_s=LIMIT_S)
@@ -129,32 +129,32 @@ def test_after_a_cut_both_links_resume(rig: Rig) -> None:
 
 
 @pytest.mark.slow
-def test_a_silent_network_is_noticed_and_replaced(rig: Rig) -> None:
-    """No connection breaks; nothing comes through any more: after 3 s without an echo."""
+def test_unresponsive_connection_is_replaced(rig: Rig) -> None:
+    """The connection stays open but delivers nothing, so it times out after 3 s."""
     endpoint, control, _ = rig.proxied()
     link = rig.link(endpoint)
     link.hello(HELLO)
     until(rig.secondary.beats, "heartbeats")
     control.freeze()
-    until(lambda: not link.connected, "the silence to be noticed")
+    until(lambda: not link.connected, "the timeout")
     control.heal()
     until(lambda: len(rig.secondary.hellos()) == 2, "HELLO on a new connection")
 
 
-def test_what_is_of_another_session_is_dropped_unread_and_what_is_malformed_is_told_once(rig: Rig) -> None:
+def test_other_session_is_dropped_and_malformed_is_reported_once(rig: Rig) -> None:
     link = rig.link()
     link.hello(HELLO)
     until(lambda: rig.delivered, "welcome")
     peer = rig.secondary.control[0][0]
-    router = rig.secondary.acceptor._control
+    router = rig.secondary.server._control
     other = encode(Ack(9, 0, True), session=SESSION + 1, term=TERM)
     good = encode(Ack(1, 0, True), session=SESSION, term=TERM)
 
-    def speak() -> None:
+    def send_all() -> None:
         for parts in (other, [b"junk"], [b"more junk"], [], good):
             router.send_multipart([peer.route, *parts] if parts else [peer.route, b""])
 
-    rig.secondary.on_its_thread(speak)
+    rig.secondary.on_its_thread(send_all)
     until(lambda: Ack(1, 0, True) in rig.delivered, "the good one")
     assert Ack(9, 0, True) not in rig.delivered
     assert (link.dropped, link.bad_frames) == (1, 3)
@@ -163,8 +163,8 @@ def test_what_is_of_another_session_is_dropped_unread_and_what_is_malformed_is_t
     until(lambda: len(rig.secondary.beats()) > before, "heartbeats all the same")
 
 
-def test_a_link_that_gets_no_descriptor_is_told_and_leaves_no_socket(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A socket that was left open would keep its context waiting for ever at the daemon's end."""
+def test_link_out_of_descriptors_is_fatal_and_leaks_no_socket(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An open socket would block the termination of its context when the daemon exits."""
 
     def full(*_: object) -> None:
         raise zmq.ZMQError(errno.EMFILE)
@@ -176,39 +176,39 @@ def test_a_link_that_gets_no_descriptor_is_told_and_leaves_no_socket(rig: Rig, m
 
 
 @pytest.mark.parametrize("side", ["primary", "secondary"])
-def test_a_callback_that_fails_ends_its_thread_and_is_told(rig: Rig, side: str) -> None:
+def test_callback_error_ends_thread_and_is_reported(rig: Rig, side: str) -> None:
     def fail(*_: object) -> None:
         raise ZeroDivisionError(side)
 
     if side == "primary":
         rig.link(deliver=fail).hello(HELLO)
-        told = rig.fatal
+        reported = rig.fatal
     else:
-        rig.secondary.acceptor.post(fail)
-        told = rig.secondary.fatal
-    until(lambda: told, "on_fatal")
-    assert [str(error) for error in told] == [side]
+        rig.secondary.server.post(fail)
+        reported = rig.secondary.fatal
+    until(lambda: reported, "on_fatal")
+    assert [str(error) for error in reported] == [side]
 
 
-def test_run_raises_what_a_callback_raised_and_frees_its_ports(tmp_path: Path) -> None:
+def test_run_raises_callback_error_and_frees_ports(tmp_path: Path) -> None:
     files = descriptors()
     keys = loopback_pair(tmp_path)[1]
     context = new_context()
     first = Secondary(context, keys)
-    acceptor = first.acceptor
+    server = first.server
 
     def fail() -> None:
         raise ZeroDivisionError
 
-    acceptor.post(fail)
+    server.post(fail)
     with pytest.raises(ZeroDivisionError):
-        acceptor.run()
-    acceptor.close()
+        server.run()
+    server.close()
     context.term()
     until(lambda: descriptors() <= files, "all descriptors closed")
 
 
-def test_a_port_in_use_is_told_and_leaves_nothing_behind(rig: Rig) -> None:
+def test_port_in_use_raises_and_leaks_nothing(rig: Rig) -> None:
     files, threads = descriptors(), set(threading.enumerate())
     used = rig.endpoint.bulk_port
     context = new_context()
@@ -231,8 +231,8 @@ def test_a_port_in_use_is_told_and_leaves_nothing_behind(rig: Rig) -> None:
 
 
 @pytest.mark.slow
-def test_a_link_with_a_round_trip_of_a_second_connects(rig: Rig) -> None:
-    """A satellite makes such a link, or pages that queue. A handshake takes four round trips."""
+def test_link_with_one_second_round_trip_connects(rig: Rig) -> None:
+    """A satellite link or queued pages cause such delays. A handshake takes four round trips."""
     endpoint, control, _ = rig.proxied()
     control.delay_s = 0.5
     link = rig.link(endpoint)
@@ -240,15 +240,15 @@ def test_a_link_with_a_round_trip_of_a_second_connects(rig: Rig) -> None:
     watcher = SupervisorLink(rig.peers, endpoint, rig.primary_keys.own(), session=SESSION, term=TERM)
     rig.stack.callback(watcher.close)
     lost = EngineLost(INFO.uuid, GuestCondition.RELEASED, "engine 4711 died")
-    said = False
-    troubles = set()
+    sent = False
+    problems = set()
 
     def connected() -> bool:
-        nonlocal said
-        troubles.add(link.problem)
-        said = said or watcher.send(lost)
-        return link.connected and said and bool(rig.secondary.beats())
+        nonlocal sent
+        problems.add(link.problem)
+        sent = sent or watcher.send(lost)
+        return link.connected and sent and bool(rig.secondary.beats())
 
     until(connected, "both")
-    assert troubles <= {"", f"connecting to {endpoint}"}
+    assert {problem.code for problem in problems if problem} <= {"connecting"}
     until(lambda: max(rig.rtts, default=0) > 10**9, "a heartbeat that came back")

@@ -1,4 +1,4 @@
-"""Makes WRITES payloads as a primary sends them, and stands in for the disks of a guest that has none."""
+"""Builds WRITES payloads as a primary sends them, and fakes the disks of a diskless guest."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from checkpointd.secondary.receive.budget import Budget
 
 
 def written(disk: int, offset: int, data: bytes, epoch: int = 1) -> bytes:
-    """One record of a WRITES payload. `epoch`: in the recorder's count."""
+    """One record of a WRITES payload. `epoch`: in the write log's numbering."""
     return struct.pack("<IIQQQ", disk, 0, offset, len(data), epoch) + data
 
 
@@ -27,7 +27,7 @@ def no_disks() -> GuestDisks:
 
 
 def no_record() -> OverwriteCheck:
-    """Return a OverwriteCheck that permits every session, and stores nothing."""
+    """Return an OverwriteCheck that permits every session, and stores nothing."""
     return cast(
         "OverwriteCheck",
         SimpleNamespace(

@@ -1,4 +1,4 @@
-"""A guest that writes all over its disks, and what an engine makes of its records."""
+"""A random disk write load, and a replica that is built from its write log."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def leg_of(word: str) -> tuple[int, int] | None:
 
 
 class Load:
-    """Threads that write to disks of these sizes, two to each disk, and know what they have written."""
+    """Two threads per disk that write random data, and keep a copy of it."""
 
     def __init__(
         self, sizes: Sequence[int], write: Callable[[int, int, bytes], object], limit: int = sys.maxsize
@@ -43,8 +43,8 @@ class Load:
         """`write` gets disk, offset and data. It returns once all is written, and raises OSError."""
         self.content = [bytearray(size) for size in sizes]
         self.failed: list[OSError] = []
-        self.writes = 0  # that have ended
-        self.limit = limit  # writes; the threads wait when they have made so many
+        self.writes = 0  # completed
+        self.limit = limit  # the threads pause after this many writes
         self._write = write
         self._ended = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(number,)) for number in range(2 * len(sizes))]
@@ -71,7 +71,7 @@ class Load:
             self.writes += 1
 
     def end(self) -> None:
-        """Let each thread end its last write."""
+        """Stop the threads after their current write."""
         self._ended.set()
         for thread in self._threads:
             thread.join()
@@ -87,7 +87,7 @@ class Replica:
         recorder.start()
 
     def take(self) -> bool:
-        """Take one epoch, and return True. False: whoever records has died in the midst of a write, so try again."""
+        """Apply one epoch. Returns False if the log's writer died during a write; the caller then retries."""
         try:
             pieces, mark = self._recorder.take(self._recorder.close_epoch())
         except WriteLogOverflowError:

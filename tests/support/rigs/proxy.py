@@ -1,4 +1,4 @@
-"""A TCP proxy that a test can cut or slow down: what a network does to a connection."""
+"""A TCP proxy that a test can cut or throttle."""
 
 from __future__ import annotations
 
@@ -9,17 +9,15 @@ import time
 from contextlib import suppress
 
 CHUNK = 1 << 16  # bytes forwarded at a time
-SLICE = 0.05  # s; a slow connection is given the bytes of so long at a time
+SLICE = 0.05  # s; a throttled connection forwards this much time's worth of bytes per step
 
 
 class Proxy:
-    """Forwards 127.0.0.1:`port` to `target` on a thread of its own. While it is cut it ends what it has and takes
-    nothing.
-    """
+    """Forwards 127.0.0.1:`port` to `target` on a dedicated thread. While it is cut, it closes all connections."""
 
     def __init__(self, target: int) -> None:
         self._target = target
-        self.rate: float | None = None  # bytes per second; None: as fast as can be
+        self.rate: float | None = None  # bytes per second; None: unlimited
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self._selector = selectors.DefaultSelector()
@@ -34,11 +32,11 @@ class Proxy:
         self._thread.start()
 
     def cut(self) -> None:
-        """When this returns every connection has ended."""
+        """Close every connection before returning, and refuse new ones."""
         self._cut.set()
         self._poke()
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         self._cut.clear()
         self._poke()
 

@@ -1,7 +1,7 @@
-"""A bulk port that is not read for most of the time, and primaries that go while it is: each a process.
+"""Two programs: a bulk port that is seldom read, and primaries that disconnect while it is stalled.
 
-`serve KEYS` prints its port, and then how many connections have brought something so far, whenever it has read. `call
-KEYS PORT` fills connections and cuts them, until it is killed. KEYS is the directory of loopback_pair().
+`serve KEYS` prints its port, and after each read the number of connections that have delivered data. `call KEYS PORT`
+fills connections and closes them, until it is killed. KEYS is the directory of loopback_pair().
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from checkpointd.wire.keys import loopback_pair
 from checkpointd.wire.sockets import Endpoint, Traffic, bound_port, dealer, new_context, router
 from checkpointd.wire.zap import Authenticator
 
-# Two messages may wait: the input of a connection stands still at the third.
+# Two messages may wait, so a connection's input stalls at the third.
 TRAFFIC = Traffic(io_thread=2, waiting=2, payload_max=256 << 10, keepalive=(5, 5))
 MESSAGES = 4  # that each connection sends; the last ones wait in TCP's buffers
 CONNECTIONS = 16  # at a time
@@ -28,13 +28,13 @@ def serve(keys: Path) -> None:
     context = new_context()
     authenticator = Authenticator(context, store, on_fatal=print)
     socket = router(context, "127.0.0.1", 0, store.own(), TRAFFIC)
-    say(bound_port(socket))
+    report(bound_port(socket))
     callers = set()
     while True:
         time.sleep(STALL)
         while socket.poll(0):
             callers.add(socket.recv_multipart()[0])
-        say(len(callers))
+        report(len(callers))
         assert authenticator.denied == 0
 
 
@@ -52,7 +52,7 @@ def call(keys: Path, port: int) -> None:
             socket.close()
 
 
-def say(number: int) -> None:
+def report(number: int) -> None:
     sys.stdout.write(f"{number}\n")
     sys.stdout.flush()
 

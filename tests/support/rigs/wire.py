@@ -1,7 +1,7 @@
-"""Both links over real sockets on loopback: a secondary that remembers what came, a network that can
-be cut or frozen, and primaries and strangers as a test needs them.
+"""Both links over real loopback sockets: a secondary that records what it receives, a network that can be cut or
+frozen, and primaries with or without a trusted key.
 
-Waiting is always for a condition, with a limit that only a failure reaches.
+Every wait is for a condition, with a timeout that only a failure reaches.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def resident_bytes() -> int:
 
 
 class Secondary:
-    """An acceptor that answers HELLO and heartbeats, and remembers what came."""
+    """A server that answers HELLO and heartbeats, and records what it receives."""
 
     def __init__(self, context: Context, keys: KeyStore) -> None:
         self.control: list[tuple[Peer, Header, Message]] = []
@@ -60,7 +60,7 @@ class Secondary:
         self.before_bulk: Callable[[], None] = lambda: None
         self.order: list[str] = []
         self.ticks = 0
-        self.acceptor = ReplicationServer(
+        self.server = ReplicationServer(
             context,
             "127.0.0.1",
             0,
@@ -72,22 +72,22 @@ class Secondary:
             on_tick=self.on_tick,
             tick_s=0.02,
         )
-        self._thread = threading.Thread(target=self._run, name="acceptor", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="server", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
     def _run(self) -> None:
         try:
-            self.acceptor.run()
-        except Exception as error:  # noqa: BLE001 - handed on to the test
+            self.server.run()
+        except Exception as error:  # noqa: BLE001 - forwarded to the test
             self.fatal.append(error)
 
     def close(self) -> None:
-        self.acceptor.stop()
+        self.server.stop()
         if self._thread.ident is not None:
             self._thread.join()
-        self.acceptor.close()
+        self.server.close()
 
     def on_tick(self) -> None:
         self.ticks += 1
@@ -98,9 +98,9 @@ class Secondary:
         mark = {"session": header.session, "term": header.term}
         if isinstance(message, Hello):
             welcome = HelloAck(header.session, header.term, 0, None, False, 1 << 30, HOST, 1, 1)
-            self.acceptor.send(peer, welcome, **mark)
+            self.server.send(peer, welcome, **mark)
         elif isinstance(message, Heartbeat):
-            self.acceptor.send(peer, HeartbeatAck(message.count, message.sent_ns, None), **mark)
+            self.server.send(peer, HeartbeatAck(message.count, message.sent_ns, None), **mark)
 
     def on_bulk(self, peer: Peer, header: Header, payload: memoryview) -> None:
         self.before_bulk()
@@ -114,7 +114,7 @@ class Secondary:
         return [m for _, _, m in list(self.control) if isinstance(m, Hello)]
 
     def on_its_thread(self, call: Callable[[], Any]) -> Any:
-        """The result of `call` on the acceptor's thread, where sockets may be used."""
+        """Return the result of `call` on the server thread, where the sockets may be used."""
         done = threading.Event()
         result: list[Any] = []
 
@@ -122,13 +122,13 @@ class Secondary:
             result.append(call())
             done.set()
 
-        self.acceptor.post(run)
+        self.server.post(run)
         assert done.wait(LIMIT_S)
         return result[0]
 
 
 class Proxy:
-    """A network that can be cut (connections break, new ones are refused), frozen (silence) and slow."""
+    """A network that can be cut (connections break, new ones are refused), frozen (no data flows) or slowed."""
 
     def __init__(self, port: int) -> None:
         self._target = ("127.0.0.1", port)
@@ -137,9 +137,9 @@ class Proxy:
         self.delay_s = 0.0  # one way, of all that is sent
         self._open: set[socket.socket] = set()
         self._lock = threading.Lock()
-        self._whole = threading.Event()
+        self._connected = threading.Event()
         self._flowing = threading.Event()
-        self._whole.set()
+        self._connected.set()
         self._flowing.set()
         self._threads = [threading.Thread(target=self._accept, daemon=True)]
         self._threads[0].start()
@@ -151,7 +151,7 @@ class Proxy:
             except OSError:
                 return
             with self._lock:
-                if not self._whole.is_set():
+                if not self._connected.is_set():
                     near.close()
                     continue
                 far = socket.create_connection(self._target)
@@ -173,7 +173,7 @@ class Proxy:
 
     def cut(self) -> None:
         with self._lock:
-            self._whole.clear()
+            self._connected.clear()
             for end in self._open:
                 with suppress(OSError):
                     end.shutdown(socket.SHUT_RDWR)
@@ -182,7 +182,7 @@ class Proxy:
         self._flowing.clear()
 
     def heal(self) -> None:
-        self._whole.set()
+        self._connected.set()
         self._flowing.set()
 
     def close(self) -> None:
@@ -197,7 +197,7 @@ class Proxy:
 
 
 class Rig:
-    """One secondary, and primaries and strangers as a test needs them. It ends them all."""
+    """One secondary, and any number of clients. Closing `stack` closes them all."""
 
     def __init__(self, directory: Path) -> None:
         self.stack = ExitStack()
@@ -211,8 +211,8 @@ class Rig:
         self.endpoint = Endpoint(
             "127.0.0.1",
             self.secondary_keys.own().public,
-            self.secondary.acceptor.control_port,
-            self.secondary.acceptor.bulk_port,
+            self.secondary.server.control_port,
+            self.secondary.server.bulk_port,
         )
         self.delivered: list[Message] = []
         self.errors: list[FrameError] = []
@@ -246,7 +246,7 @@ class Rig:
         return (Endpoint("127.0.0.1", self.endpoint.key, control.port, bulk.port), control, bulk)
 
     def raw(self, keys: KeyPair | None = None, traffic: Traffic = CONTROL) -> Any:
-        """A bare socket of ours, to say what our links never would."""
+        """Return a bare socket, to send what the real links never would."""
         bare = dealer(self.peers, self.endpoint, keys or self.primary_keys.own(), traffic)
         self.stack.callback(bare.close)
         return bare
@@ -261,7 +261,7 @@ class Rig:
 
 @contextmanager
 def wire_rig(directory: Path) -> Iterator[Rig]:
-    """A rig whose secondary runs; fails with the names of what is left of it."""
+    """Yield a rig with a running secondary. Fails if it leaks a resource."""
     with nothing_leaks():
         threads = set(threading.enumerate())
         with ExitStack() as stack:
@@ -269,26 +269,26 @@ def wire_rig(directory: Path) -> Iterator[Rig]:
             stack.enter_context(made.stack)
             made.secondary.start()
             yield made
-        assert set(threading.enumerate()) <= threads  # at once: close() waits for its thread
+        assert set(threading.enumerate()) <= threads  # no wait is needed: close() joins its thread
 
 
 def pages(sequence: int, epoch: int = 1, length: int = MIB) -> Header:
     return Header(Kind.PAGES, SESSION, TERM, epoch, 0, sequence, length=length)
 
 
-def said(rig: Rig, kind: type[Message], session: int = SESSION) -> list[Any]:
-    """What the secondary has heard of this kind in a session."""
+def received(rig: Rig, kind: type[Message], session: int = SESSION) -> list[Any]:
+    """Return the messages of this kind that the secondary has received in a session."""
     return [m for _, h, m in list(rig.secondary.control) if isinstance(m, kind) and h.session == session]
 
 
-def answer(rig: Rig, kind: type[Message], word: FromSecondary) -> None:
-    """Answer each message of this kind with this word from now on."""
+def answer(rig: Rig, kind: type[Message], reply: FromSecondary) -> None:
+    """From now on, answer each message of this kind with `reply`."""
     remember = rig.secondary.on_control
 
     def on_control(peer: Any, header: Any, message: Message) -> None:
         remember(peer, header, message)
         if isinstance(message, kind):
-            term = word.term if isinstance(word, Refused) else header.term
-            rig.secondary.acceptor.send(peer, word, session=header.session, term=term)
+            term = reply.term if isinstance(reply, Refused) else header.term
+            rig.secondary.server.send(peer, reply, session=header.session, term=term)
 
-    rig.secondary.acceptor._on_control = on_control
+    rig.secondary.server._on_control = on_control

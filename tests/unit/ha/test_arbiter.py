@@ -1,6 +1,6 @@
-"""Who may start a guest and whose data may be overwritten: each case, and a random model of two or three hosts.
+"""Which host may start a guest and which copy may be overwritten: each case, and a random model of two or three hosts.
 
-The model knows which writes each volume contains and which of them were acknowledged. The arbiter knows neither.
+The model tracks which writes each volume contains and which were acknowledged. The arbiter has neither fact.
 """
 
 from __future__ import annotations
@@ -186,7 +186,7 @@ class Host:
     data: set[int] = field(default_factory=set)  # the writes on its volume
     up: bool = True
     running: bool = False
-    blocked: bool = False  # its guest runs with held output, because its standby has failed over
+    blocked: bool = False  # its guest runs with blocked output, because its secondary has failed over
     replica_of: Host | None = None  # the host whose guest it has a complete replica of, memory included
     discarded: bool = False  # the operator has allowed the loss of `data`
     overridden_by: Host | None = None  # the operator has forced that host, and confirmed that this one is off

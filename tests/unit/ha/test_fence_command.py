@@ -28,9 +28,9 @@ from tests.support.processes import state_of, until
 INFO = DomainInfo(
     "12345678-1234-4234-8234-123456789abc", 4, "web; rm -rf /", 9, 9, "xen", HostIdentity("b0/4026532000", 0, 0)
 )
-WHOM = fence_environment(INFO.uuid, INFO.name, INFO.domid, "192.0.2.7", INFO.host.boot_id)
-LIMIT = 30.0  # s; for what should take a moment
-SHORT = 0.2  # s; for what must not end in time
+TARGET = fence_environment(INFO.uuid, INFO.name, INFO.domid, "192.0.2.7", INFO.host.boot_id)
+LIMIT = 30.0  # s; for commands that should finish immediately
+SHORT = 0.2  # s; for commands that must time out
 
 
 @pytest.fixture(autouse=True)
@@ -43,21 +43,21 @@ def _nothing_left() -> Iterator[None]:
 
 
 def fence(*words: str) -> CommandFence:
-    return CommandFence(words, WHOM)
+    return CommandFence(words, TARGET)
 
 
 def shell(script: str) -> CommandFence:
     return fence("/bin/sh", "-c", script)
 
 
-def test_exit_code_0_is_proof_and_its_last_words_are_kept() -> None:
+def test_fence_exit_code_0_succeeds_with_output() -> None:
     result = shell("echo asking the PDU; echo outlet 4 is off >&2").fence(LIMIT)
     assert result.fenced
     assert "asking the PDU | outlet 4 is off" in result.detail
     assert "192.0.2.7" in result.detail
 
 
-def test_it_learns_whom_to_fence_by_its_environment_alone() -> None:
+def test_fence_environment_identifies_target() -> None:
     names = ("UUID", "NAME", "DOMID", "HOST", "BOOT_ID")
     script = "; ".join(f'echo "$CHECKPOINTD_FENCE_{name}"' for name in names)
     assert (
@@ -67,32 +67,32 @@ def test_it_learns_whom_to_fence_by_its_environment_alone() -> None:
     )
 
 
-def test_there_is_no_shell_but_one_that_is_asked_for() -> None:
+def test_fence_command_runs_without_shell() -> None:
     words = command().parse("/bin/echo 'two words' $HOME ; false")
-    result = CommandFence(words, WHOM).fence(LIMIT)
+    result = CommandFence(words, TARGET).fence(LIMIT)
     assert result.detail.endswith(": two words $HOME ; false")
 
 
 @pytest.mark.parametrize("text", ["", "  ", "echo 'open", "a\0b"])
-def test_what_is_no_command_line_is_refused_at_start(text: str) -> None:
+def test_option_invalid_command_line_is_refused(text: str) -> None:
     with pytest.raises(BadValueError, match="not a command line"):
         command().parse(text)
 
 
 @pytest.mark.parametrize("script", ["exit 1", "exit 143", "kill -9 $$"])
-def test_any_other_end_is_no_proof(script: str) -> None:
+def test_fence_nonzero_exit_or_signal_fails(script: str) -> None:
     result = shell(f"echo no answer; {script}").fence(LIMIT)
     assert not result.fenced
     assert result.detail.endswith(": no answer")
 
 
-def test_a_command_that_is_not_there_is_no_proof() -> None:
+def test_fence_missing_command_fails() -> None:
     result = fence("/nonexistent/fence").fence(LIMIT)
     assert not result.fenced
     assert "/nonexistent/fence cannot be run" in result.detail
 
 
-def test_a_machine_that_has_no_process_for_it_is_no_proof(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fence_fork_error_fails_without_raising(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fence is tried again. The daemon, which may have the only copy of a guest, must not end."""
     monkeypatch.setattr(
         subprocess, "Popen", Mock(side_effect=BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable"))
@@ -102,52 +102,52 @@ def test_a_machine_that_has_no_process_for_it_is_no_proof(monkeypatch: pytest.Mo
     assert result.detail.endswith("cannot be run: Resource temporarily unavailable")
 
 
-def test_one_that_takes_too_long_is_killed_with_all_it_started(tmp_path: Path) -> None:
-    note = tmp_path / "child"
-    script = f"sleep 600 & echo $! > {shlex.quote(str(note))}; echo waiting; wait"
+def test_fence_timeout_kills_process_group(tmp_path: Path) -> None:
+    pid_file = tmp_path / "child"
+    script = f"sleep 600 & echo $! > {shlex.quote(str(pid_file))}; echo waiting; wait"
     result = shell(script).fence(SHORT)
-    while not note.exists() or not note.read_text(encoding="ascii").strip():  # a busy machine
+    while not pid_file.exists() or not pid_file.read_text(encoding="ascii").strip():  # a busy machine
         result = shell(script).fence(1.0)
     assert not result.fenced
     assert "timed out after" in result.detail
-    child = int(note.read_text(encoding="ascii"))
+    child = int(pid_file.read_text(encoding="ascii"))
     until(lambda: state_of(child) in ("", "Z"), "end of what the command had started")
 
 
-def test_one_that_survives_its_kill_keeps_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fence_unkillable_command_returns_and_reports_pid(monkeypatch: pytest.MonkeyPatch) -> None:
     """A command survives SIGKILL while it waits for a disk or a server that does not answer."""
     command = shell("sleep 600")
     with monkeypatch.context() as patch:
         patch.setattr(os, "killpg", lambda *_: None)
-        patch.setattr("checkpointd.ha.fencing.command.DYING", SHORT)
+        patch.setattr("checkpointd.ha.fencing.command.KILL_TIMEOUT", SHORT)
         result = command.fence(SHORT)
     (process,) = command._undead
     assert not result.fenced
-    assert f"pid {process.pid} hangs in the kernel" in result.detail
+    assert f"pid {process.pid} was killed but hangs in the kernel" in result.detail
     os.killpg(process.pid, signal.SIGKILL)
     process.wait()
 
 
 DAEMON = f"""
 import sys
-from checkpointd.ha.fencing.command import CommandFence, whom
-CommandFence(sys.argv[1:], whom("12345678-1234-4234-8234-123456789abc", "web", 4, "192.0.2.7", "b0")).fence({LIMIT})
+from checkpointd.ha.fencing.command import CommandFence, fence_environment
+CommandFence(sys.argv[1:], fence_environment("{INFO.uuid}", "web", 4, "192.0.2.7", "b0")).fence({LIMIT})
 """
 
 
-def test_one_whose_daemon_dies_dies_with_all_it_started(tmp_path: Path) -> None:
-    """A command that lived on would switch off a machine that the next daemon has found alive."""
-    note = tmp_path / "pids"
-    script = f"sleep 600 & echo $$ $! > {shlex.quote(str(note))}; wait"
+def test_daemon_death_kills_fence_process_group(tmp_path: Path) -> None:
+    """A surviving command could power off a host that the next daemon has found alive."""
+    pid_file = tmp_path / "pids"
+    script = f"sleep 600 & echo $$ $! > {shlex.quote(str(pid_file))}; wait"
     with subprocess.Popen([sys.executable, "-c", DAEMON, "/bin/sh", "-c", script]) as daemon:
-        until(lambda: note.exists() and note.read_text(encoding="ascii").endswith("\n"), "fence")
+        until(lambda: pid_file.exists() and pid_file.read_text(encoding="ascii").endswith("\n"), "fence")
         daemon.kill()
-    first, child = map(int, note.read_text(encoding="ascii").split())
-    until(lambda: state_of(first) in ("", "Z"), "end of a fence that nobody waits for")
+    first, child = map(int, pid_file.read_text(encoding="ascii").split())
+    until(lambda: state_of(first) in ("", "Z"), "exit of the orphaned fence command")
     until(lambda: state_of(child) in ("", "Z"), "end of what the fence had started")
 
 
-def test_what_it_leaves_in_the_background_lives_on() -> None:
+def test_fence_success_keeps_background_processes() -> None:
     result = shell("exec sleep 600 >&- 2>&- & echo $!").fence(LIMIT)
     child = int(result.detail.rpartition(": ")[2])
     assert result.fenced
@@ -157,13 +157,13 @@ def test_what_it_leaves_in_the_background_lives_on() -> None:
         assert left.gone(LIMIT)
 
 
-def test_it_has_no_children_that_it_does_not_know_of() -> None:
-    """A command may wait for all its children, and must not meet any of ours."""
+def test_fence_command_inherits_no_children() -> None:
+    """A command may wait for all of its children, so the watchdog must not be one."""
     script = "import os\ntry: os.waitpid(-1, 0)\nexcept ChildProcessError: print('none')"
     assert fence(sys.executable, "-c", script).fence(LIMIT).detail.endswith(": none")
 
 
-def test_a_child_in_the_background_keeps_nobody_waiting() -> None:
+def test_fence_does_not_wait_for_background_child() -> None:
     began = time.monotonic()
     result = shell("sleep 20 & echo $!").fence(LIMIT)
     assert result.fenced
@@ -171,7 +171,7 @@ def test_a_child_in_the_background_keeps_nobody_waiting() -> None:
     os.kill(int(result.detail.rpartition(": ")[2]), 9)
 
 
-def test_endless_output_is_read_and_its_end_kept() -> None:
+def test_fence_long_output_is_drained_and_truncated() -> None:
     script = "import sys; sys.stdout.write('x' * 3_000_000 + ' the end')"
     result = fence(sys.executable, "-c", script).fence(LIMIT)
     assert result.fenced
@@ -179,7 +179,7 @@ def test_endless_output_is_read_and_its_end_kept() -> None:
     assert len(result.detail) < 2000
 
 
-def test_nothing_can_be_seen_of_the_other_machine() -> None:
+def test_probe_reports_unknown() -> None:
     assert fence("/bin/true").probe(1.0).alive is None
 
 
@@ -191,48 +191,48 @@ def check(script: str) -> FenceCheck:
     return FenceCheck(("/bin/sh", "-c", script), environment)
 
 
-def test_a_look_at_the_fence_learns_of_whom_it_is_and_its_failure_is_told_with_its_last_words() -> None:
+def test_check_failure_reports_target_and_output() -> None:
     assert check("echo on").run() is None
-    said = str(check('echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_DOMID: no route to its IPMI"; exit 3').run())
-    assert "--fence-check /bin/sh for 192.0.2.7 failed (exit code 3)" in said
-    assert said.endswith(": 192.0.2.7 4: no route to its IPMI.")
+    message = str(check('echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_DOMID: no route to its IPMI"; exit 3').run())
+    assert "--fence-check /bin/sh for 192.0.2.7 failed (exit code 3)" in message
+    assert message.endswith(": 192.0.2.7 4: no route to its IPMI.")
 
 
-def test_a_look_at_the_fence_that_is_not_there_says_so() -> None:
+def test_check_missing_command_is_reported() -> None:
     assert "no such command" in str(FenceCheck(["/nonexistent/status"], {"CHECKPOINTD_FENCE_HOST": "a"}).run())
 
 
-def test_a_look_at_the_fence_that_takes_too_long_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("checkpointd.ha.fencing.command.CHECK_TIMEOUT", SHORT)
     assert "timed out after 0.2 s" in str(check("sleep 600").run())
 
 
-def test_a_look_never_runs_the_fence_command(tmp_path: Path) -> None:
-    """The fence command switches a host off."""
+def test_check_never_runs_fence_command(tmp_path: Path) -> None:
+    """The fence command powers a host off."""
     words = ("/bin/sh", "-c", f"touch {shlex.quote(str(tmp_path))}/off")
-    for looks in (None, ("/bin/true",), ("/bin/false",)):
-        command = CommandFence(words, WHOM, looks)
+    for checker in (None, ("/bin/true",), ("/bin/false",)):
+        command = CommandFence(words, TARGET, checker)
         assert command.precheck() is None
-        assert bool(command.check()) == (looks == ("/bin/false",))
+        assert bool(command.check()) == (checker == ("/bin/false",))
     assert not list(tmp_path.iterdir())
 
 
-def test_a_fence_that_is_needed_waits_for_no_look(tmp_path: Path) -> None:
-    """An IPMI may take one session at a time, so the look has to end before the fence begins."""
-    note = tmp_path / "looks"
-    looks = ("/bin/sh", "-c", f"echo $$ > {shlex.quote(str(note))}; exec sleep 600")
-    command = CommandFence(("/bin/sh", "-c", f"while kill -0 $(cat {note}); do sleep 0.01; done"), WHOM, looks)
+def test_fence_cancels_running_check(tmp_path: Path) -> None:
+    """A BMC may accept one session at a time, so the check must end before the fence starts."""
+    pid_file = tmp_path / "check.pid"
+    checker = ("/bin/sh", "-c", f"echo $$ > {shlex.quote(str(pid_file))}; exec sleep 600")
+    command = CommandFence(("/bin/sh", "-c", f"while kill -0 $(cat {pid_file}); do sleep 0.01; done"), TARGET, checker)
     found: list[Problem | None] = []
     thread = threading.Thread(target=lambda: found.append(command.check()))
     thread.start()
-    until(lambda: note.exists() and note.read_text(encoding="ascii").endswith("\n"), "the look")
+    until(lambda: pid_file.exists() and pid_file.read_text(encoding="ascii").endswith("\n"), "the check")
     assert command.fence(LIMIT).fenced
     thread.join(LIMIT)
-    assert found == [None], "a look that was left off has found nothing"
-    note.unlink()
-    thread = threading.Thread(target=command.check)  # the primary came back: looks go on
+    assert found == [None], "a cancelled check reports no problem"
+    pid_file.unlink()
+    thread = threading.Thread(target=command.check)  # the primary is back, so checks resume
     thread.start()
-    until(note.exists, "the next look")
+    until(pid_file.exists, "the next check")
     command.close()
     thread.join(LIMIT)
     assert not thread.is_alive()

@@ -1,4 +1,4 @@
-"""Ownership records on stable storage, on a disk that forgets whatever was not fsynced."""
+"""Ownership records on stable storage, also on a disk that loses whatever was not fsynced."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ def put(store: OwnershipStore, record: Ownership) -> None:
 
 
 class CrashError(BaseException):
-    """The power goes: nothing may catch it."""
+    """A power failure, which no handler may catch."""
 
 
 class Disk:
     """The calls of `os` that OwnershipStore makes, over a disk that a power cut takes back to what was fsynced.
 
-    Octets are on it after fsync of their file, names after fsync of their directory. `crash_at` is the call
-    before which the power goes; `fail_at` the one that fails with EIO.
+    Data is stable after fsync of its file, and a name after fsync of its directory. `crash_at` is the call before which
+    the power fails, and `fail_at` the one that fails with EIO.
     """
 
     def __init__(self) -> None:
@@ -141,7 +141,7 @@ def store(tmp_path: Path) -> OwnershipStore:
     return OwnershipStore(tmp_path)
 
 
-def test_a_record_comes_back_as_it_was_stored(store: OwnershipStore) -> None:
+def test_record_round_trips(store: OwnershipStore) -> None:
     put(store, OLD)
     assert store.load(UUID) == OLD
     assert store.load(UUID.upper()) == OLD
@@ -182,20 +182,20 @@ def test_update_concurrent_callers_lose_no_change(tmp_path: Path) -> None:
     assert sorted(block.start for block in blocks) == [1 + number * EPOCH_BLOCK for number in range(12)]
 
 
-def test_a_domain_never_seen_has_a_blank_record(store: OwnershipStore) -> None:
+def test_load_unknown_guest_returns_blank_record(store: OwnershipStore) -> None:
     assert store.load(UUID) == Ownership(UUID, 0, Side.LOCAL, None, 1)
     assert list(store.records()) == []
 
 
 @pytest.mark.parametrize("back", [replace(OLD, term=2, next_epoch=30_000), replace(OLD, next_epoch=20_000)])
-def test_neither_term_nor_epochs_go_back(store: OwnershipStore, back: Ownership) -> None:
+def test_update_decreasing_term_or_epoch_is_refused(store: OwnershipStore, back: Ownership) -> None:
     put(store, OLD)
     with pytest.raises(StateError, match="must never be reused"):
         put(store, back)
     assert store.load(UUID) == OLD
 
 
-def test_epochs_are_reserved_in_blocks_that_never_meet(store: OwnershipStore) -> None:
+def test_reserve_epochs_blocks_never_overlap(store: OwnershipStore) -> None:
     blocks = [store.reserve_epochs(UUID) for _ in range(3)]
     assert [len(block) for block in blocks] == [EPOCH_BLOCK] * 3
     numbers = [number for block in blocks for number in (block[0], block[-1])]
@@ -203,7 +203,7 @@ def test_epochs_are_reserved_in_blocks_that_never_meet(store: OwnershipStore) ->
     assert store.load(UUID).next_epoch == blocks[-1][-1] + 1
 
 
-def test_epochs_are_asked_for_while_there_are_some_left(
+def test_allocator_full_disk_warns_early_and_fails_at_end_of_block(
     store: OwnershipStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     epochs = EpochAllocator(store, UUID)
@@ -214,10 +214,13 @@ def test_epochs_are_asked_for_while_there_are_some_left(
         for epoch in range(epochs.first, last + 1):
             epochs.reserve(epoch)
         assert len(caplog.messages) == EPOCH_BLOCK // 2 // RETRY_EPOCHS
-        assert caplog.messages[0] == f"protection ends in {EPOCH_BLOCK // 2} epochs: the disk is full"
+        assert (
+            caplog.messages[0]
+            == f"Protection ends in {EPOCH_BLOCK // 2} epochs unless more can be reserved. the disk is full"
+        )
         with pytest.raises(StateError, match="disk is full"):
             epochs.reserve(last + 1)
-    epochs.reserve(last + 1)  # there is room again
+    epochs.reserve(last + 1)  # space is available again
     assert store.load(UUID).next_epoch == last + 1 + EPOCH_BLOCK
 
 
@@ -232,9 +235,7 @@ def test_epochs_are_asked_for_while_there_are_some_left(
         lambda data: b"{}\n" + data.split(b"\n")[1] + b"\n",
     ],
 )
-def test_a_garbled_record_stops_the_daemon_and_names_the_file(
-    tmp_path: Path, store: OwnershipStore, damage: object
-) -> None:
+def test_damaged_record_raises_and_names_file(tmp_path: Path, store: OwnershipStore, damage: object) -> None:
     put(store, OLD)
     path = tmp_path / "guests" / f"{UUID}.json"
     assert callable(damage)
@@ -246,7 +247,7 @@ def test_a_garbled_record_stops_the_daemon_and_names_the_file(
         put(store, NEW)
 
 
-def test_a_record_of_another_domain_is_not_taken(tmp_path: Path, store: OwnershipStore) -> None:
+def test_load_record_of_other_guest_is_damaged(tmp_path: Path, store: OwnershipStore) -> None:
     put(store, OLD)
     (tmp_path / "guests" / f"{UUID}.json").rename(tmp_path / "guests" / f"{OTHER}.json")
     with pytest.raises(StateError, match="damaged"):
@@ -254,13 +255,13 @@ def test_a_record_of_another_domain_is_not_taken(tmp_path: Path, store: Ownershi
 
 
 @pytest.mark.parametrize("uuid", ["", "../../etc/passwd", "6f1c1bd4"])
-def test_only_uuids_name_files(store: OwnershipStore, uuid: str) -> None:
+def test_load_invalid_uuid_is_refused(store: OwnershipStore, uuid: str) -> None:
     with pytest.raises(StateError, match="not a UUID"):
         store.load(uuid)
 
 
 @pytest.mark.parametrize("uuid", [None, UUID])
-def test_one_process_at_a_time(tmp_path: Path, uuid: str | None) -> None:
+def test_daemon_lock_excludes_second_holder(tmp_path: Path, uuid: str | None) -> None:
     assert not has_primary(tmp_path, UUID)
     with DaemonLock(tmp_path, uuid), DaemonLock(tmp_path, OTHER):
         assert has_primary(tmp_path, UUID) == (uuid is not None)
@@ -270,13 +271,13 @@ def test_one_process_at_a_time(tmp_path: Path, uuid: str | None) -> None:
     DaemonLock(tmp_path, uuid).close()
 
 
-def test_a_full_disk_does_not_matter_to_a_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_daemon_lock_full_disk_still_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     with closing(DaemonLock(tmp_path)), pytest.raises(StateError, match="in use"):
         DaemonLock(tmp_path)
 
 
-def test_a_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:
+def test_unusable_state_directory_raises_state_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StateError, match="Cannot use"):
         DaemonLock(tmp_path / "file")
@@ -284,7 +285,7 @@ def test_a_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:
         put(OwnershipStore(tmp_path / "file"), OLD)
 
 
-def test_its_files_are_the_owners_alone(tmp_path: Path, store: OwnershipStore) -> None:
+def test_record_files_are_private(tmp_path: Path, store: OwnershipStore) -> None:
     put(store, OLD)
     assert (tmp_path / "guests").stat().st_mode & 0o777 == 0o700
     assert (tmp_path / "guests" / f"{UUID}.json").stat().st_mode & 0o777 == 0o600
@@ -306,7 +307,7 @@ def on_disk(tmp_path: Path, disk: Disk) -> OwnershipStore:
 
 
 @pytest.mark.parametrize("kept_names", [False, True])
-def test_a_power_cut_before_any_call_leaves_one_whole_record(
+def test_update_power_cut_at_any_call_leaves_old_or_new_record(
     on_disk: OwnershipStore, disk: Disk, kept_names: bool
 ) -> None:
     seen = set()
@@ -331,8 +332,8 @@ def test_a_power_cut_before_any_call_leaves_one_whole_record(
     assert False in seen
 
 
-def test_a_failing_call_is_told_and_a_retry_makes_it_stable(on_disk: OwnershipStore, disk: Disk) -> None:
-    """Above all the last fsync: after it failed the new record can be read, and is not on the disk."""
+def test_update_io_error_raises_and_retry_is_durable(on_disk: OwnershipStore, disk: Disk) -> None:
+    """Especially the last fsync: after it fails, the new record is readable but not on stable storage."""
     failures = 0
     for fail_at in count(1):
         disk.calls, disk.fail_at = 0, fail_at

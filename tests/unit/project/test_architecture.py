@@ -23,7 +23,8 @@ LINES = (
     "hypervisor",
     "ha daemon",
     "net",
-    "block stream wire",
+    "wire",
+    "block stream",
     "native",
     "util",
 )

@@ -11,13 +11,13 @@ def classes() -> list[type[errors.CheckpointdError]]:
     return [error for error in found if issubclass(error, errors.CheckpointdError)]
 
 
-def test_no_two_errors_share_an_exit_code() -> None:
+def test_exit_codes_are_unique() -> None:
     codes = [error.exit_code for error in classes()]
     assert len(codes) > 10
     assert len(set(codes)) == len(codes)
 
 
-def test_exit_codes_are_in_their_range() -> None:
+def test_exit_codes_are_in_range() -> None:
     """1 degraded, 2 usage, 3 to 99 one each; 128 and above are signals."""
     for error in classes():
         assert 1 <= error.exit_code <= 99, error
@@ -25,11 +25,11 @@ def test_exit_codes_are_in_their_range() -> None:
         assert (error.exit_code == 2) == (error is errors.UsageError), error
 
 
-def test_every_error_says_what_it_means() -> None:
+def test_every_error_has_docstring() -> None:
     for error in classes():
         assert "__doc__" in vars(error), error
         assert (inspect.getdoc(error) or "").endswith("."), error
 
 
-def test_the_help_has_them_all() -> None:
+def test_help_lists_every_exit_code() -> None:
     assert set(exit_codes()) == {0, *(error.exit_code for error in classes())}

@@ -1,4 +1,4 @@
-"""One process, and no other that has its pid: seen to go, and killed."""
+"""Detecting the exit of a process, and killing it, without being misled by a reused pid."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.util import proc
 from checkpointd.util.proc import HostIdentity, boot_id, cpu_time, identify, kill, machine_boot, start_time
 
-PATIENCE = 30.0  # s
+TIMEOUT = 30.0  # s
 
 
 @pytest.fixture
@@ -30,17 +30,17 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
     process.stdin.close()
 
 
-def test_a_process_is_seen_to_go(sleeper: subprocess.Popen[bytes]) -> None:
+def test_watch_detects_exit(sleeper: subprocess.Popen[bytes]) -> None:
     watch = ProcessFence(identify(sleeper.pid))
     assert watch.gone(0) is False
     assert not watch.fence(0).fenced
     os.kill(sleeper.pid, signal.SIGKILL)
-    assert watch.gone(PATIENCE) is True
+    assert watch.gone(TIMEOUT) is True
     assert watch.fence(0).fenced
     watch.close()
 
 
-def test_another_process_with_the_same_pid_is_not_it(sleeper: subprocess.Popen[bytes]) -> None:
+def test_watch_reused_pid_counts_as_gone(sleeper: subprocess.Popen[bytes]) -> None:
     started = start_time(sleeper.pid)
     assert started is not None
     watch = ProcessFence(HostIdentity(boot_id(), sleeper.pid, started - 1))
@@ -48,7 +48,7 @@ def test_another_process_with_the_same_pid_is_not_it(sleeper: subprocess.Popen[b
     watch.close()
 
 
-def test_what_a_process_has_worked_is_known_until_it_is_waited_for() -> None:
+def test_cpu_time_is_available_until_process_is_reaped() -> None:
     with subprocess.Popen([sys.executable, "-c", "sum(range(10_000_000))"]) as process:
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         assert cpu_time(process.pid) > 0
@@ -57,8 +57,8 @@ def test_what_a_process_has_worked_is_known_until_it_is_waited_for() -> None:
         cpu_time(process.pid)
 
 
-def test_a_dead_leader_whose_group_lives_is_gone() -> None:
-    """Kernels say so in three ways."""
+def test_watch_dead_leader_of_live_group_is_gone() -> None:
+    """Kernels report this with three different errors."""
     script = "sleep 60 >&2 & echo $!; exec sleep 60"
     with subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, text=True, start_new_session=True) as leader:
         assert leader.stdout is not None
@@ -72,7 +72,7 @@ def test_a_dead_leader_whose_group_lives_is_gone() -> None:
         os.kill(member, signal.SIGKILL)
 
 
-def test_one_that_cannot_be_looked_at_is_not_taken_for_gone(
+def test_watch_invisible_start_time_is_not_gone(
     sleeper: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another user's, where /proc is mounted with hidepid."""
@@ -81,35 +81,37 @@ def test_one_that_cannot_be_looked_at_is_not_taken_for_gone(
     watch = ProcessFence(identity)
     assert watch.gone(0) is False
     sleeper.kill()
-    assert watch.gone(PATIENCE) is True
+    assert watch.gone(TIMEOUT) is True
     watch.close()
 
 
-def test_a_container_is_a_machine_of_its_own(sleeper: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
-    """The boot is the same, and its pids mean nothing outside: a process not found there may live."""
+def test_watch_other_pid_namespace_is_unknown(
+    sleeper: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The boot is the same, but pids are local to a container, so a process that is not found may be alive."""
     own = Path("/proc/self/ns/pid").stat().st_ino
     monkeypatch.setattr(proc, "INIT_PIDS", own)
     identity = identify(sleeper.pid)
     monkeypatch.setattr(proc, "INIT_PIDS", own + 1)
     assert boot_id() == f"{identity.boot_id}/{own}"
-    assert machine_boot() == identity.boot_id, "by which a domain of Xen is known, which has no process"
+    assert machine_boot() == identity.boot_id, "it identifies a Xen domain, which has no process"
     watch = ProcessFence(identity)
     assert watch.gone(0) is None
     watch.close()
 
 
-def test_nobody_here_knows_of_another_machine(sleeper: subprocess.Popen[bytes]) -> None:
+def test_watch_other_boot_is_unknown(sleeper: subprocess.Popen[bytes]) -> None:
     watch = ProcessFence(HostIdentity("another boot", sleeper.pid, 1))
     assert watch.gone(0) is None
     assert not watch.fence(0).fenced
     watch.close()
 
 
-def test_one_is_killed_and_nobody_in_its_place(sleeper: subprocess.Popen[bytes]) -> None:
+def test_kill_affects_only_identified_process(sleeper: subprocess.Popen[bytes]) -> None:
     identity = identify(sleeper.pid)
     kill(replace(identity, start_time=identity.start_time - 1))
     kill(replace(identity, boot_id="of another machine"))
     assert sleeper.poll() is None
     kill(identity)
-    assert sleeper.wait(PATIENCE) == -signal.SIGKILL
+    assert sleeper.wait(TIMEOUT) == -signal.SIGKILL
     kill(identity)  # it is gone: nothing happens

@@ -1,4 +1,4 @@
-"""The header of a frame: its bytes and its checks. A wrong header raises FrameError and nothing else."""
+"""The layout and validation of frame headers. An invalid header raises only FrameError."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ PAGES = Header(Kind.PAGES, session=7, term=1, epoch=3, part=2, sequence=5, lengt
 
 
 class Blake:
-    """Stands in for the session's digest key: any function of 16 bytes will do."""
+    """Replaces the session's digest key; any 16-byte hash is sufficient."""
 
     def digest(self, data: bytes | bytearray | memoryview, /) -> bytes:
         return blake2b(data, digest_size=16).digest()
 
 
-def test_layout_is_that_of_the_specification() -> None:
+def test_header_layout_matches_specification() -> None:
     header = Header(
         Kind.ACK,
         session=0x1112131415161718,
@@ -46,13 +46,13 @@ def test_layout_is_that_of_the_specification() -> None:
         flags=1,
     )
     assert pack(header).hex() == (
-        "43484b310e00440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
+        "43484b310f00440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
     )
     pages = replace(PAGES, digest=bytes(range(16)))
     assert pack(pages)[40:].hex() == "05000000" + "10000000" + bytes(range(16)).hex()
 
 
-def test_kinds_are_those_of_the_specification() -> None:
+def test_kind_values_match_specification() -> None:
     assert {kind.name: kind.value for kind in Kind} == {
         "HELLO": 0x01,
         "HEARTBEAT": 0x02,
@@ -102,7 +102,7 @@ def test_kinds_are_those_of_the_specification() -> None:
     st.integers(2, BULK_PAYLOAD_MAX // 8),
     st.binary(min_size=16, max_size=16),
 )
-def test_what_is_packed_is_unpacked(
+def test_header_round_trips(
     session: int, term: int, epoch: int, part: int, sequence: int, words: int, digest: bytes
 ) -> None:
     header = Header(Kind.PAGES, session, term, epoch, part, sequence, 0, words * 8, digest)
@@ -125,7 +125,7 @@ def test_what_is_packed_is_unpacked(
         ("length", 44, b"\xff\xff\xff\xff"),
     ],
 )
-def test_each_wrong_field_is_named(field: str, offset: int, raw: bytes) -> None:
+def test_unpack_invalid_field_names_it(field: str, offset: int, raw: bytes) -> None:
     data = bytearray(pack(PAGES))
     data[offset : offset + len(raw)] = raw
     with pytest.raises(FrameError) as caught:
@@ -148,20 +148,20 @@ def test_each_wrong_field_is_named(field: str, offset: int, raw: bytes) -> None:
         ("length", Header(Kind.AUDIT, 1, 1, length=32)),
     ],
 )
-def test_a_wrong_header_is_not_sent(field: str, header: Header) -> None:
+def test_pack_invalid_header_names_field(field: str, header: Header) -> None:
     with pytest.raises(FrameError) as caught:
         pack(header)
     assert caught.value.field == field
 
 
 @given(st.binary(max_size=2 * HEADER_BYTES))
-def test_garbage_is_a_frame_error(data: bytes) -> None:
+def test_unpack_garbage_raises_frame_error(data: bytes) -> None:
     with pytest.raises(FrameError):
         unpack(data)
 
 
 @given(st.integers(0, HEADER_BYTES - 1), st.integers(1, 255), st.sampled_from(list(Kind)))
-def test_a_changed_octet_is_another_header_or_a_frame_error(at: int, change: int, kind: Kind) -> None:
+def test_unpack_changed_byte_yields_other_header_or_frame_error(at: int, change: int, kind: Kind) -> None:
     lengths = {Kind.HELLO: 2, Kind.HEARTBEAT: 40, Kind.AUDIT: 24, Kind.DIGESTS: 24}
     for length in (lengths.get(kind, 16), 0):
         try:
@@ -190,14 +190,14 @@ def test_a_changed_octet_is_another_header_or_a_frame_error(at: int, change: int
         ("kind", [pack(Header(Kind.ACK, 1, 1))]),
     ],
 )
-def test_a_message_that_is_none_is_told_by_its_field(field: str, parts: list[bytes]) -> None:
+def test_unpack_message_invalid_parts_names_field(field: str, parts: list[bytes]) -> None:
     with pytest.raises(FrameError) as caught:
         unpack_message(parts, Channel.BULK_TO_SECONDARY)
     assert caught.value.field == field
 
 
 @pytest.mark.parametrize("length", [0, 16, BULK_PAYLOAD_MAX])
-def test_a_message_comes_back_as_it_was(length: int) -> None:
+def test_message_round_trips(length: int) -> None:
     header = replace(PAGES, length=length) if length else Header(Kind.DIGESTS_REQUEST, 1, 1)
     payload = bytes(range(256)) * (length // 256) + bytes(length % 256)
     parts = pack_message(header, memoryview(payload))
@@ -205,12 +205,12 @@ def test_a_message_comes_back_as_it_was(length: int) -> None:
     assert (back, bytes(body)) == (header, payload)
 
 
-def test_a_message_is_checked_before_it_is_sent() -> None:
+def test_pack_message_wrong_length_raises_frame_error() -> None:
     with pytest.raises(FrameError, match="length"):
         pack_message(PAGES, bytes(8))
 
 
-def test_the_digest_finds_memory_that_changed_after_it_was_sealed() -> None:
+def test_check_digest_payload_changed_after_seal_raises_frame_error() -> None:
     memory = bytearray(4096)
     header = seal(replace(PAGES, length=0), memory, Blake())
     assert header.length == 4096
@@ -220,14 +220,14 @@ def test_the_digest_finds_memory_that_changed_after_it_was_sealed() -> None:
         check_digest(header, memory, Blake())
 
 
-def test_a_frame_without_payload_has_no_digest() -> None:
+def test_seal_empty_payload_has_no_digest() -> None:
     header = seal(Header(Kind.DIGESTS_REQUEST, 1, 1), b"", Blake())
     assert header.digest == bytes(16)
     check_digest(header, b"", Blake())
 
 
 @pytest.mark.parametrize("final", [True, False])
-def test_part_end(final: bool) -> None:
+def test_part_end_round_trips(final: bool) -> None:
     end = PartEnd(frames=5, final=final, nbytes=4096)
     header = Header(Kind.PART_END, 1, 1, 1, 0, 5, length=16)
     assert PartEnd.unpack(header, end.pack()) == end
@@ -242,13 +242,13 @@ def test_part_end(final: bool) -> None:
         ("length", b""),
     ],
 )
-def test_part_end_names_what_is_wrong(field: str, payload: bytes) -> None:
+def test_part_end_invalid_payload_names_field(field: str, payload: bytes) -> None:
     header = Header(Kind.PART_END, 1, 1, 1, 0, 5, length=16)
     with pytest.raises(FrameError) as caught:
         PartEnd.unpack(header, payload)
     assert caught.value.field == field
 
 
-def test_a_frame_error_travels_between_processes() -> None:
+def test_frame_error_survives_pickling() -> None:
     error = pickle.loads(pickle.dumps(FrameError("term", "is wrong")))
-    assert (error.field, str(error)) == ("term", "malformed message: term is wrong")
+    assert (error.field, str(error)) == ("term", "Malformed message: term is wrong.")

@@ -1,4 +1,4 @@
-"""Keys as files, addresses, and the command line around them."""
+"""Key files, loopback addresses, and the `keys` command."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def new_public() -> bytes:
     return public
 
 
-def test_a_pair_is_made_once_and_only_its_owner_can_read_it(store: KeyStore) -> None:
+def test_own_pair_is_generated_once_with_private_mode(store: KeyStore) -> None:
     before = os.umask(0)
     try:
         pair = store.own()
@@ -52,7 +52,7 @@ def test_a_pair_is_made_once_and_only_its_owner_can_read_it(store: KeyStore) -> 
     assert pair.secret.decode() not in repr(pair)
 
 
-def test_of_many_who_make_the_pair_at_once_all_get_the_same(store: KeyStore) -> None:
+def test_own_concurrent_callers_get_same_pair(store: KeyStore) -> None:
     gate = threading.Barrier(8)
     found = []
 
@@ -69,7 +69,9 @@ def test_of_many_who_make_the_pair_at_once_all_get_the_same(store: KeyStore) -> 
     assert len(set(found)) == 1
 
 
-def test_a_pair_never_reads_as_an_option(store: KeyStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_pair_never_starts_with_option_or_comment_character(
+    store: KeyStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     good = (new_public(), b"s" * 40)
     pairs = iter([(b"-" + b"0" * 39, b"s" * 40), (b"#" + b"0" * 39, b"s" * 40), good])
     monkeypatch.setattr(zmq, "curve_keypair", lambda: next(pairs))
@@ -77,14 +79,14 @@ def test_a_pair_never_reads_as_an_option(store: KeyStore, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("bits", [0o640, 0o604, 0o660, 0o601])
-def test_a_secret_that_others_can_touch_is_refused(store: KeyStore, bits: int) -> None:
+def test_own_secret_accessible_to_others_is_refused(store: KeyStore, bits: int) -> None:
     store.own()
     (store.directory / "own.key").chmod(bits)
     with pytest.raises(KeyFileError, match=r"own\.key"):
         store.own()
 
 
-def test_a_directory_that_others_can_write_to_is_refused(store: KeyStore) -> None:
+def test_own_directory_writable_by_others_is_refused(store: KeyStore) -> None:
     store.directory.mkdir(parents=True)
     store.directory.chmod(0o770)
     with pytest.raises(KeyFileError, match="chmod 700"):
@@ -107,7 +109,7 @@ def test_a_directory_that_others_can_write_to_is_refused(store: KeyStore) -> Non
         "\u00e9",
     ],
 )
-def test_a_damaged_pair_is_refused_by_name_and_not_replaced(store: KeyStore, content: str) -> None:
+def test_own_damaged_file_is_refused_and_kept(store: KeyStore, content: str) -> None:
     pair = store.own()
     path = store.directory / "own.key"
     text = content.format(public=pair.public.decode(), secret=pair.secret.decode())
@@ -117,7 +119,7 @@ def test_a_damaged_pair_is_refused_by_name_and_not_replaced(store: KeyStore, con
     assert path.read_text() == text
 
 
-def test_links_pipes_and_directories_are_no_keys(store: KeyStore, tmp_path: Path) -> None:
+def test_own_symlink_fifo_or_directory_is_refused(store: KeyStore, tmp_path: Path) -> None:
     store.own()
     path = store.directory / "own.key"
     moved = tmp_path / "elsewhere.key"
@@ -127,7 +129,7 @@ def test_links_pipes_and_directories_are_no_keys(store: KeyStore, tmp_path: Path
         store.own()
     path.unlink()
     os.mkfifo(path, 0o600)
-    with pytest.raises(KeyFileError, match="no regular file"):
+    with pytest.raises(KeyFileError, match="not a regular file"):
         store.own()
     path.unlink()
     path.mkdir()
@@ -135,7 +137,7 @@ def test_links_pipes_and_directories_are_no_keys(store: KeyStore, tmp_path: Path
         store.own()
 
 
-def test_peers_are_trusted_listed_and_removed(store: KeyStore) -> None:
+def test_peers_can_be_trusted_listed_and_removed(store: KeyStore) -> None:
     assert store.trusted() == {}
     first, second = new_public(), new_public()
     empty = store.stamp()
@@ -144,29 +146,29 @@ def test_peers_are_trusted_listed_and_removed(store: KeyStore) -> None:
     store.trust("a.host", first)
     assert store.trusted() == {"a.host": first, "b-host": second}
     assert len({empty, one, store.stamp()}) == 3
-    store.trust("a.host", first)  # twice is once
+    store.trust("a.host", first)  # idempotent
     with pytest.raises(KeyFileError, match=r"keys remove --role .* a\.host"):
         store.trust("a.host", second)
     store.remove("b-host")
     assert store.trusted() == {"a.host": first}
-    with pytest.raises(KeyFileError, match=r"trusted: a\.host"):
+    with pytest.raises(KeyFileError, match=r"Trusted peers: a\.host"):
         store.remove("b-host")
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", ".hidden", "-x", "a b", 65 * "x", "a\n"])
-def test_a_name_cannot_leave_its_directory(store: KeyStore, name: str) -> None:
-    with pytest.raises(KeyFileError, match="no name for a peer"):
+def test_trust_invalid_name_is_refused(store: KeyStore, name: str) -> None:
+    with pytest.raises(KeyFileError, match="not a valid peer name"):
         store.trust(name, new_public())
 
 
 @pytest.mark.parametrize("key", ["", "short", "x" * 41, "'" * 40, "é" * 40, "#" * 40])
-def test_what_is_no_key_is_not_trusted(store: KeyStore, key: str) -> None:
+def test_trust_invalid_key_is_refused(store: KeyStore, key: str) -> None:
     with pytest.raises(KeyFileError):
         store.trust("peer", key.encode())
     assert store.trusted() == {}
 
 
-def test_loopback_makes_two_pairs_that_trust_each_other(tmp_path: Path) -> None:
+def test_loopback_pair_creates_mutually_trusted_keys(tmp_path: Path) -> None:
     primary, secondary = loopback_pair(tmp_path)
     assert primary.trusted() == {LOOPBACK: secondary.own().public}
     assert secondary.trusted() == {LOOPBACK: primary.own().public}
@@ -179,13 +181,13 @@ def test_loopback_makes_two_pairs_that_trust_each_other(tmp_path: Path) -> None:
     assert secondary.trusted() == {LOOPBACK: primary.own().public}
 
 
-def test_a_full_disk_keeps_no_daemon_from_starting_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loopback_pair_existing_keys_need_no_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = loopback_pair(tmp_path)[0].own()
     monkeypatch.setattr(keys, "_write_new", Mock(side_effect=KeyFileError("No space left on device")))
     assert loopback_pair(tmp_path)[0].own() == before
 
 
-def test_a_public_key_is_read_from_a_file_and_a_secret_is_not(store: KeyStore, tmp_path: Path) -> None:
+def test_read_public_accepts_public_key_and_refuses_secret(store: KeyStore, tmp_path: Path) -> None:
     public = new_public()
     path = tmp_path / "peer"
     for text in (f"{public.decode()}\n", f"checkpointd key file 1\npublic {public.decode()}\n"):
@@ -197,7 +199,7 @@ def test_a_public_key_is_read_from_a_file_and_a_secret_is_not(store: KeyStore, t
     path.write_text("one\ntwo\n")
     with pytest.raises(KeyFileError, match="2 lines"):
         read_public(path)
-    with pytest.raises(KeyFileError, match="cannot read"):
+    with pytest.raises(KeyFileError, match="Cannot read"):
         read_public(tmp_path / "absent")
 
 
@@ -207,7 +209,7 @@ def run(tmp_path: Path, *arguments: str) -> int:
     return command.run(parser.parse_args([*arguments, "--state-dir", str(tmp_path)]))
 
 
-def test_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keys_command_shows_trusts_lists_and_removes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(tmp_path, "show", "--role", "secondary", "--quiet") == 0
     shown = parse_public(capsys.readouterr().out)
     assert shown == KeyStore(tmp_path / "keys" / "secondary").own().public
@@ -230,12 +232,12 @@ def test_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
         run(tmp_path, "trust", "third", str(tmp_path / "absent"))
 
 
-def test_loopback_addresses() -> None:
+def test_is_loopback_accepts_only_loopback_addresses() -> None:
     assert all(map(is_loopback, ("127.0.0.1", "127.9.9.9", "::1", "localhost")))
     assert not any(map(is_loopback, ("10.0.0.1", "0.0.0.0", "::", "example.org", "127.evil")))
 
 
-def test_the_limit_of_files_is_raised_to_the_hard_one() -> None:
+def test_raise_file_limit_reaches_hard_limit() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(512, before[1]), before[1]))
@@ -245,8 +247,8 @@ def test_the_limit_of_files_is_raised_to_the_hard_one() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_keys_are_private_whatever_the_umask(tmp_path: Path) -> None:
-    """Where each user has a group of his own it is 002, and a parent of one directory is the next one's."""
+def test_loopback_pair_permissive_umask_creates_private_directories(tmp_path: Path) -> None:
+    """With per-user groups the umask is 002, and the parent of one key directory is also the next one's."""
     before = os.umask(0o002)
     try:
         loopback_pair(tmp_path / "state" / "keys")

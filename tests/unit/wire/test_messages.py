@@ -1,4 +1,4 @@
-"""The control messages: round trips, and that no payload whatever brings anything but a FrameError."""
+"""Control messages round-trip, and an invalid payload raises only FrameError."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import re
 import uuid
 from dataclasses import replace
+from random import Random
 from types import MappingProxyType
 from typing import Any, get_args
 
@@ -15,11 +16,13 @@ from hypothesis import strategies as st
 
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
-from checkpointd.util.domain import GENERATIONS_MAX
+from checkpointd.util.domain import DISKS_MAX, GENERATIONS_MAX
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, FrameError, Header, Kind, pack
 from checkpointd.wire.messages import (
+    BITMAPS_MAX,
     EVERYTHING,
+    POINTS_MAX,
     Ack,
     CheckReply,
     CheckRequest,
@@ -204,7 +207,7 @@ def channel(parts: list[bytes]) -> Channel:
 
 
 @given(messages)
-def test_what_is_encoded_is_decoded(message: Message) -> None:
+def test_message_round_trips(message: Message) -> None:
     parts = encode(message, session=SESSION, term=TERM)
     header, decoded = decode(parts, channel(parts))
     assert decoded == message
@@ -223,12 +226,12 @@ def test_generations_out_of_bounds_are_rejected(bad: Any) -> None:
             round_trip(message)
 
 
-def test_each_message_has_an_example() -> None:
+def test_strategy_covers_every_message_class() -> None:
     examples = repr(messages)
     assert [kind for kind in get_args(Message) if not re.search(rf"\b{kind.__name__}\b", examples)] == []
 
 
-def test_fixed_payloads_are_those_of_the_specification() -> None:
+def test_binary_payloads_match_specification() -> None:
     _, beat = encode(Heartbeat(1, 2, 9, 3, 4, 5, 6), session=1, term=0)
     assert beat.hex() == "01000000000000000200000000000000030000000000000004000000050000000600000000000000"
     _, echo = encode(HeartbeatAck(1, 2, None, 3, 4, True, (5,)), session=1, term=0)
@@ -239,7 +242,7 @@ def test_fixed_payloads_are_those_of_the_specification() -> None:
     assert committed.hex() == "05000000000000000600000000000000"
 
 
-def test_free_text_loses_what_cannot_travel() -> None:
+def test_encode_free_text_is_reduced_to_one_bounded_line() -> None:
     lost = EngineLost(INFO.uuid, GuestCondition.STRANDED, "no\nmemory")
     parts = encode(lost, session=1, term=0)
     assert decode(parts, channel(parts))[1] == replace(lost, detail="no memory")
@@ -258,19 +261,19 @@ def test_free_text_loses_what_cannot_travel() -> None:
         assert len(message.reason) == 1024
 
 
-def test_a_hello_does_not_show_its_secret() -> None:
+def test_hello_repr_omits_digest_seed() -> None:
     assert "digest_seed" not in repr(HELLO)
     assert "secret" not in repr(HELLO)
     assert str(bytes(range(4)))[2:-1] not in repr(HELLO)
 
 
-def test_the_config_may_be_any_mapping() -> None:
+def test_hello_config_accepts_any_mapping() -> None:
     hello = replace(HELLO, info=replace(INFO, config=MappingProxyType({"a": 1})))
     parts = encode(hello, session=SESSION, term=TERM)
     assert decode(parts, Channel.CONTROL_TO_SECONDARY)[1] == hello
 
 
-def test_a_message_is_not_sent_under_another_session_than_its_own() -> None:
+def test_encode_mismatched_session_or_term_raises_frame_error() -> None:
     with pytest.raises(FrameError, match="session and term"):
         encode(HELLO, session=SESSION + 1, term=TERM)
     with pytest.raises(FrameError, match="session and term"):
@@ -293,7 +296,7 @@ def test_a_message_is_not_sent_under_another_session_than_its_own() -> None:
         ("HELLO.info.config", replace(HELLO, info=replace(INFO, config={str(n): n for n in range(65)}))),
     ],
 )
-def test_a_hello_out_of_bounds_is_refused_where_it_was_made(field: str, hello: Hello) -> None:
+def test_encode_hello_out_of_bounds_names_field(field: str, hello: Hello) -> None:
     with pytest.raises(FrameError) as caught:
         encode(hello, session=SESSION, term=TERM)
     assert caught.value.field == field
@@ -328,7 +331,7 @@ def fault(kind: Kind, payload: bytes) -> str:
     ],
 )
 @pytest.mark.parametrize("kind", [Kind.INVALIDATE, Kind.HELLO, Kind.HELLO_ACK, Kind.MISSING])
-def test_json_garbage_names_the_message(what: str, payload: bytes, kind: Kind) -> None:
+def test_decode_invalid_json_names_message(what: str, payload: bytes, kind: Kind) -> None:
     assert fault(kind, payload) == kind.name, what
 
 
@@ -342,9 +345,10 @@ def test_json_garbage_names_the_message(what: str, payload: bytes, kind: Kind) -
         ("INVALIDATE.reason", b'{"reason":"a\\nb"}'),
         ("INVALIDATE.reason", b'{"reason":"' + b"x" * 1025 + b'"}'),
         ("INVALIDATE.more", b'{"reason":"a","more":1}'),
+        ("INVALIDATE.keep_pages", b'{"reason":"a","keep_pages":true}'),  # belongs in the header
     ],
 )
-def test_a_wrong_reason_is_named(field: str, payload: bytes) -> None:
+def test_decode_invalid_reason_names_field(field: str, payload: bytes) -> None:
     assert fault(Kind.INVALIDATE, payload) == field
 
 
@@ -353,14 +357,14 @@ def test_a_wrong_reason_is_named(field: str, payload: bytes) -> None:
     [
         ("uuid", {"uuid": "me"}),
         ("uuid", {"uuid": uuid.UUID(INFO.uuid).hex}),
-        ("guest", {"guest": "gone"}),  # an End says that
+        ("guest", {"guest": "gone"}),  # that is reported by End
         ("guest", {"guest": None}),
         ("detail", {"detail": "x" * 1025}),
         ("detail", {"detail": "two\nlines"}),
         ("more", {"more": 1}),
     ],
 )
-def test_a_wrong_word_of_a_lost_engine_is_named(field: str, change: dict[str, object]) -> None:
+def test_decode_invalid_engine_lost_names_field(field: str, change: dict[str, object]) -> None:
     good = {"uuid": INFO.uuid, "guest": "released", "detail": ""}
     assert fault(Kind.ENGINE_LOST, json.dumps({**good, **change}).encode()) == f"ENGINE_LOST.{field}"
 
@@ -382,16 +386,16 @@ def test_a_wrong_word_of_a_lost_engine_is_named(field: str, change: dict[str, ob
         str([[4 * n, 4 * n] for n in range(4097)]),
     ],
 )
-def test_wrong_ranges_are_named(ranges: str) -> None:
+def test_decode_invalid_ranges_names_field(ranges: str) -> None:
     assert fault(Kind.MISSING, b'{"ranges":' + ranges.encode() + b"}").split(".")[:2] == ["MISSING", "ranges"]
 
 
-def test_everything_is_missing() -> None:
+def test_missing_everything_encodes_full_range() -> None:
     parts = encode(Missing(1, 0, EVERYTHING), session=1, term=0)
     assert parts[1] == b'{"ranges":[[0,4294967295]]}'
 
 
-def test_fixed_payloads_are_checked() -> None:
+def test_decode_invalid_reserved_enum_or_flag_names_field() -> None:
     assert fault(Kind.COMMITTED, bytes(12) + b"\x01\0\0\0") == "reserved"
     assert fault(Kind.END, b'{"reason":"boredom"}') == "END.reason"
     assert fault(Kind.REFUSED, b'{"code":"NO WAY","text":""}') == "REFUSED.code"
@@ -400,8 +404,36 @@ def test_fixed_payloads_are_checked() -> None:
         decode([pack(echo), bytes(40)], Channel.CONTROL_TO_PRIMARY)
 
 
-def test_the_largest_payload_is_bounded() -> None:
+def test_decode_oversized_payload_raises_frame_error() -> None:
     assert fault(Kind.INVALIDATE, b" " * (CONTROL_PAYLOAD_MAX + 1)) == "length"
+
+
+def test_hello_ack_with_largest_baselines_fits_frame_and_omits_excess() -> None:
+    points = (SyncPoints("f" * 32, 2**63, 2**63),) * POINTS_MAX
+    bitmap = bytes(Random(0).choices((0, 1), k=BITMAPS_MAX // 2))
+    disks = SyncedDisks("f" * 32, 1, dict.fromkeys(range(DISKS_MAX), Baseline(points, bitmap)))
+    decoded = round_trip(replace(HELLO_ACK, disks=disks))
+    assert isinstance(decoded, HelloAck)
+    assert decoded.disks is not None
+    assert 0 < len(decoded.disks.baselines) < DISKS_MAX
+    assert set(decoded.disks.baselines.values()) == {Baseline(points, bitmap)}
+
+
+@pytest.mark.parametrize(
+    ("field", "change"),
+    [
+        ("session", {"session": "F" * 32}),
+        ("resume", {"resume": "AAAA"}),
+        ("baselines", {"baselines": {str(DISKS_MAX): {}}}),
+        ("baselines", {"baselines": {"0": {"points": [["f" * 32, 1, 1]], "dirty": "AAAA"}}}),
+        ("baselines.0.points", {"baselines": {"0": {"points": [], "dirty": "AAAA"}}}),
+        ("baselines.0.points.0.1", {"baselines": {"0": {"points": [["f" * 32, -1, 1]], "dirty": "AAAA"}}}),
+    ],
+)
+def test_decode_invalid_synced_disks_names_field(field: str, change: dict[str, object]) -> None:
+    document = json.loads(encode(replace(HELLO_ACK, disks=SyncedDisks("f" * 32, 1)), session=SESSION, term=TERM)[1])
+    document["disks"] |= change
+    assert fault(Kind.HELLO_ACK, json.dumps(document).encode()) == f"HELLO_ACK.disks.{field}"
 
 
 json_values = st.recursive(
@@ -441,10 +473,8 @@ GOOD: dict[Kind, Message] = {
 
 @given(json_kinds, st.data())
 @settings(max_examples=300)
-def test_a_value_put_anywhere_is_taken_or_named(kind: Kind, data: st.DataObject) -> None:
-    """Any field of a good message, at any depth, replaced by anything, removed, or one more put
-    beside it.
-    """
+def test_decode_mutated_field_is_accepted_or_named(kind: Kind, data: st.DataObject) -> None:
+    """Replaces, removes or adds one field at any depth of a valid message."""
     document = json.loads(encode(GOOD[kind], session=SESSION, term=TERM)[1])
     place = document
     while True:
@@ -471,6 +501,6 @@ def test_a_value_put_anywhere_is_taken_or_named(kind: Kind, data: st.DataObject)
 
 
 @given(json_kinds, st.binary(min_size=2, max_size=200))
-def test_octets_that_are_no_message_are_a_frame_error(kind: Kind, payload: bytes) -> None:
+def test_decode_random_bytes_raises_frame_error(kind: Kind, payload: bytes) -> None:
     with pytest.raises(FrameError):
         receive(kind, payload)

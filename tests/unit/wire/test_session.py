@@ -1,4 +1,4 @@
-"""The primary's half of a control session, with a clock made by hand."""
+"""The primary's half of a control session, with a simulated clock."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def send_all(session: ControlSession, now: int) -> list[Message]:
     return out
 
 
-def hear(
+def receive(
     session: ControlSession, message: Message, now: int = 0, *, session_and_term: tuple[int, int] = (7, 2)
 ) -> Message | None:
     return session.received(encode(message, session=session_and_term[0], term=session_and_term[1]), now)
@@ -46,7 +46,7 @@ def kinds(messages: list[Message]) -> list[str]:
     return [type(message).__name__ for message in messages]
 
 
-def test_nothing_is_said_before_there_is_a_session_and_a_connection() -> None:
+def test_due_without_session_or_connection_is_none() -> None:
     session = ControlSession(BEAT)
     session.connect(0)
     assert session.due(0, IDLE) is None
@@ -58,23 +58,23 @@ def test_nothing_is_said_before_there_is_a_session_and_a_connection() -> None:
         _ = ControlSession(BEAT).session_and_term
 
 
-def test_hello_comes_first_and_again_until_it_is_answered() -> None:
+def test_hello_is_sent_first_and_repeated_until_answered() -> None:
     session = opened()
     assert kinds(send_all(session, 0)) == ["Hello", "Heartbeat"]
     assert kinds(send_all(session, BEAT)) == ["Heartbeat"]
     assert kinds(send_all(session, HELLO_RETRY_NS)) == ["Hello", "Heartbeat"]
-    assert hear(session, HELLO_ACK) == HELLO_ACK
+    assert receive(session, HELLO_ACK) == HELLO_ACK
     assert kinds(send_all(session, 3 * HELLO_RETRY_NS)) == ["Heartbeat"]
 
 
-def test_after_a_reconnect_hello_says_whether_it_was_welcomed() -> None:
+def test_hello_after_reconnect_has_resume_only_if_accepted() -> None:
     session = opened()
     send_all(session, 0)
     session.disconnect()
     assert session.wait_ns(1) is None
     session.connect(1)
     assert session.due(1, IDLE) == HELLO
-    hear(session, HELLO_ACK)
+    receive(session, HELLO_ACK)
     session.disconnect()
     session.connect(2)
     assert session.due(2, IDLE) == replace(HELLO, resume=True)
@@ -82,15 +82,15 @@ def test_after_a_reconnect_hello_says_whether_it_was_welcomed() -> None:
     assert session.due(3, IDLE) == replace(HELLO, session=8)
 
 
-def test_heartbeats_keep_their_time_and_do_not_burst() -> None:
+def test_late_heartbeats_keep_schedule_without_burst() -> None:
     session = opened()
     send_all(session, 0)
-    hear(session, HELLO_ACK)
+    receive(session, HELLO_ACK)
     assert session.wait_ns(30_000_000) == 70_000_000
     # A heartbeat that was a little late does not delay the next one.
     assert kinds(send_all(session, BEAT + 10_000_000)) == ["Heartbeat"]
     assert session.wait_ns(BEAT + 10_000_000) == 90_000_000
-    # Very late: one, not ten.
+    # After a long delay one heartbeat is sent, not ten.
     assert kinds(send_all(session, 12 * BEAT)) == ["Heartbeat"]
     assert session.wait_ns(12 * BEAT) == BEAT
 
@@ -101,7 +101,7 @@ def test_heartbeats_carry_progress_and_count() -> None:
     assert session.due(BEAT, LoopProgress(epoch=5, phase=3, count=99)) == Heartbeat(2, BEAT, 5, 99, 3)
 
 
-def test_a_blocked_message_is_tried_again_soon_and_not_counted() -> None:
+def test_blocked_message_is_retried_soon_and_not_counted() -> None:
     session = opened()
     message = session.due(0, IDLE)
     assert isinstance(message, Hello)
@@ -116,25 +116,25 @@ def test_a_blocked_message_is_tried_again_soon_and_not_counted() -> None:
     assert send_all(session, wait) == [HELLO, Heartbeat(1, wait, 0, 0, 0)]
 
 
-def test_frames_of_another_session_or_term_are_dropped_unread() -> None:
+def test_received_other_session_or_term_is_dropped_undecoded() -> None:
     session = opened()
-    assert hear(session, Ack(1, 0, True), session_and_term=(8, 2)) is None
-    assert hear(session, Ack(1, 0, True), session_and_term=(7, 1)) is None
+    assert receive(session, Ack(1, 0, True), session_and_term=(8, 2)) is None
+    assert receive(session, Ack(1, 0, True), session_and_term=(7, 1)) is None
     bad = encode(HELLO_ACK, session=7, term=2)
     bad[1] = b"[" * len(bad[1])
     assert session.received([bad[0].replace(b"\x07" + bytes(7), b"\x08" + bytes(7)), bad[1]], 0) is None
     assert session.dropped == 3
     with pytest.raises(FrameError):
         session.received(bad, 0)
-    assert hear(session, Ack(1, 0, True)) == Ack(1, 0, True)
+    assert receive(session, Ack(1, 0, True)) == Ack(1, 0, True)
     assert ControlSession(BEAT).received(encode(Ack(1, 0, True), session=7, term=2), 0) is None
 
 
-def test_after_a_refusal_it_is_silent_until_another_session() -> None:
+def test_refused_session_sends_nothing_until_next_session() -> None:
     session = opened()
     send_all(session, 0)
     refused = Refused(7, 9, "term", "a newer term runs this guest")
-    assert hear(session, refused, session_and_term=(7, 9)) == refused
+    assert receive(session, refused, session_and_term=(7, 9)) == refused
     assert session.due(10 * BEAT, IDLE) is None
     assert session.wait_ns(0) is None
     session.disconnect()
@@ -144,19 +144,19 @@ def test_after_a_refusal_it_is_silent_until_another_session() -> None:
     assert kinds(send_all(session, 1)) == ["Hello", "Heartbeat"]
 
 
-def test_a_connection_without_an_echo_is_given_up() -> None:
+def test_connection_without_reply_times_out() -> None:
     session = opened()
     assert not session.timed_out(REPLY_TIMEOUT_NS - 1)
     assert session.timed_out(REPLY_TIMEOUT_NS)
     soon = REPLY_TIMEOUT_NS // 2
-    hear(session, HeartbeatAck(1, 0, None), now=soon)
+    receive(session, HeartbeatAck(1, 0, None), now=soon)
     assert not session.timed_out(soon + REPLY_TIMEOUT_NS - 1)
     assert session.timed_out(soon + REPLY_TIMEOUT_NS)
     session.disconnect()
     assert not session.timed_out(9 * REPLY_TIMEOUT_NS)
     session.connect(9 * REPLY_TIMEOUT_NS)
     assert not session.timed_out(9 * REPLY_TIMEOUT_NS + 1)
-    hear(session, Refused(7, 2, "busy", "no"), now=9 * REPLY_TIMEOUT_NS)
+    receive(session, Refused(7, 2, "busy", "no"), now=9 * REPLY_TIMEOUT_NS)
     assert not session.timed_out(99 * REPLY_TIMEOUT_NS)
     slow = ControlSession(2 * REPLY_TIMEOUT_NS)
     slow.open(HELLO, 0)
@@ -164,36 +164,36 @@ def test_a_connection_without_an_echo_is_given_up() -> None:
     assert not slow.timed_out(6 * REPLY_TIMEOUT_NS - 1)
 
 
-def test_two_hosts_that_answer_late_hear_of_each_other() -> None:
-    """Every connection was given up before its first answer came, for ever: two engines on a starved host."""
+def test_timeout_with_slow_peer_grows_and_decays() -> None:
+    """Regression: with two engines on a starved host, every connection was abandoned before its first reply."""
     session = opened()
     late, now, connected = 3 * REPLY_TIMEOUT_NS, 0, 0
-    while now - connected < late:  # this one lives long enough to be answered
+    while now - connected < late:  # until a connection lasts long enough to be answered
         now += BEAT
         assert now < 10 * late
         if session.timed_out(now):
             session.abandon_connection()
             session.connect(now)
             connected = now
-    for _ in range(99):  # a host that has stood still answers many at once
-        hear(session, HeartbeatAck(1, connected, None), now=now)
+    for _ in range(99):  # a host that has stalled sends a burst of replies
+        receive(session, HeartbeatAck(1, connected, None), now=now)
     assert not session.timed_out(now + late), "the next answer is as late"
-    for _ in range(1000):  # once they come in time again, so does the verdict
+    for _ in range(1000):  # once replies are timely again, the timeout shrinks
         now += BEAT
-        hear(session, HeartbeatAck(1, now, None), now=now)
+        receive(session, HeartbeatAck(1, now, None), now=now)
     assert session.timed_out(now + REPLY_TIMEOUT_NS)
 
 
-def test_an_echo_gives_the_round_trip() -> None:
+def test_heartbeat_ack_yields_round_trip() -> None:
     session = opened()
-    hear(session, HeartbeatAck(1, sent_ns=1000, committed_epoch=None), now=5000)
+    receive(session, HeartbeatAck(1, sent_ns=1000, committed_epoch=None), now=5000)
     assert session.rtt_ns == 4000
 
 
-def test_heartbeats_repeat_when_the_secondary_sent_its_last_answer() -> None:
-    """Only so does the secondary learn which of its answers have come."""
+def test_heartbeat_repeats_timestamp_of_last_ack() -> None:
+    """This is how the secondary determines which of its replies have arrived."""
     session = opened()
-    hear(session, HeartbeatAck(1, 1000, None, echoed_ns=77), now=5000)
+    receive(session, HeartbeatAck(1, 1000, None, echoed_ns=77), now=5000)
     assert session.contact == (1000, 5000)
     (beat,) = [sent for sent in send_all(session, BEAT) if isinstance(sent, Heartbeat)]
     assert beat.echoed_ns == 77
@@ -203,21 +203,21 @@ def test_heartbeats_repeat_when_the_secondary_sent_its_last_answer() -> None:
     assert [beat.echoed_ns for beat in send_all(session, BEAT) if isinstance(beat, Heartbeat)] == [0]
 
 
-def test_the_first_contact_is_the_answer_to_the_first_hello() -> None:
+def test_first_contact_counts_from_first_hello() -> None:
     """The answer may be to any HELLO that was sent. To count from a later one would put the contact too late."""
     session = opened()
     send_all(session, 5)
     assert kinds(send_all(session, HELLO_RETRY_NS + 5)) == ["Hello", "Heartbeat"]
-    hear(session, HELLO_ACK, now=HELLO_RETRY_NS + 9)
+    receive(session, HELLO_ACK, now=HELLO_RETRY_NS + 9)
     assert session.contact == (5, HELLO_RETRY_NS + 9)
 
 
-def test_how_far_away_the_secondary_is_follows_from_the_quickest_answer() -> None:
+def test_round_trip_is_minimum_of_replies() -> None:
     """The secondary may be busy with a commit, for which its first answers wait."""
     session = opened()
     for count in range(1, ROUND_TRIPS + 1):
         assert session.round_trip_ns == 0
-        hear(session, HeartbeatAck(count, count * BEAT, None), now=count * BEAT + (700 if count == 9 else 5000) * MS)
+        receive(session, HeartbeatAck(count, count * BEAT, None), now=count * BEAT + (700 if count == 9 else 5000) * MS)
     assert session.round_trip_ns == 700 * MS
     session.connect(10 * REPLY_TIMEOUT_NS)
-    assert session.round_trip_ns == 0, "another connection may go another way"
+    assert session.round_trip_ns == 0, "another connection may take another route"

@@ -1,4 +1,4 @@
-"""A standby that cannot listen tells the reason, and what to do about it."""
+"""A secondary that cannot listen reports the cause and the remedy."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ def listen(address: str, port: int, traffic: Traffic = CONTROL) -> None:
         context.term()
 
 
-def test_a_port_in_use_may_be_another_secondarys() -> None:
+def test_router_port_in_use_suggests_other_secondary() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         for traffic in (CONTROL, BULK):
-            with pytest.raises(WireError, match=r"port is in use.*another secondary"):
+            with pytest.raises(WireError, match=r"port is in use.*other secondary"):
                 listen("127.0.0.1", taken.getsockname()[1], traffic)
 
 
 @pytest.mark.parametrize("address", ["no.such.host.invalid", "192.0.2.77"])
-def test_an_address_that_this_machine_has_not_is_no_secondarys_fault(address: str) -> None:
-    with pytest.raises(WireError, match="no such address") as told:
+def test_router_foreign_address_does_not_suggest_other_secondary(address: str) -> None:
+    with pytest.raises(WireError, match="no such address") as caught:
         listen(address, 0)
-    assert "another secondary" not in str(told.value)
+    assert "other secondary" not in str(caught.value)

@@ -35,7 +35,7 @@ from checkpointd.wire.messages import (
 )
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID
 from tests.support.processes import TIMEOUT, delayed_exit, until
-from tests.support.rigs.wire import SESSION, Rig, answer, said, wire_rig
+from tests.support.rigs.wire import SESSION, Rig, answer, received, wire_rig
 from tests.support.rigs.xen_primary import Side
 
 NOBODY: Any = None  # dials the secondary
@@ -123,21 +123,21 @@ def test_an_engine_that_ends_by_a_fault_is_told_of(rig: Rig, side: Side) -> None
     """The engine has detached, so nothing is left to undo. But the secondary would fence a host that is silent."""
     engine = side.engine(known_to=rig)
     side.order(engine, "fail")
-    until(lambda: len(said(rig, EngineLost)) >= 2, "words of the watcher while the engine detaches")
-    assert said(rig, EngineLost)[-1] == EngineLost(UUID, GuestCondition.STRANDED, f"engine {engine.pid} died")
+    until(lambda: len(received(rig, EngineLost)) >= 2, "words of the watcher while the engine detaches")
+    assert received(rig, EngineLost)[-1] == EngineLost(UUID, GuestCondition.STRANDED, f"engine {engine.pid} died")
     assert side.domain.has("suspended"), "nothing is undone before it is gone"
     side.order(engine, "end")
     assert engine.wait(TIMEOUT) in (0, -signal.SIGKILL)  # killed, if this took longer than it has
-    heard = len(said(rig, EngineLost))
-    until(lambda: len(said(rig, EngineLost)) > heard, "words of the watcher afterwards")
+    heard = len(received(rig, EngineLost))
+    until(lambda: len(received(rig, EngineLost)) > heard, "words of the watcher afterwards")
 
 
 def test_an_engine_that_takes_its_time_to_go_is_told_of(rig: Rig, side: Side) -> None:
     """Killed, it is silent at once, and its pipe stays open until the kernel has unmapped the guest."""
     engine = side.engine(known_to=rig)
     side.order(engine, "linger")
-    until(lambda: len(said(rig, EngineLost)) >= 2, "words of the watcher")
-    assert said(rig, EngineLost)[0] == EngineLost(UUID, GuestCondition.STRANDED, f"engine {engine.pid} died")
+    until(lambda: len(received(rig, EngineLost)) >= 2, "words of the watcher")
+    assert received(rig, EngineLost)[0] == EngineLost(UUID, GuestCondition.STRANDED, f"engine {engine.pid} died")
     engine.kill()
     until(side.released, "release")
 
@@ -147,8 +147,8 @@ def test_a_last_word_is_said_until_it_is_answered(rig: Rig, side: Side) -> None:
     engine = side.engine(known_to=rig)
     side.order(engine, "bye moved")
     assert side.says(engine) == "bye"
-    until(lambda: len(said(rig, End)) >= 2, "words of the watcher")
-    assert said(rig, End)[-1] == End(EndReason.MOVED)
+    until(lambda: len(received(rig, End)) >= 2, "words of the watcher")
+    assert received(rig, End)[-1] == End(EndReason.MOVED)
     assert side.domain.has("suspended"), "it is somebody else's"
     answer(rig, End, Invalidated(SESSION))
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
@@ -171,7 +171,7 @@ def test_a_last_word_ends_once_the_guest_is_protected_anew(rig: Rig, side: Side)
     engine = side.engine(known_to=rig)
     side.order(engine, "bye reboot")
     assert side.says(engine) == "bye"
-    until(lambda: bool(said(rig, End)), "a word of the watcher")
+    until(lambda: bool(received(rig, End)), "a word of the watcher")
     states.store(side.run_dir, states.EngineState(UUID, DOMID + 1, identify(engine.pid)))
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
 
@@ -193,12 +193,12 @@ def test_output_opens_once_the_engines_last_word_is_answered(rig: Rig, side: Sid
     note = hold_output(side, engine, may_unplug=False)
     side.order(engine, "bye retire")
     assert side.says(engine) == "bye"
-    until(lambda: len(said(rig, Invalidate)) >= 2, "words of the watcher")
+    until(lambda: len(received(rig, Invalidate)) >= 2, "words of the watcher")
     assert note.exists()
     with states.DomainLock(side.run_dir, DOMID):  # somebody else looks after the guest
         answer(rig, Invalidate, Invalidated(SESSION))
-        heard = len(said(rig, Invalidate))
-        until(lambda: len(said(rig, Invalidate)) > heard, "an answer")
+        heard = len(received(rig, Invalidate))
+        until(lambda: len(received(rig, Invalidate)) > heard, "an answer")
         assert note.exists()
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
     assert not note.exists()
@@ -224,17 +224,17 @@ def test_the_secondary_hears_of_it_until_a_new_engine_has_begun(rig: Rig, side: 
     answer(rig, EngineLost, EngineLostAck(SESSION))
     engine = side.engine(known_to=rig)
     engine.kill()
-    until(lambda: len(said(rig, EngineLost)) >= 3, "words of the watcher")
-    word = said(rig, EngineLost)[-1]
+    until(lambda: len(received(rig, EngineLost)) >= 3, "words of the watcher")
+    word = received(rig, EngineLost)[-1]
     assert word == EngineLost(UUID, GuestCondition.RELEASED, word.detail)
     assert f"engine {engine.pid} died, destroyed ioreq server {SERVER}" in word.detail
     assert "resumed the guest" in word.detail
 
     side.engine()
-    heard = len(said(rig, EngineLost))
-    until(lambda: len(said(rig, EngineLost)) >= heard + 3, "words until the new engine's HELLO")
+    heard = len(received(rig, EngineLost))
+    until(lambda: len(received(rig, EngineLost)) >= heard + 3, "words until the new engine's HELLO")
     assert side.domain.has("suspended"), "the old watcher has touched a new engine's guest"
-    rig.secondary.acceptor._on_control = rig.secondary.on_control  # its session is over: dropped
+    rig.secondary.server._on_control = rig.secondary.on_control  # its session is over: dropped
     until(lambda: side.gone(side.watchers[0]), "end of the old watcher")
     assert side.domain.has("suspended")
 
@@ -269,7 +269,7 @@ def test_a_guest_that_was_taken_over_stays_paused_and_gets_its_disks_no_more(
     side.domain.set("fail-paused")
     engine = side.engine(known_to=rig)
     engine.kill()
-    until(lambda: len(said(rig, EngineLost)) >= 2, "another try")
+    until(lambda: len(received(rig, EngineLost)) >= 2, "another try")
     (side.domain.place / "fail-paused").unlink()
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
     assert side.domain.has("paused")
@@ -284,7 +284,7 @@ def test_a_domain_that_has_the_number_of_a_guest_that_was_taken_over_is_not_paus
     side.domain.set("gone")  # and the next one may have come
     engine.kill()
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
-    assert said(rig, End)
+    assert received(rig, End)
     assert not side.domain.has("paused")
 
 
@@ -293,10 +293,10 @@ def test_a_guest_that_ends_later_is_told_as_its_end(rig: Rig, side: Side) -> Non
     answer(rig, End, Invalidated(SESSION))
     engine = side.engine(known_to=rig)
     engine.kill()
-    until(lambda: bool(said(rig, EngineLost)), "words of the watcher")
+    until(lambda: bool(received(rig, EngineLost)), "words of the watcher")
     side.domain.set("ended", "poweroff")
     until(lambda: side.gone(side.watchers[0]), "end of the watcher")
-    assert said(rig, End)[-1] == End(EndReason.POWEROFF)
+    assert received(rig, End)[-1] == End(EndReason.POWEROFF)
 
 
 def test_a_guest_that_suspends_late_is_resumed(side: Side) -> None:
@@ -325,11 +325,11 @@ def test_a_guest_that_somebody_saves_is_left_to_him(rig: Rig, side: Side) -> Non
     engine = side.engine(known_to=rig)
     side.domain.set("saver")
     engine.kill()
-    until(lambda: len(said(rig, EngineLost)) >= 3, "words of the watcher")
+    until(lambda: len(received(rig, EngineLost)) >= 3, "words of the watcher")
     assert not side.domain.has(f"ioreq-{SERVER}")
     assert side.domain.has("suspended")
     assert side.domain.has("log")
-    assert said(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "its host must not be fenced meanwhile"
+    assert received(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "its host must not be fenced meanwhile"
     side.domain.set("asked")  # he waits for its answer, and has the guest with it
     until(lambda: states.load(side.run_dir, DOMID) is None, "removal of the state")
     assert not side.domain.has("asked")
@@ -342,20 +342,20 @@ def test_both_sessions_are_told_while_the_new_one_may_not_have_begun(rig: Rig, s
     side.introduce(engine, rig, SESSION + 1)
     engine.kill()
     for session in (SESSION, SESSION + 1):
-        until(lambda session=session: bool(said(rig, EngineLost, session)), "both words")  # type: ignore[misc] # as above
+        until(lambda session=session: bool(received(rig, EngineLost, session)), "both words")  # type: ignore[misc] # as above
 
 
 def test_what_cannot_be_undone_at_once_is_tried_again_and_told(rig: Rig, side: Side) -> None:
     engine = side.engine(known_to=rig)
     side.domain.set("fail-suspended")
     engine.kill()
-    until(lambda: len(said(rig, EngineLost)) > 1, "words of the watcher")
-    assert {word.guest for word in said(rig, EngineLost)} == {GuestCondition.STRANDED}
+    until(lambda: len(received(rig, EngineLost)) > 1, "words of the watcher")
+    assert {word.guest for word in received(rig, EngineLost)} == {GuestCondition.STRANDED}
     assert not side.domain.has("log")  # the other steps were done
     assert states.load(side.run_dir, DOMID) is not None
     (side.domain.place / "fail-suspended").unlink()
     until(side.released, "release")
-    until(lambda: said(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "the guest runs")
+    until(lambda: received(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "the guest runs")
 
 
 def test_a_guest_whose_ioreq_server_stays_is_stranded_though_it_may_run(rig: Rig, side: Side) -> None:
@@ -363,7 +363,7 @@ def test_a_guest_whose_ioreq_server_stays_is_stranded_though_it_may_run(rig: Rig
     engine = side.engine(known_to=rig)
     side.domain.set(f"fail-ioreq-{SERVER}")
     engine.kill()
-    until(lambda: not side.domain.has("suspended") and len(said(rig, EngineLost)) > 2, "words of the watcher")
-    assert {word.guest for word in said(rig, EngineLost)} == {GuestCondition.STRANDED}
+    until(lambda: not side.domain.has("suspended") and len(received(rig, EngineLost)) > 2, "words of the watcher")
+    assert {word.guest for word in received(rig, EngineLost)} == {GuestCondition.STRANDED}
     (side.domain.place / f"fail-ioreq-{SERVER}").unlink()
-    until(lambda: said(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "the guest runs")
+    until(lambda: received(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "the guest runs")

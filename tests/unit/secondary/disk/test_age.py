@@ -20,7 +20,7 @@ SIZE = 64 << 10
 WRITE = Write("xvda", 0, 512, b"x" * 512)
 
 
-class Standby:
+class Replica:
     """A journal and a volume with epoch 1, which was current at time 100."""
 
     def __init__(self, directory: Path) -> None:
@@ -42,41 +42,41 @@ class Standby:
 
 
 @pytest.fixture
-def standby(tmp_path: Path) -> Standby:
-    return Standby(tmp_path)
+def replica(tmp_path: Path) -> Replica:
+    return Replica(tmp_path)
 
 
-def test_age_late_sync_reports_commit_time(standby: Standby) -> None:
-    with standby.open() as store:
-        standby.now = 101
+def test_age_late_sync_reports_commit_time(replica: Replica) -> None:
+    with replica.open() as store:
+        replica.now = 101
         store.admit([WRITE])
         store.commit(EpochId(1, 2))
-        standby.now = 900
+        replica.now = 900
         store.sync()
         assert store.time == 101
-    assert standby.reported() == (2, 101)
+    assert replica.reported() == (2, 101)
 
 
-def test_age_later_sessions_without_commit_is_unchanged(standby: Standby) -> None:
-    with standby.open() as store:
+def test_age_later_sessions_without_commit_is_unchanged(replica: Replica) -> None:
+    with replica.open() as store:
         store.hand_over()
-    for standby.now in (500, 600):
-        with standby.open() as store:
+    for replica.now in (500, 600):
+        with replica.open() as store:
             store.admit([WRITE])
             store.sync(final=True)
-        assert standby.reported() == (1, 100)
+        assert replica.reported() == (1, 100)
 
 
-def test_age_idle_guest_advances_without_changing_the_epoch(standby: Standby) -> None:
-    with standby.open() as store:
-        standby.now += REFRESH + 1
+def test_age_idle_guest_advances_without_changing_the_epoch(replica: Replica) -> None:
+    with replica.open() as store:
+        replica.now += REFRESH + 1
         store.commit(EpochId(1, 2))
         store.sync()
-        standby.now += 1
+        replica.now += 1
         store.commit(EpochId(1, 3))
         store.sync()
-    assert standby.reported() == (1, 100 + REFRESH + 1)
-    with standby.open() as store:
+    assert replica.reported() == (1, 100 + REFRESH + 1)
+    with replica.open() as store:
         store.commit(EpochId(1, 4))
         store.sync(final=True)
-    assert standby.reported() == (1, standby.now)
+    assert replica.reported() == (1, replica.now)

@@ -1,4 +1,4 @@
-"""The standby's disks are one whole epoch, whatever a power cut leaves, or are marked as a copy."""
+"""After any power cut the secondary's disks recover to a complete epoch, or are marked as inconsistent."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from checkpointd.secondary.disk.files import File
     from checkpointd.wire.frames import BytesLike
 
-STORIES = 30  # of ten lives each; a campaign goes on for 20,000 power cuts
-PLANTED = 200  # stories at most until a planted mistake is found; the rarest shows in one of thirty
+SCENARIOS = 30  # of ten boots each; the campaign runs 20,000 power cuts
+PLANTED = 200  # the most scenarios until a planted bug is found; the rarest shows in one of thirty
 
 
 # ---------------------------------------------------------------- power cuts
@@ -58,16 +58,16 @@ PLANTED = 200  # stories at most until a planted mistake is found; the rarest sh
 
 @pytest.mark.slow
 @pytest.mark.parametrize("errors", [0.0, 0.05])
-def test_a_power_cut_leaves_a_whole_epoch_or_the_mark(errors: float) -> None:
+def test_power_cut_leaves_complete_epoch_or_inconsistent_state(errors: float) -> None:
     seen: Counter[tuple[DiskState, bool]] = Counter()
     undone: Counter[UndoState] = Counter()
     resumed = 0
-    for seed in range(STORIES):
-        story = PowerCutScenario(seed, errors=errors)
-        story.play()
-        seen += story.seen
-        undone += story.undone
-        resumed += story.resumed
+    for seed in range(SCENARIOS):
+        scenario = PowerCutScenario(seed, errors=errors)
+        scenario.play()
+        seen += scenario.seen
+        undone += scenario.undone
+        resumed += scenario.resumed
     assert undone.keys() == set(UndoState)
     assert resumed
     assert seen.keys() >= {
@@ -78,39 +78,39 @@ def test_a_power_cut_leaves_a_whole_epoch_or_the_mark(errors: float) -> None:
     }
 
 
-def test_a_power_cut_leaves_a_whole_epoch_on_a_real_disk(tmp_path: Path) -> None:
+def test_power_cut_on_real_files_leaves_complete_epoch(tmp_path: Path) -> None:
     for seed in range(3):
         PowerCutScenario(seed, on_disk(tmp_path)).play()
 
 
-def test_another_volume_is_no_epoch_whenever_it_takes_the_place_of_the_right_one() -> None:
+def test_volume_replaced_at_any_time_is_not_consistent() -> None:
     seen: Counter[tuple[DiskState, bool]] = Counter()
-    for seed in range(STORIES):
-        story = PowerCutScenario(seed, exchanges=0.3)
-        story.play()
-        seen += story.seen
-    assert seen[DiskState.UNKNOWN, True] > 2 * STORIES, "each story begins so, and most exchanges are found"
+    for seed in range(SCENARIOS):
+        scenario = PowerCutScenario(seed, exchanges=0.3)
+        scenario.play()
+        seen += scenario.seen
+    assert seen[DiskState.UNKNOWN, True] > 2 * SCENARIOS, "each scenario starts so, and most replacements are found"
 
 
-def is_found(seed: int, deaf: str = "", exchanges: float = 0.0) -> bool:
+def is_found(seed: int, skip_sync: str = "", exchanges: float = 0.0) -> bool:
     try:
-        PowerCutScenario(seed, skip_sync=deaf, exchanges=exchanges).play()
+        PowerCutScenario(seed, skip_sync=skip_sync, exchanges=exchanges).play()
     except DiskGuaranteeError:
         return True
     return False
 
 
-@pytest.mark.parametrize("deaf", ["batch", "volume", "mark", "left"])
-def test_a_sync_that_is_left_out_is_found(deaf: str) -> None:
-    assert any(is_found(seed, deaf) for seed in range(PLANTED))
+@pytest.mark.parametrize("skip_sync", ["batch", "volume", "mark", "left"])
+def test_planted_missing_sync_is_found(skip_sync: str) -> None:
+    assert any(is_found(seed, skip_sync) for seed in range(PLANTED))
 
 
-def test_a_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "digest", lambda _: bytes(32))
     assert any(is_found(seed) for seed in range(PLANTED))
 
 
-def test_writing_in_place_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_write_in_place_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskStore, "_write_ahead", lambda _, __: None)
     assert any(is_found(seed) for seed in range(PLANTED))
 
@@ -131,7 +131,7 @@ def test_resume_point_stored_before_its_data_is_found(monkeypatch: pytest.Monkey
     assert any(is_found(seed) for seed in range(PLANTED))
 
 
-def test_a_journal_that_takes_any_volume_for_its_own_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_missing_fingerprint_check_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(VolumeFingerprint, "find_mismatch", lambda *_: "")
     assert any(is_found(seed, exchanges=0.3) for seed in range(PLANTED))
 
@@ -147,13 +147,13 @@ def files() -> dict[str, File]:
 @pytest.fixture
 def store(files: dict[str, File]) -> DiskStore:
     """A store whose disks are epoch 1 of term 1, all zeros."""
-    store = taken_up(files)
+    store = reopened(files)
     store.begin_resync()
     store.finish_resync(EpochId(1, 1))
     return store
 
 
-def taken_up(files: dict[str, File], *, untouched: bool = True) -> DiskStore:
+def reopened(files: dict[str, File], *, untouched: bool = True) -> DiskStore:
     return DiskStore(files[JOURNAL], {disk: files[disk] for disk in DISKS}, MemoryLog(), untouched=untouched)
 
 
@@ -161,25 +161,25 @@ def write(offset: int = 0, sectors: int = 1, fill: bytes = b"x") -> Write:
     return Write("xvda", offset, sectors * SECTOR, fill * sectors * SECTOR)
 
 
-def test_an_epoch_is_on_the_volumes_once_it_is_synced(store: DiskStore, files: dict[str, File]) -> None:
+def test_sync_writes_committed_epoch_to_volumes(store: DiskStore, files: dict[str, File]) -> None:
     store.admit([write()])
     store.commit(EpochId(1, 2))
     assert files["xvda"].read(0, SECTOR) == bytes(SECTOR)
     assert store.sync() == (1, 2)
     assert files["xvda"].read(0, SECTOR) == b"x" * SECTOR
-    assert taken_up(files).synced == (1, 2)
+    assert reopened(files).synced == (1, 2)
 
 
-def test_the_next_epoch_is_taken_in_while_the_disks_are_written(
+def test_commit_during_sync_goes_to_next_batch(
     store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lay = files["xvda"].write
+    real_write = files["xvda"].write
 
     def slowly(offset: int, data: BytesLike) -> None:
         if store.committed == (1, 2):
             store.admit([write(SECTOR)])
             store.commit(EpochId(1, 3))
-        lay(offset, data)
+        real_write(offset, data)
 
     monkeypatch.setattr(files["xvda"], "write", slowly)
     store.admit([write()])
@@ -189,7 +189,7 @@ def test_the_next_epoch_is_taken_in_while_the_disks_are_written(
     assert store.sync() == (1, 3)
 
 
-def test_writes_of_an_epoch_that_was_given_up_belong_to_the_next(store: DiskStore, files: dict[str, File]) -> None:
+def test_writes_of_aborted_epoch_join_next_epoch(store: DiskStore, files: dict[str, File]) -> None:
     store.admit([write()])
     store.admit([write(SECTOR)])
     store.commit(EpochId(1, 3))
@@ -197,7 +197,9 @@ def test_writes_of_an_epoch_that_was_given_up_belong_to_the_next(store: DiskStor
     assert files["xvda"].read(0, 2 * SECTOR) == b"x" * 2 * SECTOR
 
 
-def test_an_idle_guest_costs_no_sync(store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_without_writes_does_no_io(
+    store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(files[JOURNAL], "sync", lambda: pytest.fail("synced"))
     store.admit([])
     store.commit(EpochId(1, 2))
@@ -207,17 +209,19 @@ def test_an_idle_guest_costs_no_sync(store: DiskStore, files: dict[str, File], m
 @pytest.mark.parametrize(
     ("wrong", "why"),
     [
-        (write(SIZES["xvda"]), "xvda has no bytes"),
-        (Write("xvdc", 0, SECTOR, None), "xvdc has no bytes"),
+        (write(SIZES["xvda"]), "are outside xvda"),
+        (Write("xvdc", 0, SECTOR, None), "are outside xvdc"),
         (Write("xvda", 0, 100, None), "sectors of 512 bytes"),
     ],
 )
-def test_a_write_for_which_there_is_no_place_is_refused(store: DiskStore, wrong: Write, why: str) -> None:
+def test_admit_write_outside_disk_or_unaligned_is_refused(store: DiskStore, wrong: Write, why: str) -> None:
     with pytest.raises(StateError, match=why):
         store.admit([wrong])
 
 
-def test_a_full_journal_wants_a_sync_and_a_larger_epoch_a_copy(store: DiskStore, files: dict[str, File]) -> None:
+def test_admit_full_journal_needs_sync_and_oversized_epoch_needs_resync(
+    store: DiskStore, files: dict[str, File]
+) -> None:
     store.admit([write(sectors=10)])
     store.commit(EpochId(1, 2))
     with pytest.raises(JournalFullError):
@@ -228,44 +232,44 @@ def test_a_full_journal_wants_a_sync_and_a_larger_epoch_a_copy(store: DiskStore,
     with pytest.raises(TooLargeError):
         store.admit([more])
     store.begin_resync()
-    assert taken_up(files).state is DiskState.INCONSISTENT
+    assert reopened(files).state is DiskState.INCONSISTENT
     store.queue_resync([more])
     store.finish_resync(EpochId(1, 3))
-    assert taken_up(files).synced == (1, 3)
+    assert reopened(files).synced == (1, 3)
     assert files["xvda"].read(0, 16 * SECTOR) == b"y" * 10 * SECTOR + b"x" * 6 * SECTOR
 
 
-def test_a_guest_gets_no_volume_that_is_being_copied(store: DiskStore) -> None:
+def test_hand_over_during_resync_is_refused(store: DiskStore) -> None:
     store.begin_resync()
     with pytest.raises(StateError, match="inconsistent"):
         store.hand_over()
 
 
 @pytest.mark.parametrize("untouched", [True, False])
-def test_volumes_that_a_guest_got_are_a_replica_again_only_if_none_wrote_to_them(
+def test_in_use_volumes_are_consistent_again_only_if_untouched(
     store: DiskStore, files: dict[str, File], untouched: bool
 ) -> None:
     assert store.hand_over() == (1, 1)
     with pytest.raises(StateError, match="in-use"):
         store.admit([])
     state = DiskState.CONSISTENT if untouched else DiskState.INCONSISTENT
-    assert taken_up(files, untouched=untouched).state is state
-    assert taken_up(files).state is state, "it is on stable storage"
+    assert reopened(files, untouched=untouched).state is state
+    assert reopened(files).state is state, "it is on stable storage"
 
 
-def test_a_batch_is_not_written_to_volumes_that_a_guest_has(store: DiskStore, files: dict[str, File]) -> None:
+def test_batch_is_not_replayed_over_guest_writes(store: DiskStore, files: dict[str, File]) -> None:
     store.admit([write()])
     store.commit(EpochId(1, 2))
     store.sync()
     files["xvda"].write(0, b"g" * SECTOR)
-    taken_up(files, untouched=False)
-    assert taken_up(files).state is DiskState.INCONSISTENT
+    reopened(files, untouched=False)
+    assert reopened(files).state is DiskState.INCONSISTENT
     assert files["xvda"].read(0, SECTOR) == b"g" * SECTOR
 
 
 @pytest.mark.parametrize(("number", "kind"), [(errno.EIO, DiskFailedError), (errno.ENOSPC, DiskFullError)])
 @pytest.mark.parametrize("file", [JOURNAL, "xvda"])
-def test_after_an_error_sync_is_called_again(
+def test_sync_after_io_error_succeeds_on_retry(
     store: DiskStore,
     files: dict[str, File],
     monkeypatch: pytest.MonkeyPatch,
@@ -288,7 +292,7 @@ def test_after_an_error_sync_is_called_again(
     assert files["xvda"].read(0, SECTOR) == b"x" * SECTOR
 
 
-def test_a_journal_of_other_disks_is_not_replayed(store: DiskStore, files: dict[str, File]) -> None:
+def test_journal_of_other_disks_is_not_replayed(store: DiskStore, files: dict[str, File]) -> None:
     assert store.state is DiskState.CONSISTENT
     others = {"xvda": files["xvdb"], "xvdb": files["xvda"]}
     with pytest.raises(StateError, match="Correct the guest's configuration"):
@@ -301,7 +305,7 @@ def test_a_journal_of_other_disks_is_not_replayed(store: DiskStore, files: dict[
     assert with_others.state is DiskState.INCONSISTENT
 
 
-def test_a_journal_of_another_release_leads_to_a_copy(
+def test_journal_of_other_format_needs_resync(
     store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(2, 5):
@@ -310,27 +314,27 @@ def test_a_journal_of_another_release_leads_to_a_copy(
         store.sync()
     monkeypatch.setattr(superblock, "_MARK", b"checkpointd volumes 0")
     monkeypatch.setattr(journal, "_MAGIC", b"ckptjnl0")
-    store = taken_up(files)
+    store = reopened(files)
     assert store.state is DiskState.UNKNOWN
     store.begin_resync()
     store.queue_resync([write(fill=b"y")])
     store.finish_resync(EpochId(1, 5))
-    assert taken_up(files).synced == (1, 5)
+    assert reopened(files).synced == (1, 5)
     assert files["xvda"].read(0, SECTOR) == b"y" * SECTOR, "the old batches do not count"
 
 
-def test_a_mark_has_room_for_all_disks_that_a_guest_may_have() -> None:
+def test_superblock_fits_maximum_number_of_disks() -> None:
     disks = {f"{place:064}": 1 << 50 for place in range(DISKS_MAX)}
     most = (1 << 63) - 1
-    mark = Superblock(
+    block = Superblock(
         most, DiskState.IN_USE, EpochId(most, most), disks, "f" * 32, b"?" * PACKED * DISKS_MAX, 2e9 / 1.1
     )
-    mark = replace(mark, undo=UndoState.OVERFLOWED, undo_end=UndoEnd(most, bytes(32)), resume=bytes(PACKED_MAX))
-    assert Superblock.parse(mark.render()) == mark
+    block = replace(block, undo=UndoState.OVERFLOWED, undo_end=UndoEnd(most, bytes(32)), resume=bytes(PACKED_MAX))
+    assert Superblock.parse(block.render()) == block
 
 
-def test_a_guest_that_writes_to_one_place_only_is_recognized_by_others(files: dict[str, File]) -> None:
-    store = taken_up(files)
+def test_fingerprint_with_one_hot_sector_keeps_other_samples(files: dict[str, File]) -> None:
+    store = reopened(files)
     store.begin_resync()
     store.queue_resync([write(8 * SECTOR, fill=b"s")])
     store.finish_resync(EpochId(1, 1))
@@ -338,12 +342,12 @@ def test_a_guest_that_writes_to_one_place_only_is_recognized_by_others(files: di
         store.admit([write(fill=bytes([number]))])
         store.commit(EpochId(1, number))
         store.sync()
-    assert not taken_up(files).mismatch
+    assert not reopened(files).mismatch
     files["xvda"].write(8 * SECTOR, bytes(SECTOR))
-    assert "xvda does not contain" in str(taken_up(files).mismatch)
+    assert "xvda does not contain" in str(reopened(files).mismatch)
 
 
-def test_a_disk_that_cannot_be_read_is_not_taken_for_another(
+def test_unreadable_volume_is_not_a_mismatch(
     store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The volume may be all that is left of the guest."""
@@ -352,13 +356,13 @@ def test_a_disk_that_cannot_be_read_is_not_taken_for_another(
         store.commit(EpochId(1, number))
         store.sync()
     monkeypatch.setattr(files["xvda"], "read", Mock(side_effect=OSError(errno.EIO, "it is broken")))
-    assert taken_up(files).synced == (1, 3)
+    assert reopened(files).synced == (1, 3)
 
 
 # ---------------------------------------------------------------- merged writes
 
 
-def test_the_last_write_of_each_byte_counts() -> None:
+def test_write_set_last_write_wins() -> None:
     chance = Random(1)
     for _ in range(200):
         merged, disk = WriteSet(), bytearray(64)
@@ -382,7 +386,7 @@ def test_the_last_write_of_each_byte_counts() -> None:
         assert places == sorted(written)
 
 
-def test_long_zeros_take_no_memory() -> None:
+def test_write_set_long_zeros_take_no_memory() -> None:
     merged = WriteSet()
     merged.add("xvda", Extent(0, 5 * RUN // 2, None))
     assert merged.size == 0
@@ -392,7 +396,7 @@ def test_long_zeros_take_no_memory() -> None:
 # ---------------------------------------------------------------- real files
 
 
-def test_a_batch_of_many_pieces_comes_back_from_a_real_journal(tmp_path: Path) -> None:
+def test_large_batch_is_replayed_from_real_journal(tmp_path: Path) -> None:
     size = 4 * RUN
     make_journal(tmp_path / "new" / "journal", size + RUN)
     make_journal(tmp_path / "new" / "journal", 0)  # keeps the one that is there
@@ -417,7 +421,7 @@ def test_a_batch_of_many_pieces_comes_back_from_a_real_journal(tmp_path: Path) -
         volume.close()
 
 
-def test_a_file_that_ends_early_is_an_error(tmp_path: Path) -> None:
+def test_read_past_end_of_file_raises(tmp_path: Path) -> None:
     (tmp_path / "volume").write_bytes(bytes(SECTOR))
     volume = DirectFile(tmp_path / "volume")
     with pytest.raises(OSError, match="ends at byte 512"):

@@ -148,7 +148,7 @@ def test_recover_after_an_incomplete_first_copy_is_refused(secondary: Secondary)
     secondary.begin()
     secondary.send(0, noise(1))
     assert secondary.log.stat().st_size == 0
-    with pytest.raises(StateError, match=r"first copy .* did not complete"):
+    with pytest.raises(StateError, match=r"first sync .* did not complete"):
         secondary.recover()
 
 
@@ -160,7 +160,7 @@ def test_volume_exchanged_during_a_resync_is_neither_rolled_back_nor_resumed(
     secondary.send(0, noise(1), ResumePoint(1, (Span(1, 5),)))
     secondary.disks.close()
     secondary.volume.write_bytes(content)
-    with pytest.raises(StateError, match="exchanged"):
+    with pytest.raises(StateError, match="was replaced"):
         secondary.recover()
     assert secondary.contains(content)
 
@@ -287,7 +287,7 @@ def test_resume_point_is_replaced_before_another_source_writes(secondary: Second
 def test_resync_that_fits_the_journal_goes_to_the_volumes_unless_a_failover_needs_them(
     secondary: Secondary, alone: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica, "COPIED", 4096)
+    monkeypatch.setattr(replica, "RESYNC_BUFFER", 4096)
     secondary.protect()
     for part in range(3):
         secondary.disks.admit(2, [written(0, part * 4096, noise(part, 4096), 2)], final=False, alone=alone)
@@ -295,7 +295,7 @@ def test_resync_that_fits_the_journal_goes_to_the_volumes_unless_a_failover_need
 
 
 def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: Secondary) -> None:
-    """The guest's new recorder does not recognize the resume point, and must not have to compare all regions."""
+    """The guest's new write log does not recognize the resume point, and must not have to compare all regions."""
     disks, info = secondary.disks, replace(INFO, disks={"xvda": 4 * REGION_BYTES})
     disks.begin(info, 1, 1)
     disks.admit(1, [zeroed(0, 0, 4 * REGION_BYTES)], final=True, alone=True)
