@@ -8,16 +8,16 @@ lines.
 from __future__ import annotations
 
 import fcntl
-import json
 import logging
 import os
 import queue
 import threading
 import time
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.fs import make_private_directory
 
@@ -55,9 +55,6 @@ class StateChange:
 def utc(seconds: float) -> str:
     """Format a time (s since 1970) in UTC, to the second: ``2026-01-31 12:00:00Z``."""
     return time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(seconds))
-
-
-_TEXTS = ("role", "guest", "uuid", "before", "state", "reason")
 
 
 class HistoryWriter(Closing):
@@ -127,11 +124,11 @@ def _append(path: Path, change: StateChange) -> None:
     A single write keeps the lines of different daemons from interleaving. The leading newline separates the event from
     a line that a full disk has truncated.
     """
-    event = {name: getattr(change, name) for name in (*_TEXTS, "time")}
-    event |= {"guest": change.guest[:TEXT_LIMIT], "reason": change.reason[:TEXT_LIMIT]}
+    event = codec.encode(replace(change, guest=change.guest[:TEXT_LIMIT], reason=change.reason[:TEXT_LIMIT]))
+    del event["news"]  # true for every recorded event
     file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        os.write(file, b"\n" + json.dumps(event).encode() + b"\n")
+        os.write(file, b"\n" + codec.dumps(event) + b"\n")
         os.fdatasync(file)  # the record of a failover must survive a power failure
         if os.fstat(file).st_size > FILE_LIMIT:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -143,9 +140,8 @@ def _append(path: Path, change: StateChange) -> None:
 
 
 def _parse(line: bytes) -> StateChange | None:
-    with suppress(ValueError, TypeError, KeyError, RecursionError):
-        event = json.loads(line)
-        texts, at = {name: event[name] for name in _TEXTS}, event["time"]
-        if isinstance(at, int | float) and all(isinstance(text, str) for text in texts.values()):
-            return StateChange(**texts, time=at)
+    with suppress(codec.CodecError):
+        event = codec.parse(line)
+        if isinstance(event, dict) and "time" in event:  # its default would be the time of reading
+            return codec.decode(StateChange, event, lenient=True)
     return None

@@ -5,15 +5,15 @@ A killed daemon leaves a stale file. The pid and start time in the file identify
 
 from __future__ import annotations
 
-import json
 import os
 import pwd
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
 from checkpointd.daemon import paths
+from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import DaemonError
 from checkpointd.util.fs import is_listening
@@ -49,7 +49,7 @@ class Registration(Closing):
         directory = paths.private(paths.private(run_dir) / "daemons")
         self.path = directory / f"{role}-{ident}.json"
         temporary = directory / f".{role}-{ident}.{pid}"
-        temporary.write_text(json.dumps({"schema": SCHEMA, **asdict(self.entry)}) + "\n")
+        temporary.write_bytes(codec.dumps({"schema": SCHEMA, **codec.encode(self.entry)}) + b"\n")
         temporary.rename(self.path)  # atomic for readers
 
     def close(self) -> None:
@@ -128,9 +128,8 @@ def _user(uid: int) -> str:
 
 
 def _read(path: Path) -> DaemonEntry | None:
-    with suppress(OSError, ValueError, TypeError, RecursionError):
-        with path.open("rb") as file:
-            fields = json.loads(file.read(_LARGEST))
+    with suppress(OSError, codec.CodecError), path.open("rb") as file:
+        fields = codec.parse(file.read(_LARGEST))
         if isinstance(fields, dict) and fields.pop("schema", None) == SCHEMA:
-            return DaemonEntry(**fields)
+            return codec.decode(DaemonEntry, fields)
     return None

@@ -6,11 +6,11 @@ that reads it in order to unplug the output holds the domain's lock.
 
 from __future__ import annotations
 
-import json
 import os
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from checkpointd.util import codec
 from checkpointd.util.domain import HostIdentity
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory
@@ -27,6 +27,7 @@ class PluggedInterface:
     owns_clsact: bool  # checkpointd created its `clsact` qdisc, and so removes it
 
 
+@codec.serializable
 @dataclass(frozen=True, slots=True)
 class OutputState:
     """The primary that buffers a guest's output, and whether another process may unplug it."""
@@ -51,7 +52,7 @@ def store(path: Path, state: OutputState) -> None:
     temporary = path.with_name(f"{path.name}.new")
     try:
         make_private_directory(path.parent)
-        temporary.write_text(json.dumps(asdict(state)) + "\n", encoding="utf-8")
+        temporary.write_bytes(codec.dumps(state) + b"\n")
         os.replace(temporary, path)
     except OSError as error:
         raise HypervisorError(
@@ -63,12 +64,10 @@ def store(path: Path, state: OutputState) -> None:
 def load(path: Path) -> OutputState | None:
     """Read a state file; None if there is none. Raises HypervisorError if it is corrupt."""
     try:
-        fields = json.loads(path.read_text(encoding="utf-8"))
-        links = {name: PluggedInterface(**link) for name, link in fields["links"].items()}
-        return OutputState(**{**fields, "engine": HostIdentity(**fields["engine"]), "links": links})
+        return codec.loads(OutputState, path.read_bytes())
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
+    except (OSError, codec.CodecError) as error:
         raise HypervisorError(
             f"Cannot read {path}: {error}. Remove the file, and restart `checkpointd primary` for the guest."
         ) from error

@@ -6,31 +6,33 @@ process can complete an interrupted failover. It is valid only for this boot, so
 
 from __future__ import annotations
 
-import base64
-import json
 import os
 import zlib
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Self
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
 
 from checkpointd.block.superblock import EpochId
-from checkpointd.hypervisor.base import DomainInfo
-from checkpointd.util.proc import HostIdentity, boot_id, is_this_boot
+from checkpointd.util import codec
+from checkpointd.util.domain import DomainInfo
+from checkpointd.util.proc import boot_id, is_this_boot
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 _MAX_STATE_BYTES = 3 << 20  # encoded; context and devices have up to 1 MiB each
 
+_Compressed: TypeAlias = Annotated[bytes, codec.EncodedAs(bytes, zlib.compress, zlib.decompress)]
 
+
+@codec.serializable
 @dataclass(frozen=True, slots=True)
 class ImageManifest:
     info: DomainInfo
-    static_records: bytes
+    static_records: _Compressed
     epoch: int
-    context: bytes
-    devices: bytes
-    populated: bytes  # a serialized native.Bitmap
+    context: _Compressed
+    devices: _Compressed
+    populated: _Compressed  # a serialized native.Bitmap
     disks: EpochId | None = None  # the last epoch that changed the guest's disks; None: it has no disks
 
     @staticmethod
@@ -40,45 +42,21 @@ class ImageManifest:
 
     def write(self, path: Path) -> None:
         """Write the manifest to `path`, replacing an older one. Raises OSError."""
-        fields = {
-            "boot_id": boot_id(),
-            "info": asdict(self.info),
-            "static_records": _text(self.static_records),
-            "epoch": self.epoch,
-            "context": _text(self.context),
-            "devices": _text(self.devices),
-            "populated": _text(self.populated),
-            "disks": self.disks,
-        }
         temporary = path.with_suffix(path.suffix + ".new")
-        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w") as file:
-            json.dump(fields, file)
+        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "wb") as file:
+            file.write(codec.dumps(_ManifestFile(boot_id(), self)))
         temporary.replace(path)
 
-    @classmethod
-    def read(cls, path: Path) -> Self | None:
+    @staticmethod
+    def read(path: Path) -> ImageManifest | None:
         """Read the manifest. Return None if it is missing, unreadable, or from another boot."""
         try:
-            fields = json.loads(path.read_text(encoding="ascii"))
-            if not is_this_boot(fields["boot_id"]):
-                return None
-            info = fields["info"]
-            return cls(
-                DomainInfo(**{**info, "host": HostIdentity(**info["host"])}),
-                _bytes(fields["static_records"]),
-                int(fields["epoch"]),
-                _bytes(fields["context"]),
-                _bytes(fields["devices"]),
-                _bytes(fields["populated"]),
-                EpochId(*fields["disks"]) if fields["disks"] else None,
-            )
-        except (OSError, ValueError, KeyError, TypeError, zlib.error):
+            stored = codec.loads(_ManifestFile, path.read_bytes())
+        except (OSError, codec.CodecError, zlib.error):
             return None
+        return stored.manifest if is_this_boot(stored.boot_id) else None
 
 
-def _text(data: bytes) -> str:
-    return base64.b64encode(zlib.compress(data)).decode("ascii")
-
-
-def _bytes(text: str) -> bytes:
-    return zlib.decompress(base64.b64decode(text, validate=True))
+class _ManifestFile(NamedTuple):
+    boot_id: str
+    manifest: ImageManifest

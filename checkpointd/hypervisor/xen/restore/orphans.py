@@ -9,13 +9,11 @@ last acknowledged epoch, the domain is unpaused.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import signal
 from contextlib import suppress
-from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from checkpointd.ha.failover_log import fence_summary, lost
 from checkpointd.ha.ownership import FailoverPhase
@@ -23,7 +21,7 @@ from checkpointd.hypervisor.base import NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.receiver import duplicate_uuid, unkillable
 from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING
-from checkpointd.util import failpoints
+from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.proc import HostIdentity, ProcessWatch, boot_id, identify, start_time
@@ -40,6 +38,14 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
+@codec.serializable
+class _IncomingState(NamedTuple):
+    uuid: str
+    by: HostIdentity  # the secondary process
+    builder: HostIdentity | None  # its xl process
+    domid: int | None = None
+
+
 class IncomingFiles:
     """State files that record which process is receiving which guest. `directory` must be emptied at boot."""
 
@@ -51,8 +57,7 @@ class IncomingFiles:
         make_private_directory(self._directory)
         path = self._path(uuid)
         temporary = path.with_suffix(".new")
-        state = {"uuid": uuid, "by": asdict(identify()), "builder": builder and asdict(builder), "domid": domid}
-        temporary.write_text(json.dumps(state), encoding="ascii")
+        temporary.write_bytes(codec.dumps(_IncomingState(uuid, identify(), builder, domid)))
         temporary.replace(path)
 
     def remove(self, uuid: str) -> None:
@@ -72,23 +77,21 @@ class IncomingFiles:
     def builder(self, uuid: str) -> HostIdentity | None:
         """Return the xl process from the guest's valid file, if any. The process may have exited."""
         state = self._load(uuid)
-        return state[0] if state else None
+        return state.builder if state else None
 
     def domid(self, uuid: str) -> int | None:
         """Return the domid from the guest's valid file, if any."""
         state = self._load(uuid)
-        return state[1] if state else None
+        return state.domid if state else None
 
-    def _load(self, uuid: str) -> tuple[HostIdentity | None, int | None] | None:
-        """Return the xl process and domid from the guest's file, or None if it is not valid (see was_ours())."""
+    def _load(self, uuid: str) -> _IncomingState | None:
+        """Return the content of the guest's file, or None if it is not valid (see was_ours())."""
         try:
-            state = json.loads(self._path(uuid).read_text(encoding="ascii"))
-            by, builder = HostIdentity(**state["by"]), state["builder"]
-            found = HostIdentity(**builder) if builder else None, state.get("domid")
-        except (OSError, ValueError, KeyError, TypeError):
+            state = codec.loads(_IncomingState, self._path(uuid).read_bytes(), lenient=True)
+        except (OSError, codec.CodecError):
             return None
-        ours = by == identify() or start_time(by.pid) != by.start_time
-        return found if by.boot_id == boot_id() and ours else None
+        ours = state.by == identify() or start_time(state.by.pid) != state.by.start_time
+        return state if state.by.boot_id == boot_id() and ours else None
 
     def _path(self, uuid: str) -> Path:
         return self._directory / f"incoming-{uuid}.json"
