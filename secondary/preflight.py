@@ -151,7 +151,7 @@ def _check_disks(check: CheckRequest, options: SecondaryOptions, hypervisor: Hyp
     if not journal.exists() and free < needed:
         return Problem(
             "no-journal-space",
-            f"The guest's disk journal needs {needed >> 20} MiB in {journal.parent}, but has {free >> 20} MiB.",
+            f"The guest's disk journal needs {needed >> 20} MiB in {journal.parent}; {free >> 20} MiB are free.",
             "Free some space there, or reduce --disk-journal.",
         )
     return None

@@ -116,7 +116,7 @@ class GuestReporter:
         self._promotion = None
         if before is SecondaryState.PROMOTING and state is SecondaryState.ACTIVE:
             self._promotion = reason = self._describe_promotion(last_contact)
-            log.warning("%s: %s The guest is not protected now%s", self.label, reason, runbook.advice(state))
+            log.warning("%s: %s The guest is not protected now.%s", self.label, reason, runbook.advice(state))
         else:
             level = logging.DEBUG if repeated else logging.INFO
             why = f": {reason}" if reason else ""

@@ -68,7 +68,7 @@ def out_of_space(error: str) -> Problem:
 
 
 def session_suspended(error: str) -> Problem:
-    text = f"Received a malformed frame: {sentence(error)} The session is suspended until the primary reconnects."
+    text = f"{sentence(error)} The session is suspended until the primary reconnects."
     return Problem("protocol-error", text)
 
 

@@ -229,7 +229,7 @@ class EpochAssembler:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the current part has starved for too long, possibly for the memory of its own epoch's pre-copy parts.
+        """Whether the current part has starved for too long, possibly for the memory of this epoch's pre-copy parts.
         The limit grows with its place in the queue, because what the first part frees may suffice for all.
         """
         buffer = self._current

@@ -10,6 +10,7 @@ from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeErro
 from checkpointd.secondary.guest.jobs import ignore_result
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.problems import sentence
 from checkpointd.secondary.receive.assembler import EpochAssembler
 from checkpointd.secondary.receive.content import Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
@@ -284,7 +285,7 @@ class EpochReceiver:
             self._alarm(Problem("part-rejected", str(error)))
             return
         # The part has to be resent uncompressed. The replica may be corrupt, which the audit would detect.
-        text = f"Cannot decompress epoch {part.epoch}: {error}. Requesting it again."
+        text = f"Cannot decompress epoch {part.epoch}: {sentence(error)} Requesting it again."
         self._alarm(Problem("delta-base-mismatch", text))
         self._metrics.delta_rejected()
         if self._awaits(session, part):

@@ -180,7 +180,7 @@ def test_secondary_sigterm_keeps_all_replicas_of_a_host_that_it_may_fence(site: 
     assert secondary.stop() == 0
     secondary.catch_up()
     states = secondary.notifications[since:]
-    assert states.index(f"STATUS={site.info.uuid} active") < states.index(f"STATUS={healthy} retired")
+    assert states.index(f"STATUS={site.info.uuid} active") < states.index(f"STATUS={healthy} invalidated")
 
 
 def test_primary_sigterm_after_guest_death_keeps_the_replica(site: Site) -> None:

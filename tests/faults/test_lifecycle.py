@@ -439,7 +439,7 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(pair: Pair)
     guest.kill()
     standby.wait(guest, "failed")
     assert "--fence-command" in standby.alarm(guest)
-    assert "not activated" in standby.alarm(guest)
+    assert "The primary is not fenced" in standby.alarm(guest)
     standby.service.stop()
     until(lambda: standby.driver(guest).machine.exit.logged, "the warning about the only copy")
     assert not standby.thread.over
@@ -472,7 +472,7 @@ def test_daemon_crash_writes_a_report(pair: Pair, monkeypatch: pytest.MonkeyPatc
     standby.service._server.post(bug)
     until(lambda: standby.thread.over, "the secondary's exit")
     engine.thread.error = standby.thread.error = None  # both errors are expected
-    for role, event in {"primary-4": "Acked(", "secondary": "PartWhole("}.items():
+    for role, event in {"primary-4": "Acked(", "secondary": "PartComplete("}.items():
         report = (pair.directory / "state" / f"failure-{role}.txt").read_text()
         for part in ("ZeroDivisionError: planted", f"last events of {guest.info.name}", event, "Current thread"):
             assert part in report, part

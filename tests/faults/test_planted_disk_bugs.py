@@ -174,5 +174,5 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
 
 
 def _has_no_replica(standby: Standby, guest: Guest) -> bool:
-    timed_out = str(standby.driver(guest).status()["reason"]).startswith("the primary is silent")
+    timed_out = standby.driver(guest).status()["reason_code"] in ("peer-timeout", "sync-interrupted")
     return timed_out and standby.state(guest) == "syncing"

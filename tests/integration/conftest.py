@@ -16,7 +16,7 @@ from tests.support.rigs import xen_primary
 from tests.support.rigs.backends import EmbeddedRig
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import PATIENCE
-from tests.support.rigs.secondary import Lab, lab_in
+from tests.support.rigs.secondary import SecondaryLab, lab_in
 
 
 def open_fds() -> int:
@@ -100,7 +100,7 @@ def secondary(sides: tuple[Side, Side]) -> Side:
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
+def lab(tmp_path: Path) -> Iterator[SecondaryLab]:
     """A complete secondary on real sockets."""
     with lab_in(tmp_path) as lab:
         yield lab

@@ -1,4 +1,4 @@
-"""A guest's disks on a whole secondary: they go from epoch to epoch with its memory, and to whoever runs it next."""
+"""A guest's disks on a complete secondary: they advance with its memory, and are handed to the promoted guest."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from checkpointd.util.errors import FenceError, OwnershipError
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, Engine, Lab, lab_in
+from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,18 +28,18 @@ X, Y = b"x" * 512, b"y" * 512
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
+def lab(tmp_path: Path) -> Iterator[SecondaryLab]:
     (tmp_path / "xvda").write_bytes(bytes(SIZE))
     with lab_in(tmp_path) as lab:
         yield lab
 
 
-def volume(lab: Lab) -> bytes:
+def volume(lab: SecondaryLab) -> bytes:
     return (lab.directory / "xvda").read_bytes()[:512]
 
 
-def protected(lab: Lab) -> Engine:
-    """An engine whose second epoch, with X at the disk's beginning, is acked."""
+def protected(lab: SecondaryLab) -> ScriptedEngine:
+    """Return an engine whose second epoch, with X at the start of the disk, is committed."""
     engine = lab.engine(info=GUEST)
     assert engine.wait(m.HelloAck).disks.epoch == 0, "all has to be copied"
     engine.send(engine.frames(1, {}, final=False, writes=zeroed(0, 0, SIZE)))
@@ -51,7 +51,7 @@ def protected(lab: Lab) -> Engine:
     return engine
 
 
-def test_a_guest_goes_on_with_its_disks_as_they_were_at_its_last_epoch(lab: Lab) -> None:
+def test_failover_disks_match_last_epoch(lab: SecondaryLab) -> None:
     engine = protected(lab)
     engine.send(engine.frames(3, {1: 3}, final=False, writes=written(0, 0, Y, 3)))
     engine.wait(m.Ack, 4)
@@ -61,7 +61,7 @@ def test_a_guest_goes_on_with_its_disks_as_they_were_at_its_last_epoch(lab: Lab)
     assert (memory[4096], volume(lab)) == (2, X)
 
 
-def test_the_primary_learns_which_epoch_is_on_stable_storage(lab: Lab) -> None:
+def test_synced_epoch_is_reported_and_survives_restart(lab: SecondaryLab) -> None:
     engine = protected(lab)
     until(lambda: any(isinstance(got, m.HeartbeatAck) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
     assert volume(lab) == X
@@ -76,14 +76,14 @@ def test_the_primary_learns_which_epoch_is_on_stable_storage(lab: Lab) -> None:
     assert disks.session != disks.baselines[0].points[0].session
 
 
-def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_overwritten_only_after_discard(lab: Lab) -> None:
+def test_volume_replaced_while_down_is_overwritten_only_after_discard(lab: SecondaryLab) -> None:
     engine = protected(lab)
     until(lambda: any(isinstance(got, m.HeartbeatAck) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
     engine.close()
     lab.secondary.close()
     (lab.directory / "xvda").write_bytes(b"?" * SIZE)
     lab.restart_secondary(peer_timeout=60 * 10**9)
-    until(lambda: (lab.secondary.domain()["disks"] or {}).get("state") == "unknown", "a look at what is left")
+    until(lambda: (lab.secondary.domain()["disks"] or {}).get("state") == "unknown", "the scan of the volumes")
     refused = lab.engine(session=8, info=GUEST)
     assert refused.wait(m.Refused).code == "split-brain"
     assert volume(lab) == b"?" * 512
@@ -93,13 +93,13 @@ def test_a_disk_that_was_exchanged_while_the_secondary_was_down_is_overwritten_o
     assert again.wait(m.HelloAck).disks.epoch == 0, "all has to be compared"
 
 
-def test_session_volume_that_a_process_writes_to_is_refused(lab: Lab) -> None:
+def test_session_volume_that_a_process_writes_to_is_refused(lab: SecondaryLab) -> None:
     with (lab.directory / "xvda").open("r+b"):  # without a lock, as a loop device has it
         assert "is in use by process" in lab.engine(info=GUEST).wait(m.Refused).text
 
 
 @pytest.mark.parametrize("all_written", [True, False])
-def test_what_a_guest_wrote_before_it_powered_off_is_here_once_that_is_answered(lab: Lab, all_written: bool) -> None:
+def test_poweroff_last_writes_are_on_volume_before_invalidated(lab: SecondaryLab, all_written: bool) -> None:
     engine = protected(lab)
     engine.send(engine.frames(3, {}, final=False, writes=written(0, 0, Y, 3)))
     engine.wait(m.Ack, 4)
@@ -108,20 +108,20 @@ def test_what_a_guest_wrote_before_it_powered_off_is_here_once_that_is_answered(
     if all_written:
         assert volume(lab) == Y
     else:
-        until(lambda: volume(lab) == X, "the last whole epoch")
+        until(lambda: volume(lab) == X, "the last committed epoch")
 
 
-def test_a_guest_without_a_volume_here_is_refused_with_its_output_open(lab: Lab) -> None:
+def test_missing_volume_is_refused_after_reporting_no_replica(lab: SecondaryLab) -> None:
     (lab.directory / "xvda").unlink()
     engine = lab.engine(info=GUEST)
     refused = engine.wait(m.Refused)
     assert refused.code == "disks"
-    assert "xvda is for the guest's disk xvda, and it is missing here" in refused.text
+    assert "xvda for the guest's disk xvda: it is missing on the secondary" in refused.text
     assert engine.wait(m.HelloAck).replica_epoch is None
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
-def test_a_copy_that_does_not_fit_the_journal_costs_the_old_epoch(lab: Lab) -> None:
+def test_resync_larger_than_journal_drops_old_epoch(lab: SecondaryLab) -> None:
     lab.restart_secondary(disk_journal=MIB)
     protected(lab).close()
     engine = lab.engine(session=8, info=GUEST)
@@ -130,7 +130,7 @@ def test_a_copy_that_does_not_fit_the_journal_costs_the_old_epoch(lab: Lab) -> N
         data = b"".join(written(0, (2 * part + half) * MIB // 2, Y * 1000, 5) for half in (0, 1))
         engine.send(engine.frames(5, {}, part=part, final=False, writes=data))
         engine.wait(m.Ack, part + 1)
-    assert "more to its disks than the journal" in lab.secondary.wait_state(SecondaryState.SYNCING)["reason"]
+    assert "more in one epoch than the journal holds" in lab.secondary.wait_state(SecondaryState.SYNCING)["reason"]
     engine.send(engine.frames(5, {1: 5}, part=3))
     engine.wait(m.Committed)
     lab.secondary.wait_state(SecondaryState.STANDBY)
@@ -138,10 +138,8 @@ def test_a_copy_that_does_not_fit_the_journal_costs_the_old_epoch(lab: Lab) -> N
 
 
 @pytest.mark.parametrize("copying", [True, False])
-def test_a_guest_lost_with_its_host_while_its_memory_is_copied_anew_starts_from_its_disks(
-    lab: Lab, copying: bool
-) -> None:
-    """Its users had waited for --max-output-delay, so the replica of its memory was dropped."""
+def test_host_lost_during_memory_resync_can_promote_disks(lab: SecondaryLab, copying: bool) -> None:
+    """The output delay exceeded --max-output-delay, so the memory replica was invalidated."""
     engine = protected(lab)
     engine.control.send(m.Invalidate("its users waited for too long", keep_pages=True))
     engine.wait(m.Invalidated)
@@ -171,7 +169,9 @@ def test_a_guest_lost_with_its_host_while_its_memory_is_copied_anew_starts_from_
     assert volume(lab) == X
 
 
-def test_volumes_that_fail_in_a_copy_end_protection_with_a_reason(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_volume_error_during_sync_ends_protection_with_reason(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     engine = lab.engine(info=GUEST)
     engine.wait(m.HelloAck)
 

@@ -1,4 +1,4 @@
-"""A whole secondary over real sockets when its primary is silent: probe, fence, start, and what holds them up."""
+"""A complete secondary over real sockets when its primary is unreachable: probe, fence, start, and their failures."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SILENCE_NS, TAIL, Lab, page_of
+from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, PEER_TIMEOUT_NS, TAIL, SecondaryLab, page_of
 
 
-def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> None:
+def test_failover_starts_last_acked_epoch(lab: SecondaryLab) -> None:
     engine = lab.engine()
     engine.wait(m.HelloAck)
     engine.send(engine.frames(1, {1: 1, 2: 1}, final=False))
@@ -35,7 +35,7 @@ def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> 
     engine.send(engine.frames(1, {2: 2}, part=1))
     assert engine.wait(m.Ack, 2) == m.Ack(1, 1, final=True)
     engine.protect(2, fill=3)
-    engine.send(engine.frames(3, {1: 9})[:-1])  # never whole
+    engine.send(engine.frames(3, {1: 9})[:-1])  # never complete
     lab.secondary.wait_state(SecondaryState.STANDBY)
     assert lab.secondary.fence.calls == []
     engine.close()
@@ -61,9 +61,7 @@ def test_a_silent_primarys_guest_goes_on_from_the_last_acked_epoch(lab: Lab) -> 
     assert not any(isinstance(got, m.HelloAck) for got in back.got + again.got)
 
 
-def test_a_guest_that_has_ended_here_is_not_active_in_this_life_nor_in_the_next(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_promoted_guest_gone_is_ended_also_after_restart(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("checkpointd.secondary.machine.machine.GONE_NS", 0)
     lab.engine().protect().close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
@@ -74,8 +72,8 @@ def test_a_guest_that_has_ended_here_is_not_active_in_this_life_nor_in_the_next(
 
 
 @pytest.mark.parametrize("name", ["g", "g--incoming"])
-def test_a_host_that_was_started_anew_hears_that_its_guest_runs_here(lab: Lab, name: str) -> None:
-    """The second name is what xl leaves a guest where its own is taken."""
+def test_rebooted_primary_with_guest_running_here_is_not_accepted(lab: SecondaryLab, name: str) -> None:
+    """xl assigns the second name if the guest's own is in use."""
     engine = lab.engine().protect()
     engine.close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
@@ -84,14 +82,14 @@ def test_a_host_that_was_started_anew_hears_that_its_guest_runs_here(lab: Lab, n
     assert lab.engine(session=8, info=replace(INFO, domid=99)).wait(m.Refused).code != "returned"
 
 
-@pytest.mark.parametrize("whole", [True, False])
-def test_what_came_while_the_old_guest_was_fenced_is_let_go(lab: Lab, whole: bool) -> None:
-    """An epoch that came during the fence is not acked, and gives back the memory that all guests share."""
-    fencing, going_on = threading.Event(), threading.Event()
+@pytest.mark.parametrize("complete", [True, False])
+def test_frames_received_during_fence_are_released(lab: SecondaryLab, complete: bool) -> None:
+    """An epoch that arrives during the fence is not acked, and its share of the receive buffer is freed."""
+    fencing, proceed = threading.Event(), threading.Event()
 
     def slowly(timeout: float) -> FenceResult:
         fencing.set()
-        assert going_on.wait(LIMIT_S)
+        assert proceed.wait(LIMIT_S)
         return FenceResult(True, "it has exited")
 
     lab.secondary.fence.fence = slowly  # type: ignore[method-assign]  # to stop it at the right place
@@ -99,17 +97,17 @@ def test_what_came_while_the_old_guest_was_fenced_is_let_go(lab: Lab, whole: boo
     engine.control.close()
     assert fencing.wait(LIMIT_S)
     frames = engine.frames(2, {1: 5})
-    engine.send(frames if whole else frames[:-1])
+    engine.send(frames if complete else frames[:-1])
     used = lab.secondary.service._budget
     until(lambda: used.used, "the frames")
-    if whole:
+    if complete:
         until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.deferred, "the part")
-    going_on.set()
+    proceed.set()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     until(lambda: used.used == 0, "memory given back")
 
 
-def test_without_a_fence_nothing_is_activated_and_a_returning_primary_goes_on(lab: Lab) -> None:
+def test_failed_fence_promotes_nothing_and_primary_resumes(lab: SecondaryLab) -> None:
     lab.secondary.fence.result = FenceResult(False, "it does not answer; pull its plug")
     engine = lab.engine().protect()
     engine.close()
@@ -124,66 +122,64 @@ def test_without_a_fence_nothing_is_activated_and_a_returning_primary_goes_on(la
     assert lab.secondary.hypervisor.started == []
 
 
-@pytest.mark.parametrize("silent", [False, True])
-def test_an_end_does_not_cost_the_copy_of_a_guest_whose_host_has_just_died(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch, silent: bool
+@pytest.mark.parametrize("in_probe", [False, True])
+def test_stop_just_after_host_loss_completes_failover(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, in_probe: bool
 ) -> None:
-    """SIGTERM comes before the silence of its host is noticed, or while somebody looks what is left there."""
-    looking, going_on = threading.Event(), threading.Event()
+    """SIGTERM arrives before the peer timeout, or during the probe."""
+    probing, proceed = threading.Event(), threading.Event()
 
     def slowly(timeout: float) -> HostStatus:
-        looking.set()
-        assert going_on.wait(LIMIT_S)
+        probing.set()
+        assert proceed.wait(LIMIT_S)
         return HostStatus(False, False, "the host has exited")
 
     monkeypatch.setattr(lab.secondary.fence, "probe", slowly)
     lab.engine().protect().close()
-    if silent:
-        assert looking.wait(LIMIT_S)
+    if in_probe:
+        assert probing.wait(LIMIT_S)
     lab.secondary.service.stop()
-    until(lambda: looking.is_set() or not lab.secondary.service._drivers, "a look at the host, or the end")
-    going_on.set()
+    until(lambda: probing.is_set() or not lab.secondary.service._drivers, "the probe, or the exit")
+    proceed.set()
     lab.secondary._thread.join(LIMIT_S)
     assert lab.secondary.hypervisor.started, "the guest runs nowhere"
 
 
 @pytest.mark.parametrize("watched", [False, True])
-def test_a_new_engine_that_comes_before_the_fence_is_left_alone(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch, watched: bool
-) -> None:
-    """The note before the fence takes a busy disk long, and meanwhile the guest has an engine again. `watched`: it is
-    fenced on the word of a watcher, who is heard all the while.
+def test_new_engine_before_fence_cancels_it(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, watched: bool) -> None:
+    """A busy disk delays the failover record, and meanwhile a new engine starts. `watched`: the fence follows the
+    report of a supervisor, which stays reachable.
     """
     lab.secondary.fence.view = HostStatus(True, False, "the host lives, no engine is attached")
-    noting, going_on = threading.Event(), threading.Event()
+    noting, proceed = threading.Event(), threading.Event()
     begin = FailoverLog.begin
 
     def slowly(self: FailoverLog, activation: FailoverRecord) -> None:
         noting.set()
-        assert going_on.wait(LIMIT_S)
+        assert proceed.wait(LIMIT_S)
         begin(self, activation)
 
     monkeypatch.setattr(FailoverLog, "begin", slowly)
     engine = lab.engine().protect()
     engine.close()
-    with closing(lab.watcher()) as watcher:
+    with closing(lab.supervisor()) as supervisor:
 
         def noted() -> bool:
             if watched:
-                watcher.send(STRANDED)
+                supervisor.send(STRANDED)
             return noting.is_set()
 
-        until(noted, "the note")
+        until(noted, "the failover record")
         lab.engine(session=8)
         until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.deferred, "the new engine's Hello")
-        going_on.set()
+        proceed.set()
         until(lambda: lab.secondary.domain()["state"] != SecondaryState.FENCING, "the end of the fence")
     assert "fence" not in lab.secondary.fence.calls
 
 
 @pytest.mark.parametrize(("hypervisor", "code"), [("fake", "returned"), ("xen", "hypervisor")])
-def test_a_survivor_is_known_by_the_standby_that_started_it(lab: Lab, hypervisor: str, code: str) -> None:
-    """A survivor is protected in a later term, but not by its own machine (an embedded guest's is its process)."""
+def test_promoted_guest_hello_from_same_host_is_classified(lab: SecondaryLab, hypervisor: str, code: str) -> None:
+    """A promoted guest is protected in a later term, but not by its own host (for an embedded guest, its process)."""
     engine = lab.engine().protect()
     engine.close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
@@ -194,57 +190,57 @@ def test_a_survivor_is_known_by_the_standby_that_started_it(lab: Lab, hypervisor
     assert lab.engine(session=8, term=2, info=survivor).wait(m.Refused).code == code
 
 
-def test_who_returns_is_answered_once_it_is_known_whether_the_guest_runs_here(lab: Lab) -> None:
-    """The answer to an old runner pauses its guest, and the guest that returns may be the only one there is."""
+def test_hello_while_domain_list_fails_is_answered_later(lab: SecondaryLab) -> None:
+    """A wrong refusal would pause the returning guest, which may be the only copy."""
     engine = lab.engine().protect()
     engine.close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     hypervisor = lab.secondary.hypervisor
     hypervisor.started.clear()  # it was migrated back
-    hypervisor.blind = 3
+    hypervisor.failing_listings = 3
     back = lab.engine(session=8, info=replace(INFO, domid=99), generations=("first", "migrated back"))
     assert back.wait(m.Refused).code == "returned"
-    assert hypervisor.blind == 0
+    assert hypervisor.failing_listings == 0
 
 
-@pytest.mark.parametrize("trouble", [HypervisorError("not enough free memory"), KeyError("a mistake of ours")])
-def test_a_fenced_guest_that_cannot_be_started_holds_up_the_end(
-    lab: Lab, caplog: pytest.LogCaptureFixture, trouble: Exception
+@pytest.mark.parametrize("start_error", [HypervisorError("not enough free memory"), KeyError("a bug")])
+def test_stop_with_unstartable_fenced_guest_delays_exit(
+    lab: SecondaryLab, caplog: pytest.LogCaptureFixture, start_error: Exception
 ) -> None:
-    """`systemctl restart` of a standby that has the only copy of a guest there is."""
+    """`systemctl restart` of a secondary that has the only copy of a guest."""
     hypervisor = lab.secondary.hypervisor
-    hypervisor.trouble = trouble
+    hypervisor.start_error = start_error
     lab.engine().protect().close()
     lab.secondary.wait_state(SecondaryState.FAILED)
     lab.secondary.service.stop()
     failed = hypervisor.failed
     lives = lab.secondary._thread.is_alive
     until(lambda: hypervisor.failed > failed + 1 or not lives(), "two more starts")
-    (told,) = [text for text in caplog.messages if "Exit is delayed: the old guest is stopped" in text]
-    assert "epoch 1 is the only copy" in told
-    assert str(trouble) in told
-    assert "To drop this copy, run `checkpointd discard GUEST`" in told
+    (logged,) = [text for text in caplog.messages if "Exit is delayed: the old guest is stopped" in text]
+    assert "epoch 1 is the only copy" in logged
+    assert str(start_error) in logged
+    assert "To drop this copy, run `checkpointd discard GUEST`" in logged
     assert lab.secondary.records.load(INFO.uuid).failover is not None
     assert lab.secondary.service.status()["stopping"]
-    hypervisor.trouble = None
+    hypervisor.start_error = None
     until(lambda: not lives(), "the end")
     ((info, memory, _),) = hypervisor.started
     assert (info, page_of(memory, 1)) == (INFO.in_term(2), b"\1" * 4096)
 
 
-def test_that_a_guest_could_not_be_fenced_is_told_from_the_beginning(lab: Lab) -> None:
+def test_missing_fence_is_reported_at_session_start(lab: SecondaryLab) -> None:
     lab.restart_secondary(own_fence=True)
     engine = lab.engine().protect()
-    until(lambda: lab.secondary.domain()["no_fence"], "the look at the fence")
+    until(lambda: lab.secondary.domain()["no_fence"], "the fence check")
     domain = lab.secondary.domain()
     assert "No fence is configured for g on 127.0.0.1. Set --fence-command" in domain["no_fence"]
     assert domain["no_fence"] in domain["alarm"]
     engine.close()
     assert "--fence-command" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
-    lab.engine(resume=True).wait(m.HelloAck)  # else the standby would not end: it may have the only copy
+    lab.engine(resume=True).wait(m.HelloAck)  # otherwise the secondary would not exit: it may have the only copy
 
 
-def test_what_fails_again_and_again_is_logged_once(lab: Lab, caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_fence_failure_is_logged_once(lab: SecondaryLab, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     lab.secondary.fence.result = FenceResult(False, "it does not answer")
     lab.engine().protect().close()
@@ -255,51 +251,53 @@ def test_what_fails_again_and_again_is_logged_once(lab: Lab, caplog: pytest.LogC
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
-def test_what_a_failover_would_lack_is_told_before_it(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_failover_requirement_is_reported_in_advance(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("checkpointd.secondary.guest.monitor.CHECK_INTERVAL_NS", 0)
     lab.engine().protect()
     lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
-    for lacking in (lab.secondary.fence, lab.secondary.hypervisor):
-        lacking.lack = "the command is gone"
+    for component in (lab.secondary.fence, lab.secondary.hypervisor):
+        component.problem = "the command is gone"
         until(lambda: "the command is gone" in str(lab.secondary.service.not_ready()), "that it is not ready")
         until(lambda: "the command is gone" in lab.secondary.domain()["alarm"], "the alarm")
-        lacking.lack = ""
+        component.problem = ""
         until(lambda: lab.secondary.service.not_ready() == [], "that it is ready again")
     with monkeypatch.context() as full:
-        full.setattr("checkpointd.ha.store.put", no_room)
+        full.setattr("checkpointd.ha.store.put", no_space)
         until(lambda: "No space left" in str(lab.secondary.service.not_ready()), "that it is not ready")
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready again")
 
 
-def test_a_fence_is_looked_at_when_a_session_begins_and_then_each_minute(lab: Lab, tmp_path: Path) -> None:
-    """The first look comes before there is a replica, because a first copy may take an hour."""
+def test_fence_check_runs_at_session_start_and_each_minute(lab: SecondaryLab, tmp_path: Path) -> None:
+    """The first check precedes the replica, because a full sync may take an hour."""
     ipmi = tmp_path / "ipmi"
-    look = ("/bin/sh", "-c", f"[ -e {ipmi} ] || {{ echo no route to its IPMI; exit 1; }}")
-    lab.restart_secondary(own_fence=True, fence_command=("/bin/false",), fence_check=look)
+    check = ("/bin/sh", "-c", f"[ -e {ipmi} ] || {{ echo no route to its IPMI; exit 1; }}")
+    lab.restart_secondary(own_fence=True, fence_command=("/bin/false",), fence_check=check)
     engine = lab.engine()
     engine.wait(m.HelloAck)
     until(lambda: "no route to its IPMI" in str(lab.secondary.domain()["alarm"]), "the alarm")
     engine.protect()
     lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: "no route to its IPMI" in str(lab.secondary.service.not_ready()), "that it is not ready")
-    rehearsal = lab.secondary.service._drivers[INFO.uuid]._monitor
+    failover_monitor = lab.secondary.service._drivers[INFO.uuid]._monitor
     until(
-        lambda: (rehearsal.due_ns or 0) > time.monotonic_ns() + monitor.CHECK_INTERVAL_NS // 2,
-        "the next look in a minute",
+        lambda: (failover_monitor.due_ns or 0) > time.monotonic_ns() + monitor.CHECK_INTERVAL_NS // 2,
+        "the next check in a minute",
     )
     ipmi.touch()
     assert lab.secondary.service.not_ready()
-    rehearsal.due_ns = 0  # a minute later
+    failover_monitor.due_ns = 0  # a minute later
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready again")
     lab.restart_secondary()
 
 
-def no_room(*_: object, **__: object) -> None:
+def no_space(*_: object, **__: object) -> None:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_a_fence_command_lets_the_guest_go_on(lab: Lab) -> None:
+def test_fence_command_success_promotes_guest(lab: SecondaryLab) -> None:
     lab.restart_secondary(own_fence=True, fence_command=("/bin/echo", "outlet 4 is off"))
     engine = lab.engine().protect()
     assert lab.secondary.domain()["no_fence"] is None
@@ -311,37 +309,37 @@ LOST = m.EngineLost(INFO.uuid, m.GuestCondition.RELEASED, "engine 4711 died")
 STRANDED = m.EngineLost(INFO.uuid, m.GuestCondition.STRANDED, "engine 4711 died")
 
 
-def answered(watcher: SupervisorLink, word: m.FromPrimary, kind: type[m.Message]) -> Any:
-    """Say it as a watcher does until there is such an answer."""
+def answered(supervisor: SupervisorLink, message: m.FromPrimary, kind: type[m.Message]) -> Any:
+    """Repeat the message, as a supervisor does, until a reply of this kind arrives."""
     found: list[m.Message] = []
 
-    def said() -> bool:
-        watcher.send(word)
+    def send_and_poll() -> bool:
+        supervisor.send(message)
         time.sleep(0.05)
-        found.extend(answer for answer in watcher.receive() if isinstance(answer, kind))
+        found.extend(answer for answer in supervisor.receive() if isinstance(answer, kind))
         return bool(found)
 
-    until(said, kind.__name__)
+    until(send_and_poll, kind.__name__)
     return found[0]
 
 
-def lost_engine(lab: Lab) -> SupervisorLink:
-    """The watcher of one that has protected its guest; it has not spoken yet."""
-    lab.secondary.fence.view = HostStatus(None, None, "it cannot be looked at")
+def lost_engine(lab: SecondaryLab) -> SupervisorLink:
+    """Protect a guest, kill its engine, and return the link of its supervisor."""
+    lab.secondary.fence.view = HostStatus(None, None, "it cannot be probed")
     lab.engine().protect().close()
-    return lab.watcher()
+    return lab.supervisor()
 
 
-def keep_saying(watcher: SupervisorLink, seconds: float) -> None:
-    """Let the watcher say for so long that the engine is lost."""
+def keep_reporting(supervisor: SupervisorLink, seconds: float) -> None:
+    """Have the supervisor report the engine lost for this long."""
     end = time.monotonic() + seconds
-    until(lambda: answered(watcher, LOST, m.EngineLostAck) and time.monotonic() > end, f"{seconds} s")
+    until(lambda: answered(supervisor, LOST, m.EngineLostAck) and time.monotonic() > end, f"{seconds} s")
 
 
-def test_a_host_is_not_switched_off_for_one_engine_while_others_there_are_heard(lab: Lab) -> None:
-    """The silent engine is stuck, or its connection is dead. A fence command cannot look which."""
-    lab.restart_secondary(engine_restart_timeout=10**12, peer_timeout=4 * SILENCE_NS)
-    lab.secondary.fence.view = HostStatus(None, None, "it cannot be looked at")
+def test_unreachable_engine_with_live_neighbour_does_not_get_host_fenced(lab: SecondaryLab) -> None:
+    """The engine hangs, or its connection is dead. A fence command cannot distinguish the two."""
+    lab.restart_secondary(engine_restart_timeout=10**12, peer_timeout=4 * PEER_TIMEOUT_NS)
+    lab.secondary.fence.view = HostStatus(None, None, "it cannot be probed")
     other, engine = lab.engine(session=8, info=OTHER), lab.engine()
     other.protect()
     engine.protect()
@@ -354,26 +352,26 @@ def test_a_host_is_not_switched_off_for_one_engine_while_others_there_are_heard(
 
 
 def test_stranded_guest_with_live_neighbour_does_not_get_host_fenced(
-    lab: Lab, caplog: pytest.LogCaptureFixture
+    lab: SecondaryLab, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The watcher keeps sending, so the heartbeat timeout of this guest does not expire."""
+    """The supervisor keeps sending, so the peer timeout of this guest does not expire."""
     lab.restart_secondary(peer_timeout=10**12)
     lab.engine(session=8, info=OTHER).protect()
-    with closing(lost_engine(lab)) as watcher:
-        answered(watcher, STRANDED, m.EngineLostAck)
+    with closing(lost_engine(lab)) as supervisor:
+        answered(supervisor, STRANDED, m.EngineLostAck)
         until(lambda: problems.FENCE_WITHHELD.message in caplog.text or lab.secondary.fence.calls, "a decision")
     assert lab.secondary.fence.calls == []
 
 
 @pytest.fixture
-def beside(lab: Lab) -> Path:
-    """One guest's engine is dead. That of another, in a process of its own on the same machine, is heard. The fence is
-    a command, which makes the file that is returned.
+def beside(lab: SecondaryLab) -> Path:
+    """One guest's engine is dead. Another guest, in a separate process on the same machine, is protected. Return the
+    file that the fence command creates.
     """
     fenced = lab.directory / "fenced"
     fence = ["/usr/bin/touch", str(fenced)]
     lab.restart_secondary(
-        own_fence=True, fence_command=fence, engine_restart_timeout=10**12, peer_timeout=4 * SILENCE_NS
+        own_fence=True, fence_command=fence, engine_restart_timeout=10**12, peer_timeout=4 * PEER_TIMEOUT_NS
     )
     neighbour = replace(OTHER, host=replace(OTHER.host, pid=OTHER.host.pid + 1))
     other, engine = lab.engine(session=8, info=neighbour), lab.engine()
@@ -383,9 +381,7 @@ def beside(lab: Lab) -> Path:
     return fenced
 
 
-def test_a_command_that_fences_a_machine_is_not_run_while_engines_of_other_guests_there_are_heard(
-    lab: Lab, beside: Path
-) -> None:
+def test_fence_command_with_live_neighbour_is_not_run(lab: SecondaryLab, beside: Path) -> None:
     lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
     assert not beside.exists()
     lab.engines[0].close()
@@ -393,48 +389,48 @@ def test_a_command_that_fences_a_machine_is_not_run_while_engines_of_other_guest
     assert beside.exists()
 
 
-def test_an_operator_who_has_seen_that_such_a_guest_does_not_run_has_it_started_here(lab: Lab, beside: Path) -> None:
+def test_override_with_live_neighbour_promotes_without_fence(lab: SecondaryLab, beside: Path) -> None:
     assert "`checkpointd failover GUEST --force`" in lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
-    until(lambda: lab.secondary.domain()["confirmable"], "that an operator's word would do")
+    until(lambda: lab.secondary.domain()["confirmable"], "that an override is accepted")
     lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
-    assert not beside.exists(), "the other guest lives there"
+    assert not beside.exists(), "the other guest runs there"
     assert lab.secondary.domain(OTHER)["state"] == SecondaryState.STANDBY
 
 
-def test_a_watcher_of_a_guest_that_goes_on_keeps_the_standby_waiting_without_limit(lab: Lab) -> None:
-    with closing(lost_engine(lab)) as watcher:
-        answered(watcher, LOST, m.EngineLostAck)
+def test_supervisor_reports_running_guest_waits_indefinitely(lab: SecondaryLab) -> None:
+    with closing(lost_engine(lab)) as supervisor:
+        answered(supervisor, LOST, m.EngineLostAck)
         domain = lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
         assert "the guest is released; engine 4711 died" in domain["reason"]
-        keep_saying(watcher, 2 * SILENCE_NS / 1e9)
+        keep_reporting(supervisor, 2 * PEER_TIMEOUT_NS / 1e9)
         assert lab.secondary.domain()["state"] == SecondaryState.ENGINE_LOST
         lab.engine(session=8).protect(2)
         lab.secondary.wait_state(SecondaryState.STANDBY)
-        watcher.send(LOST)  # of the old session: dropped
+        supervisor.send(LOST)  # of the old session: dropped
     dropped = lab.secondary.service.status
-    until(lambda: dropped()["dropped"].get("ENGINE_LOST"), "the old session's word")
+    until(lambda: dropped()["dropped"].get("ENGINE_LOST"), "the old session's message")
     assert lab.secondary.domain()["state"] == SecondaryState.STANDBY
     assert lab.secondary.fence.calls == []
 
 
-def test_a_watcher_that_falls_silent_too_is_a_lost_host(lab: Lab) -> None:
-    lab.restart_secondary(engine_restart_timeout=3600 * SILENCE_NS)
-    with closing(lost_engine(lab)) as watcher:
-        answered(watcher, LOST, m.EngineLostAck)
+def test_supervisor_timeout_fails_over(lab: SecondaryLab) -> None:
+    lab.restart_secondary(engine_restart_timeout=3600 * PEER_TIMEOUT_NS)
+    with closing(lost_engine(lab)) as supervisor:
+        answered(supervisor, LOST, m.EngineLostAck)
         lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert lab.secondary.fence.calls == ["probe", "fence"]
 
 
-def test_a_replica_that_its_guest_has_outrun_waits_for_an_operator(lab: Lab) -> None:
-    """The engine is lost, the guest goes on for longer than a new one is waited for, and then its host is silent."""
-    lab.restart_secondary(engine_restart_timeout=SILENCE_NS)
-    with closing(lost_engine(lab)) as watcher:
-        answered(watcher, LOST, m.EngineLostAck)
-        keep_saying(watcher, 1 + SILENCE_NS / 1e9)  # told in whole seconds
+def test_stale_replica_waits_for_override(lab: SecondaryLab) -> None:
+    """The engine is lost, the guest runs beyond the restart timeout, and then its host becomes unreachable."""
+    lab.restart_secondary(engine_restart_timeout=PEER_TIMEOUT_NS)
+    with closing(lost_engine(lab)) as supervisor:
+        answered(supervisor, LOST, m.EngineLostAck)
+        keep_reporting(supervisor, 1 + PEER_TIMEOUT_NS / 1e9)  # reported in whole seconds
     assert "may have run there for" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
-    until(lambda: lab.secondary.domain()["confirmable"], "that an operator's word would do")
+    until(lambda: lab.secondary.domain()["confirmable"], "that an override is accepted")
     assert "fence" not in lab.secondary.fence.calls
     assert lab.secondary.domain()["committed_epoch"] == 1
     lab.secondary.service.failover(INFO.uuid)
@@ -442,15 +438,15 @@ def test_a_replica_that_its_guest_has_outrun_waits_for_an_operator(lab: Lab) -> 
     assert "fence" not in lab.secondary.fence.calls
 
 
-def test_a_replica_that_may_be_wrong_is_started_only_by_an_operator_who_hears_why(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_suspect_replica_is_reported_and_waits_for_override(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     lab.secondary.fence.result = FenceResult(False, "no power")
     lab.engine().protect().close()
     lab.secondary.wait_state(SecondaryState.FAILED)
     machine = lab.secondary.service._drivers[INFO.uuid].machine
-    lab.secondary.service._server.post(lambda: machine.pending.append(9))  # the mistake
+    lab.secondary.service._server.post(lambda: machine.pending.append(9))  # the planted bug
     lab.secondary.fence.result = FenceResult(True, "it is off")
     until(lambda: "may be corrupt" in lab.secondary.domain()["reason"], "what is wrong")
     assert "these last events in the bug report" in caplog.text
@@ -459,7 +455,7 @@ def test_a_replica_that_may_be_wrong_is_started_only_by_an_operator_who_hears_wh
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
-def test_an_operators_word_is_not_about_a_doubt_that_came_after_it(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_override_before_violation_does_not_cover_it(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     lab.secondary.fence.result = FenceResult(False, "no power")
     lab.engine().protect().close()
@@ -476,69 +472,69 @@ def test_an_operators_word_is_not_about_a_doubt_that_came_after_it(lab: Lab, mon
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
-def test_a_watcher_learns_that_its_guest_was_taken_over(lab: Lab) -> None:
+def test_supervisor_after_failover_is_refused(lab: SecondaryLab) -> None:
     lab.engine().protect().close()
-    with closing(lab.watcher()) as watcher:
-        refused = answered(watcher, STRANDED, m.Refused)  # after the limit, which is 0 here
+    with closing(lab.supervisor()) as supervisor:
+        refused = answered(supervisor, STRANDED, m.Refused)  # after the limit, which is 0 here
         assert refused.code == "active"
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     lab.restart_secondary()
-    with closing(lab.watcher()) as watcher:
-        assert answered(watcher, LOST, m.Refused).code == "active"  # of a session before this life
+    with closing(lab.supervisor()) as supervisor:
+        assert answered(supervisor, LOST, m.Refused).code == "active"  # of a session before the restart
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_watcher_of_a_guest_that_came_back_is_not_told_to_pause_it(lab: Lab, restarted: bool) -> None:
+def test_supervisor_of_guest_migrated_back_is_not_refused(lab: SecondaryLab, restarted: bool) -> None:
     engine = lab.engine().protect()
     engine.close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     if restarted:
         lab.restart_secondary()
     lab.secondary.hypervisor.started.clear()  # it was migrated back
-    with closing(lab.watcher(session=8)) as watcher:  # of its new engine, killed before it was answered
+    with closing(lab.supervisor(session=8)) as supervisor:  # of its new engine, killed before it was answered
         before = lab.secondary.service.status()["dropped"]
-        heard: list[m.Message] = []
+        replies: list[m.Message] = []
 
         def came() -> bool:
-            watcher.send(LOST)  # again: what is said before there is a connection is lost
-            heard.extend(watcher.receive())
-            return bool(heard or lab.secondary.service.status()["dropped"] != before)
+            supervisor.send(LOST)  # repeated, because messages before the connection is up are lost
+            replies.extend(supervisor.receive())
+            return bool(replies or lab.secondary.service.status()["dropped"] != before)
 
-        until(came, "the watcher's word")
-        assert heard == []
+        until(came, "the supervisor's message")
+        assert replies == []
 
 
-def test_a_watcher_that_says_an_engine_s_last_word_is_answered(lab: Lab) -> None:
-    """The engine is gone, and so is the connection that it spoke on."""
+def test_invalidate_from_supervisor_is_answered(lab: SecondaryLab) -> None:
+    """The engine and its connection are gone."""
     engine = lab.engine().protect()
     engine.close()
-    with closing(lab.watcher()) as watcher:
-        heard: list[m.Message] = []
+    with closing(lab.supervisor()) as supervisor:
+        replies: list[m.Message] = []
 
-        def retired() -> bool:
-            watcher.send(m.Invalidate("stopped by its operator"))
-            heard.extend(watcher.receive())
-            return m.Invalidated(engine.session) in heard
+        def invalidated() -> bool:
+            supervisor.send(m.Invalidate("stopped by its operator"))
+            replies.extend(supervisor.receive())
+            return m.Invalidated(engine.session) in replies
 
-        until(retired, "the answer")
+        until(invalidated, "the answer")
 
 
-def test_a_guest_that_ends_after_its_engine_is_not_activated(lab: Lab) -> None:
-    lab.restart_secondary(engine_restart_timeout=3600 * SILENCE_NS)
+def test_guest_ended_after_engine_loss_is_invalidated(lab: SecondaryLab) -> None:
+    lab.restart_secondary(engine_restart_timeout=3600 * PEER_TIMEOUT_NS)
     lab.engine().protect().close()
-    with closing(lab.watcher()) as watcher:
-        answered(watcher, m.End(EndReason.POWEROFF), m.Invalidated)
+    with closing(lab.supervisor()) as supervisor:
+        answered(supervisor, m.End(EndReason.POWEROFF), m.Invalidated)
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
-@pytest.mark.parametrize("word", [m.Invalidate("stopped"), m.End(EndReason.POWEROFF)])
-def test_what_is_retired_is_never_activated(lab: Lab, word: m.Invalidate | m.End) -> None:
+@pytest.mark.parametrize("message", [m.Invalidate("stopped"), m.End(EndReason.POWEROFF)])
+def test_invalidated_replica_is_never_promoted(lab: SecondaryLab, message: m.Invalidate | m.End) -> None:
     engine = lab.engine().protect()
-    assert engine.control.send(word)
+    assert engine.control.send(message)
     engine.wait(m.Invalidated)
     engine.close()
-    until(lambda: lab.secondary.domain()["silent_ns"] > 2 * SILENCE_NS, "silence")
+    until(lambda: lab.secondary.domain()["silent_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
     assert lab.secondary.domain()["state"] == SecondaryState.INVALIDATED
     assert lab.secondary.fence.calls == []
     kept = sorted(path.name for path in (lab.directory / "keep").iterdir())
-    assert kept == []  # static records are empty here, so no image could be written: logged, no more
+    assert kept == []  # the static records are empty here, so the export fails, which is only logged

@@ -1,6 +1,6 @@
-"""A secondary that dies at each step of an activation of a Xen guest, and what its next life does.
+"""A secondary that is killed at each step of a Xen guest's failover, and the process that follows it.
 
-Whatever that is: the guest runs at most once, and never silently nowhere.
+In every case the guest runs at most once, and an alarm is raised if it does not run.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from tests.support.fakes.xl import FakeDomains, install
 from tests.support.fakes.xl_guest import INFO, STATIC, UUID, tail
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs import xen_secondary
-from tests.support.rigs.secondary import LIMIT_S, Engine
-from tests.support.rigs.xen_secondary import XenStandby
+from tests.support.rigs.secondary import LIMIT_S, ScriptedEngine
+from tests.support.rigs.xen_secondary import XenSecondary
 
 EPOCH = 2  # the last acked one
 
@@ -48,43 +48,45 @@ class Scene:
         control, bulk = free_port(), free_port()
         self.ports = control, bulk
 
-    def engine(self, session: int, **more: Any) -> Engine:
+    def engine(self, session: int, **more: Any) -> ScriptedEngine:
         more = {"info": INFO, **more}
-        return Engine(self.context, self.keys, self.ports, session=session, static=STATIC, tail=tail(EPOCH), **more)
+        return ScriptedEngine(
+            self.context, self.keys, self.ports, session=session, static=STATIC, tail=tail(EPOCH), **more
+        )
 
     def protect_and_die(self, point: str) -> None:
-        """A secondary takes two epochs; its primary falls silent; it is killed at `point` of the activation."""
-        with self.process(point) as life:
+        """Replicate two epochs, disconnect the primary, and kill the secondary at the failpoint `point`."""
+        with self.process(point) as secondary:
             engine = self.engine(7)
             try:
                 engine.protect(1)
                 engine.protect(EPOCH, fill=3)
             finally:
                 engine.close()
-            assert life.wait(TIMEOUT) == -signal.SIGKILL
+            assert secondary.wait(TIMEOUT) == -signal.SIGKILL
 
     @contextmanager
     def process(self, point: str) -> Iterator[subprocess.Popen[bytes]]:
         command = (sys.executable, xen_secondary.__file__, str(self.folder), *map(str, self.ports))
         environment = {**os.environ, "CHECKPOINTD_FAULTS": f"{point}=kill", "PYTHONPATH": str(ROOT)}
-        with subprocess.Popen(command, env=environment) as life:
+        with subprocess.Popen(command, env=environment) as secondary:
             try:
-                yield life
+                yield secondary
             finally:
-                life.kill()
+                secondary.kill()
 
     @contextmanager
-    def next_life(self) -> Iterator[XenStandby]:
-        life = XenStandby(self.folder, *self.ports)
-        thread = threading.Thread(target=life.service.run)
+    def restarted(self) -> Iterator[XenSecondary]:
+        secondary = XenSecondary(self.folder, *self.ports)
+        thread = threading.Thread(target=secondary.service.run)
         thread.start()
         try:
-            yield life
+            yield secondary
         finally:
-            life.service.stop()
+            secondary.service.stop()
             thread.join(LIMIT_S)
-            assert not thread.is_alive(), "what is left to the next life must hold up no end"
-            life.close()
+            assert not thread.is_alive(), "an interrupted failover must not delay the exit"
+            secondary.close()
 
     def fences(self) -> int:
         path = self.folder / "fenced"
@@ -92,7 +94,7 @@ class Scene:
 
     @property
     def pauses(self) -> int | None:
-        """How often the domain is paused; None: there is no domain."""
+        """The domain's pause count; None: there is no domain."""
         domain = self.xen.get(UUID)
         return None if domain is None else int(domain["pauses"])
 
@@ -105,31 +107,29 @@ def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     scene.context.term()
 
 
-def told(life: XenStandby, state: SecondaryState) -> dict[str, Any]:
+def wait_alarm(secondary: XenSecondary, state: SecondaryState) -> dict[str, Any]:
     """The guest's status once it is in this state and an alarm was raised."""
 
     def domain() -> dict[str, Any]:
-        return next((d for d in life.service.status()["domains"] if d["uuid"] == UUID), {})
+        return next((d for d in secondary.service.status()["domains"] if d["uuid"] == UUID), {})
 
     until(lambda: domain().get("state") == state and domain()["alarm"], f"state {state}")
     return domain()
 
 
-def test_the_domain_that_a_dead_secondary_had_prepared_is_no_copy_of_the_guest(scene: Scene) -> None:
-    """Xl gives the paused domain the guest's own name as soon as the dead secondary's pipe ends. The next secondary
-    takes the guest in.
-    """
-    with scene.process("none") as life:
+def test_prepared_domain_of_dead_secondary_is_not_a_clone(scene: Scene) -> None:
+    """xl gives the paused domain the guest's name once its pipe closes. The next secondary still accepts the guest."""
+    with scene.process("none") as secondary:
         engine = scene.engine(7)
         try:
             engine.protect(1)
             until(lambda: (scene.xen.get(UUID) or {}).get("epochs"), "xl has not taken in an epoch")
-            life.kill()
+            secondary.kill()
         finally:
             engine.close()
     until(lambda: (scene.xen.get(UUID) or {}).get("name") == INFO.name, "xl has not finished it")
     assert scene.pauses == 1
-    with scene.next_life():
+    with scene.restarted():
         back = scene.engine(8)
         try:
             back.wait(m.HelloAck)
@@ -141,53 +141,53 @@ def test_the_domain_that_a_dead_secondary_had_prepared_is_no_copy_of_the_guest(s
 
 
 @pytest.mark.parametrize("point", ["secondary.fencing", "secondary.after-fence", "secondary.fence-recorded"])
-def test_a_fence_without_a_term_is_told_and_a_primary_that_is_back_begins_anew(scene: Scene, point: str) -> None:
+def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
     assert scene.fences() == (point != "secondary.fencing")
     record = OwnershipStore(scene.folder).load(UUID)
     assert (record.owner, record.promoted) == (Side.PEER, False)
-    with scene.next_life() as life:
-        domain = told(life, SecondaryState.FAILOVER_INTERRUPTED)
+    with scene.restarted() as secondary:
+        domain = wait_alarm(secondary, SecondaryState.FAILOVER_INTERRUPTED)
         assert f"Epoch {EPOCH}" in domain["reason"]
         assert "Start the guest on 127.0.0.1" in domain["alarm"]
-        (why,) = life.service.not_ready()
+        (why,) = secondary.service.not_ready()
         assert why == f"guest ({UUID}): failover-interrupted: {domain['reason']}"
         assert domain["reason_code"] == "failover-interrupted"
         assert scene.pauses != 0
         back = scene.engine(8)
         try:
             back.wait(m.HelloAck)
-            assert life.service.status()["domains"][0]["state"] == SecondaryState.SYNCING
+            assert secondary.service.status()["domains"][0]["state"] == SecondaryState.SYNCING
             back.protect(5)
-            until(lambda: not life.service.not_ready(), "ready")
-            assert back.control.send(m.Invalidate("stopped"))  # else its silence would be that of a lost host
+            until(lambda: not secondary.service.not_ready(), "ready")
+            assert back.control.send(m.Invalidate("stopped"))  # otherwise closing the engine would cause a failover
             back.wait(m.Invalidated)
         finally:
             back.close()
             assert scene.fences() == (point != "secondary.fencing")
-    with scene.next_life() as life:
-        assert life.service.status()["domains"] == [], "it is over"
+    with scene.restarted() as secondary:
+        assert secondary.service.status()["domains"] == [], "it is over"
 
 
 @pytest.mark.parametrize("point", ["secondary.after-term", "secondary.before-start"])
-def test_what_may_not_be_the_last_acked_epoch_is_told_and_does_not_run(scene: Scene, point: str) -> None:
+def test_crash_with_uncertain_epoch_is_reported_and_guest_does_not_run(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
-    with scene.next_life() as life:
-        told(life, SecondaryState.FAILED)
-        (why,) = life.service.not_ready()
-        assert "nobody runs guest" in why
+    with scene.restarted() as secondary:
+        wait_alarm(secondary, SecondaryState.FAILED)
+        (why,) = secondary.service.not_ready()
+        assert "guest is not running" in why
         assert scene.pauses in (None, 1)
         refused_as(scene, "term")
         assert scene.fences() == 1
 
 
-def test_with_its_image_on_disk_the_guest_is_built_anew(scene: Scene) -> None:
-    """The domain that xl had begun is destroyed: it may lack the last acked epoch, which the image certainly has."""
+def test_crash_with_image_on_disk_rebuilds_guest(scene: Scene) -> None:
+    """The prepared domain is destroyed, because only the image is certain to have the last acked epoch."""
     (scene.folder / "images").mkdir()
     scene.protect_and_die("secondary.before-start")
     before = scene.xen.get(UUID)
-    with scene.next_life() as life:
-        told(life, SecondaryState.ACTIVE)
+    with scene.restarted() as secondary:
+        wait_alarm(secondary, SecondaryState.ACTIVE)
         after = scene.xen.the(UUID)
         assert before is None or after["xl"] != before["xl"]
         assert scene.pauses == 0
@@ -195,7 +195,7 @@ def test_with_its_image_on_disk_the_guest_is_built_anew(scene: Scene) -> None:
         assert {pfn: page[0] for pfn, page in pages.items()} == {1: 3, 2: 3}
         refused_as(scene, "term")
         assert scene.fences() == 1
-        until(lambda: not list((scene.folder / "images").iterdir()), "the image is let go")
+        until(lambda: not list((scene.folder / "images").iterdir()), "the image is removed")
         until(lambda: OwnershipStore(scene.folder).load(UUID).failover is None, "forgotten")
 
 
@@ -204,11 +204,11 @@ DISK = bytes(1 << 20)
 
 @pytest.mark.parametrize("point", ["disk.before-open", "disk.after-open", "xl.sealed"])
 @pytest.mark.parametrize("image", [True, False])
-def test_memory_and_disk_of_a_guest_that_is_built_anew_are_of_one_epoch(scene: Scene, point: str, image: bool) -> None:
+def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: str, image: bool) -> None:
     if image:
         (scene.folder / "images").mkdir()
     (scene.folder / "xvda").write_bytes(DISK)
-    with scene.process(point) as life:
+    with scene.process(point) as secondary:
         engine = scene.engine(7, info=replace(INFO, disks={"xvda": len(DISK)}))
         try:
             engine.wait(m.HelloAck)
@@ -218,10 +218,10 @@ def test_memory_and_disk_of_a_guest_that_is_built_anew_are_of_one_epoch(scene: S
             engine.wait(m.Committed, EPOCH)
         finally:
             engine.close()
-        assert life.wait(TIMEOUT) == -signal.SIGKILL
+        assert secondary.wait(TIMEOUT) == -signal.SIGKILL
     runs = image or point == "xl.sealed"
-    with scene.next_life() as next_life:
-        domain = told(next_life, SecondaryState.ACTIVE if runs else SecondaryState.FAILED)
+    with scene.restarted() as restarted:
+        domain = wait_alarm(restarted, SecondaryState.ACTIVE if runs else SecondaryState.FAILED)
         assert (scene.folder / "xvda").read_bytes()[:512] == b"x" * 512
         if runs:
             assert {pfn: page[0] for pfn, page in scene.xen.pages(UUID).items()} == {1: 3}
@@ -230,27 +230,27 @@ def test_memory_and_disk_of_a_guest_that_is_built_anew_are_of_one_epoch(scene: S
 
 
 @pytest.mark.parametrize("point", ["xl.incoming-removed", "xl.after-release", "secondary.after-start"])
-def test_a_guest_that_was_let_go_and_is_gone_is_not_built_a_second_time(scene: Scene, point: str) -> None:
-    """The guest has run here, and ended or moved since. If it were built again from its image, there might be two."""
+def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -> None:
+    """The guest has run here, and has since ended or migrated. Rebuilding it from the image might duplicate it."""
     (scene.folder / "images").mkdir()
     scene.protect_and_die(point)
     gone = scene.xen.find(UUID)
     assert gone is not None
     scene.xen.destroy(gone.domid, LIMIT_S)
-    with scene.next_life() as life:
-        domain = told(life, SecondaryState.FAILED)
+    with scene.restarted() as secondary:
+        domain = wait_alarm(secondary, SecondaryState.FAILED)
         assert "has since terminated or migrated" in domain["reason"]
         assert scene.xen.get(UUID) is None
-        assert life.service.not_ready()
+        assert secondary.service.not_ready()
 
 
-def test_an_image_goes_when_the_next_life_finds_its_guest(scene: Scene) -> None:
+def test_crash_after_start_guest_found_removes_image(scene: Scene) -> None:
     (scene.folder / "images").mkdir()
     scene.protect_and_die("xl.after-release")
     assert list((scene.folder / "images").iterdir())
-    with scene.next_life() as life:
-        told(life, SecondaryState.ACTIVE)
-        until(lambda: not list((scene.folder / "images").iterdir()), "the image is let go")
+    with scene.restarted() as secondary:
+        wait_alarm(secondary, SecondaryState.ACTIVE)
+        until(lambda: not list((scene.folder / "images").iterdir()), "the image is removed")
 
 
 @pytest.mark.parametrize(
@@ -264,34 +264,34 @@ def test_an_image_goes_when_the_next_life_finds_its_guest(scene: Scene) -> None:
         "secondary.after-start",
     ],
 )
-def test_the_whole_last_acked_epoch_runs_in_the_next_life(scene: Scene, point: str) -> None:
+def test_crash_with_complete_epoch_next_process_runs_guest(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
-    with scene.next_life() as life:
-        domain = told(life, SecondaryState.ACTIVE)
+    with scene.restarted() as secondary:
+        domain = wait_alarm(secondary, SecondaryState.ACTIVE)
         assert domain["term"] == 2
-        assert life.service.not_ready() == []
+        assert secondary.service.not_ready() == []
         assert scene.pauses == 0
         pages = scene.xen.pages(UUID)
         assert {pfn: page[0] for pfn, page in pages.items()} == {1: 3, 2: 3}
         refused_as(scene, "term")
         assert scene.fences() == 1
-    with scene.next_life() as life:
-        (domain,) = life.service.status()["domains"]
+    with scene.restarted() as secondary:
+        (domain,) = secondary.service.status()["domains"]
         assert (domain["state"], domain["alarm"]) == (SecondaryState.ACTIVE, None)
     assert scene.pauses == 0
 
 
-def test_two_lives_that_die_are_followed_by_one_that_finishes(scene: Scene) -> None:
+def test_two_crashes_third_process_completes_failover(scene: Scene) -> None:
     scene.protect_and_die("xl.sealed")
-    with scene.process("xl.incoming-removed") as life:
-        assert life.wait(TIMEOUT) == -signal.SIGKILL
-    with scene.next_life() as last:
-        told(last, SecondaryState.ACTIVE)
+    with scene.process("xl.incoming-removed") as secondary:
+        assert secondary.wait(TIMEOUT) == -signal.SIGKILL
+    with scene.restarted() as last:
+        wait_alarm(last, SecondaryState.ACTIVE)
         assert scene.pauses == 0
 
 
 def refused_as(scene: Scene, code: str) -> None:
-    """The old primary, should it come back."""
+    """Check that the returning old primary is refused with `code`."""
     back = scene.engine(7, resume=True)
     try:
         assert back.wait(m.Refused).code == code

@@ -1,4 +1,4 @@
-"""Sessions and epochs of a whole secondary over real sockets: what is taken, committed, asked for and refused."""
+"""Sessions and epochs of a complete secondary over real sockets."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from checkpointd.wire import messages as m
 from checkpointd.wire.frames import HEADER_BYTES, Header, Kind
 from tests.support.fakes.scripts import script
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, SILENCE_NS, Lab
+from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, PEER_TIMEOUT_NS, SecondaryLab
 
 
-def test_a_missed_page_is_found_and_a_new_session_begins_with_a_full_copy(lab: Lab) -> None:
+def test_audit_mismatch_requests_resync(lab: SecondaryLab) -> None:
     engine = lab.engine().protect()
     audit = struct.pack("<Q", 2) + KEY.digest(b"\7" * 4096)
     engine.send(engine.frames(2, {1: 5}, audit=audit))
@@ -40,7 +40,7 @@ def test_a_missed_page_is_found_and_a_new_session_begins_with_a_full_copy(lab: L
     lab.secondary.wait_state(SecondaryState.STANDBY)
 
 
-def test_a_connection_that_is_no_more_does_not_keep_the_answers(lab: Lab) -> None:
+def test_late_hello_on_closed_connection_does_not_divert_replies(lab: SecondaryLab) -> None:
     """A HELLO that was queued in a replaced connection comes late. The answers must still go to the new connection."""
     engine = lab.engine().protect()
     late = lab.engine(resume=True)
@@ -55,7 +55,7 @@ def test_a_connection_that_is_no_more_does_not_keep_the_answers(lab: Lab) -> Non
     until(acked, "the ack")
 
 
-def test_a_commit_that_fails_all_the_same_retires_the_replica(lab: Lab) -> None:
+def test_failed_commit_invalidates_replica(lab: SecondaryLab) -> None:
     engine = lab.engine().protect()
     failpoints.arm("secondary.mid-commit=fail")
     engine.send(engine.frames(2, {1: 5}))
@@ -63,7 +63,7 @@ def test_a_commit_that_fails_all_the_same_retires_the_replica(lab: Lab) -> None:
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
-def test_a_new_engine_learns_what_is_here_already(lab: Lab) -> None:
+def test_digests_request_returns_replica_digests(lab: SecondaryLab) -> None:
     lab.engine().protect(fill=6)
     again = lab.engine(session=8)
     assert again.wait(m.HelloAck).has_image
@@ -76,25 +76,25 @@ def test_a_new_engine_learns_what_is_here_already(lab: Lab) -> None:
     assert bytes(payload[8:]) == bytes(16) + here + here, "no page is behind those two"
 
 
-def test_a_new_engine_learns_of_pages_that_are_just_coming_to_be_here(lab: Lab) -> None:
-    """The old one's first part is laid into the image after the new one's Hello. Were it not told, no page that the
-    guest has given up since would leave.
+def test_hello_ack_part_being_admitted_reports_image(lab: SecondaryLab) -> None:
+    """The old engine's first part is applied after the new HELLO. Unless the new engine compares digests, pages that
+    the guest has released since would stay in the image.
     """
     engine = lab.engine()
     engine.wait(m.HelloAck)
-    going_on = threading.Event()
+    proceed = threading.Event()
     driver = lab.secondary.service._drivers[INFO.uuid]
-    driver._replica_jobs.submit(lambda: going_on.wait(LIMIT_S), lambda _: None)
+    driver._replica_jobs.submit(lambda: proceed.wait(LIMIT_S), lambda _: None)
     engine.send(engine.frames(1, {1: 5}, final=False))
     until(lambda: driver._receiver.assembler and driver._receiver.assembler.current == (1, 0), "the part")
     until(lambda: driver._receiver.has_pages, "its end")
     again = lab.engine(session=8)
     assert again.wait(m.HelloAck).has_image
-    going_on.set()
+    proceed.set()
 
 
-def test_images_are_not_kept_where_a_full_disk_would_end_the_secondary(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
+def test_replica_dir_on_copy_on_write_file_system_is_refused(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     programs = lab.directory / "bin"
     programs.mkdir()
@@ -117,17 +117,17 @@ def test_images_are_not_kept_where_a_full_disk_would_end_the_secondary(
         )
 
 
-def test_digests_go_back_by_the_connection_that_asked_or_not_at_all(lab: Lab) -> None:
-    """Nobody reads digests on another connection, which they would hold up until it ends."""
+def test_digests_are_sent_only_on_requesting_connection(lab: SecondaryLab) -> None:
+    """On another connection they would stay unread, and block it."""
     lab.engine().protect()
     again = lab.engine(session=8)
     again.wait(m.HelloAck)
     driver = lab.secondary.service._drivers[INFO.uuid]
-    digests, going_on, asked = driver._worker.digests, threading.Event(), threading.Event()
+    digests, proceed, asked = driver._worker.digests, threading.Event(), threading.Event()
 
     def slowly(first: int, count: int) -> bytes:
         asked.set()
-        assert going_on.wait(LIMIT_S)
+        assert proceed.wait(LIMIT_S)
         return digests(first, count)
 
     driver._worker.digests = slowly  # type: ignore[method-assign]  # to break the connection meanwhile
@@ -136,14 +136,14 @@ def test_digests_go_back_by_the_connection_that_asked_or_not_at_all(lab: Lab) ->
     again.bulk.close()
     again.send(again.frames(2, {3: 3}))
     until(lambda: driver._receiver.assembler and driver._receiver.assembler.current[0] == 2, "a frame by the new one")
-    going_on.set()
+    proceed.set()
     assert again.wait(m.Ack) == m.Ack(2, 0, final=True)
     assert driver._digests is not None
     assert driver._digests._done
     assert again.bulk.receive(0.0) is None
 
 
-def test_a_connection_that_turns_to_junk_suspends_its_session(lab: Lab) -> None:
+def test_garbage_frame_suspends_session(lab: SecondaryLab) -> None:
     engine = lab.engine()
     engine.wait(m.HelloAck)
     bulk = engine.bulk
@@ -154,7 +154,7 @@ def test_a_connection_that_turns_to_junk_suspends_its_session(lab: Lab) -> None:
     assert "magic" in lab.secondary.domain()["alarm"]
 
 
-def test_a_guest_of_another_hypervisor_is_refused(lab: Lab) -> None:
+def test_hello_other_hypervisor_is_refused(lab: SecondaryLab) -> None:
     """Such a guest could be replicated here, and never started."""
     engine = lab.engine(info=replace(INFO, hypervisor="xen"))
     refused = engine.wait(m.Refused)
@@ -170,9 +170,9 @@ def test_a_guest_of_another_hypervisor_is_refused(lab: Lab) -> None:
         pytest.param({"host": replace(INFO.host, boot_id="another")}, id="its host, and it has its old domid"),
     ],
 )
-def test_a_guest_that_began_anew_is_not_taken_back_to_what_it_was_before(lab: Lab, news: dict[str, Any]) -> None:
-    """A reboot whose End was lost: the new domain's output is open, and the replica is of the old one."""
-    lab.restart_secondary(engine_restart_timeout=60 * SILENCE_NS)
+def test_restarted_guest_is_not_rolled_back_to_old_replica(lab: SecondaryLab, news: dict[str, Any]) -> None:
+    """A reboot whose END was lost: the new domain's output is unbuffered, and the replica is of the old domain."""
+    lab.restart_secondary(engine_restart_timeout=60 * PEER_TIMEOUT_NS)
     lab.secondary.fence.view = HostStatus(True, False, "no engine is attached")
     engine = lab.engine().protect()
     engine.close()
@@ -180,12 +180,12 @@ def test_a_guest_that_began_anew_is_not_taken_back_to_what_it_was_before(lab: La
     welcome = again.wait(m.HelloAck)
     assert (welcome.replica_epoch, welcome.has_image) == (None, False)
     again.close()
-    until(lambda: lab.secondary.domain()["silent_ns"] > 2 * SILENCE_NS, "silence")
+    until(lambda: lab.secondary.domain()["silent_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
     assert lab.secondary.domain()["state"] == SecondaryState.SYNCING
     assert "fence" not in lab.secondary.fence.calls
 
 
-def test_a_copy_of_a_guest_on_a_third_host_takes_nothing_from_the_guest(lab: Lab) -> None:
+def test_clone_on_third_host_is_refused(lab: SecondaryLab) -> None:
     engine = lab.engine().protect()
     copy = lab.engine(session=8, info=replace(INFO, host=replace(INFO.host, boot_id="a third host's")))
     refused = copy.wait(m.Refused)
@@ -194,8 +194,8 @@ def test_a_copy_of_a_guest_on_a_third_host_takes_nothing_from_the_guest(lab: Lab
     engine.protect(2, fill=2)
 
 
-def test_a_copy_of_a_guest_that_runs_on_the_standbys_own_host_is_refused(lab: Lab) -> None:
-    """That guest may be protected elsewhere, and this standby has never heard of it."""
+def test_clone_of_guest_on_secondary_host_is_refused(lab: SecondaryLab) -> None:
+    """That guest may be protected by another secondary."""
     lab.secondary.hypervisor.started.append((INFO, b"", b""))
     refused = lab.engine().wait(m.Refused)
     assert refused.code == "hypervisor"
@@ -203,7 +203,7 @@ def test_a_copy_of_a_guest_that_runs_on_the_standbys_own_host_is_refused(lab: La
     assert lab.secondary.service.status()["domains"] == []
 
 
-def test_what_is_lost_on_the_way_is_asked_for(lab: Lab) -> None:
+def test_lost_frames_are_requested(lab: SecondaryLab) -> None:
     engine = lab.engine()
     engine.wait(m.HelloAck)
     first, *rest = engine.frames(1, {1: 1})
@@ -217,23 +217,23 @@ def test_what_is_lost_on_the_way_is_asked_for(lab: Lab) -> None:
     assert engine.wait(m.Ack, 2) == m.Ack(1, 0, final=True)
 
 
-def test_an_epoch_given_up_while_it_is_made_ready_is_not_acked(lab: Lab) -> None:
+def test_epoch_aborted_during_admission_is_not_acked(lab: SecondaryLab) -> None:
     """If it were acked, it would be committed after parts of the next epoch had touched the replica."""
     engine = lab.engine().protect()
     worker = lab.secondary.service._drivers[INFO.uuid]._worker
-    admit, going_on, waiting = worker.admit, threading.Event(), threading.Event()
+    admit, proceed, waiting = worker.admit, threading.Event(), threading.Event()
 
     def slowly(part: Part) -> None:
         waiting.set()
-        assert going_on.wait(LIMIT_S)
+        assert proceed.wait(LIMIT_S)
         admit(part)
 
     worker.admit = slowly  # type: ignore[method-assign]  # to stop it at the right place
     engine.send(engine.frames(2, {1: 5}))
     assert waiting.wait(LIMIT_S)
     engine.send(engine.frames(3, {3: 6}, final=False))
-    until(lambda: lab.secondary.service._drivers[INFO.uuid]._receiver._discarded, "epoch 2 given up")
-    going_on.set()
+    until(lambda: lab.secondary.service._drivers[INFO.uuid]._receiver._discarded, "epoch 2 aborted")
+    proceed.set()
     until(lambda: m.Ack(3, 0, final=False) in list(engine.got), "ack of epoch 3")
     assert m.Ack(2, 0, final=True) not in engine.got
     assert lab.secondary.domain()["committed_epoch"] == 1
@@ -242,8 +242,8 @@ def test_an_epoch_given_up_while_it_is_made_ready_is_not_acked(lab: Lab) -> None
 
 
 @pytest.mark.parametrize("disk", [False, True])
-def test_a_copy_that_does_not_fit_beside_the_replica_costs_it_and_goes_on(lab: Lab, disk: bool) -> None:
-    """300 pages of live parts, where --receive-buffer has room for 256."""
+def test_sync_too_large_for_overlay_drops_replica_and_continues(lab: SecondaryLab, disk: bool) -> None:
+    """300 pages of pre-copy parts, where --receive-buffer holds 256."""
     on_disk = {"replica_storage": "disk", "replica_dir": lab.directory / "images"} if disk else {}
     lab.restart_secondary(receive_buffer=1 << 20, **on_disk)
     engine = lab.engine().protect()
@@ -264,8 +264,8 @@ def test_a_copy_that_does_not_fit_beside_the_replica_costs_it_and_goes_on(lab: L
     assert [memory[pfn * 4096] for pfn in (0, 99, 100, 299, 300, 900)] == [5, 5, 6, 7, 0, 9]
 
 
-def test_a_live_part_for_which_there_is_no_memory_is_not_tried_without_end(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
+def test_precopy_part_without_memory_is_not_retried_endlessly(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = lab.engine().protect()
     tries: list[int] = []
@@ -276,34 +276,32 @@ def test_a_live_part_for_which_there_is_no_memory_is_not_tried_without_end(
 
     monkeypatch.setattr("checkpointd.secondary.replica.image.SparseMemory.reserve", full)
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
-    until(lambda: lab.secondary.domain()["state"] == SecondaryState.SYNCING, "the replica is given up")
+    until(lambda: lab.secondary.domain()["state"] == SecondaryState.SYNCING, "the replica is dropped")
     echoes = sum(isinstance(got, m.HeartbeatAck) for got in engine.got)
     engine.wait(m.HeartbeatAck, echoes + 20)  # long enough for thousands
-    # As its frame came, beside the replica, and in its place; a primary that asks for it sends it again.
+    # Once each for the prefetch, the overlay and the image. The primary resends the part after a QUERY.
     assert len(tries) <= 3
     monkeypatch.undo()
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
     engine.wait(m.Ack, 2)
 
 
-def test_the_replica_is_not_given_up_for_a_copy_whose_engine_has_died(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nobody would finish that copy, and the last thing that came of it has no room beside the replica."""
+def test_part_without_memory_from_dead_engine_keeps_replica(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That sync would never complete, and its last part does not fit beside the replica."""
     engine = lab.engine().protect()
-    trying, going_on = threading.Event(), threading.Event()
+    trying, proceed = threading.Event(), threading.Event()
 
     def full(_: object, offset: int, length: int) -> None:
         trying.set()
-        assert going_on.wait(LIMIT_S)
+        assert proceed.wait(LIMIT_S)
         raise OSError(errno.ENOMEM, "Cannot allocate memory")
 
     monkeypatch.setattr("checkpointd.secondary.replica.image.SparseMemory.reserve", full)
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
     assert trying.wait(LIMIT_S)
     engine.close()
-    until(lambda: lab.secondary.domain()["silent_ns"] > SILENCE_NS // 4, "all that it had said")
-    going_on.set()
+    until(lambda: lab.secondary.domain()["silent_ns"] > PEER_TIMEOUT_NS // 4, "its last message")
+    proceed.set()
     until(
         lambda: lab.secondary.domain()["state"] in (SecondaryState.ACTIVE, SecondaryState.SYNCING),
         "what becomes of the replica",
@@ -312,10 +310,10 @@ def test_the_replica_is_not_given_up_for_a_copy_whose_engine_has_died(
     until(lambda: lab.secondary.service.status()["epoch_memory_used"] == 0, "memory given back")
 
 
-def test_guests_that_are_copied_at_once_take_turns(lab: Lab) -> None:
+def test_concurrent_syncs_share_receive_buffer_in_order(lab: SecondaryLab) -> None:
     lab.restart_secondary(receive_buffer=1 << 20)
     first, second = lab.engine(), lab.engine(session=17, info=OTHER)
-    pages = dict.fromkeys(range(200), 5)  # of the 256 that there is room for
+    pages = dict.fromkeys(range(200), 5)  # of the 256 that fit
     frames = first.frames(1, pages, final=False)
     first.wait(m.HelloAck)
     second.wait(m.HelloAck)
@@ -325,13 +323,13 @@ def test_guests_that_are_copied_at_once_take_turns(lab: Lab) -> None:
     assert second.wait(m.Missing).ranges == (), "not now"
     first.send(frames[1:])
     first.wait(m.Ack)
-    assert second.wait(m.Missing, 2).ranges, "its turn, unasked"
+    assert second.wait(m.Missing, 2).ranges, "requested without a QUERY"
     second.send(second.frames(1, pages, final=False))
     second.wait(m.Ack)
 
 
-def test_replicas_that_do_not_fit_together_are_refused_but_not_the_truth(lab: Lab) -> None:
-    """An engine that comes back for a guest that runs here has to hear so, however little memory there is."""
+def test_replicas_exceeding_memory_are_refused_but_old_guest_by_term(lab: SecondaryLab) -> None:
+    """The old primary of a promoted guest must be refused by its term, however little memory there is."""
     lab.secondary.service._admission._max_pages = INFO.ram_pages * 3 // 2
     first = lab.engine().protect()
     refused = lab.engine(session=17, info=OTHER).wait(m.Refused)
@@ -343,7 +341,7 @@ def test_replicas_that_do_not_fit_together_are_refused_but_not_the_truth(lab: La
     assert lab.engine(session=8).wait(m.Refused).code == "term", "its own is over"
 
 
-def test_guests_that_have_ended_make_room(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guest_limit_closes_obsolete_drivers(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "MAX_DOMAINS", 2)
     for number in range(4):
         info = replace(INFO, uuid=f"{number}{INFO.uuid[1:]}")
@@ -351,12 +349,12 @@ def test_guests_that_have_ended_make_room(lab: Lab, monkeypatch: pytest.MonkeyPa
         assert guest.control.send(m.End(EndReason.POWEROFF))
         guest.wait(m.Invalidated)
         guest.close()
-        until(lambda info=info: lab.secondary.service._drivers[info.uuid].is_obsolete, "silence")  # type: ignore[misc]  # a lambda's default
+        until(lambda info=info: lab.secondary.service._drivers[info.uuid].is_obsolete, "the timeout")  # type: ignore[misc]  # a lambda's default
     assert len(lab.secondary.service.status()["domains"]) <= 2
 
 
-def test_a_guest_that_cannot_be_closed_keeps_no_other_open(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The daemon would never end: a thread of theirs is waited for."""
+def test_close_error_of_one_guest_still_closes_others(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the daemon would wait for their threads indefinitely."""
     lab.engine().protect()
     lab.engine(session=17, info=OTHER).protect()
     closed: list[str] = []
@@ -376,7 +374,7 @@ def test_a_guest_that_cannot_be_closed_keeps_no_other_open(lab: Lab, monkeypatch
     lab.restart_secondary()
 
 
-def test_a_bad_frame_harms_its_own_session_only_and_not_its_replica(lab: Lab) -> None:
+def test_bad_frame_suspends_only_its_session_and_keeps_replica(lab: SecondaryLab) -> None:
     engine, other = lab.engine(), lab.engine(session=17, info=OTHER)
     engine.protect()
     other.protect()
@@ -386,12 +384,12 @@ def test_a_bad_frame_harms_its_own_session_only_and_not_its_replica(lab: Lab) ->
     assert "digest" in lab.secondary.domain()["alarm"]
     other.protect(2)
     assert lab.secondary.domain()["committed_epoch"] == 1
-    engine.close()  # else it would get half of the answers: they go to whoever spoke last
+    engine.close()  # otherwise it would receive half of the replies, which go to the last sender
     lab.engine(resume=True).protect(2)
     assert lab.secondary.domain(OTHER)["committed_epoch"] == 2
 
 
-def test_a_secondary_that_restarted_acks_nothing_of_an_old_session(lab: Lab) -> None:
+def test_restarted_secondary_acks_nothing_of_old_session(lab: SecondaryLab) -> None:
     engine = lab.engine().protect()
     engine.close()
     lab.restart_secondary()
@@ -403,11 +401,11 @@ def test_a_secondary_that_restarted_acks_nothing_of_an_old_session(lab: Lab) -> 
     back.wait(m.ResyncRequest)
     assert not any(isinstance(got, m.Ack) for got in back.got)
     back.close()
-    until(lambda: lab.secondary.domain()["silent_ns"] > 2 * SILENCE_NS, "silence")
+    until(lambda: lab.secondary.domain()["silent_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
     assert lab.secondary.fence.calls == []
 
 
-def test_an_unexpected_error_on_any_thread_ends_the_daemon_and_is_told(lab: Lab) -> None:
+def test_unexpected_error_on_job_thread_ends_daemon(lab: SecondaryLab) -> None:
     lab.secondary.fence.probe = lambda timeout: 1 // 0  # type: ignore[method-assign,assignment,return-value]  # planted
     lab.engine().protect()
     lab.engines[0].close()
@@ -417,10 +415,8 @@ def test_an_unexpected_error_on_any_thread_ends_the_daemon_and_is_told(lab: Lab)
     lab.secondary.failures.clear()
 
 
-def test_a_guest_that_could_hardly_be_activated_is_not_ready_though_acks_go_on(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A restorer that fails, such as in keeping a domain warm, costs no replica."""
+def test_restorer_problem_is_not_ready_but_acks_continue(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A failure of the restorer, such as of its prepared domain, does not invalidate the replica."""
     engine = lab.engine().protect()
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
     worker = lab.secondary.service._drivers[INFO.uuid]._worker
@@ -431,11 +427,11 @@ def test_a_guest_that_could_hardly_be_activated_is_not_ready_though_acks_go_on(
     assert lab.secondary.service.not_ready() == []
 
 
-def test_hello_with_page_at_high_frame_is_refused(lab: Lab) -> None:
+def test_hello_with_page_at_high_frame_is_refused(lab: SecondaryLab) -> None:
     assert "address space" in lab.engine(info=replace(INFO, nr_pfns=1 << 22)).wait(m.Refused).text
 
 
-def test_replica_of_sparse_guest_is_bounded_by_its_memory_limit(lab: Lab) -> None:
+def test_replica_of_sparse_guest_is_bounded_by_its_memory_limit(lab: SecondaryLab) -> None:
     lab.engine(info=replace(INFO, nr_pfns=1_044_480, config={**INFO.config, "max_pages": 40_960})).protect()
     replica = lab.secondary.service._drivers[INFO.uuid]._worker._replica
     assert replica is not None

@@ -19,7 +19,7 @@ from checkpointd.util.errors import StateError, VolumeError
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, Engine, Lab, lab_in
+from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -39,7 +39,7 @@ def volume(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def lab(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
+def lab(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SecondaryLab]:
     monkeypatch.setattr(monitor, "INTERVAL_NS", 10_000_000)
     monkeypatch.setattr(freeze, "LEASE_NS", NEVER_NS)
     monkeypatch.setattr(freeze, "START_TIMEOUT", 600)
@@ -47,19 +47,19 @@ def lab(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
         yield lab
 
 
-def commit(engine: Engine, epoch: int, writes: bytes) -> None:
+def commit(engine: ScriptedEngine, epoch: int, writes: bytes) -> None:
     engine.send(engine.frames(epoch, {1: epoch}, writes=writes))
     engine.wait(m.Committed, epoch)
 
 
-def await_echo(engine: Engine, wanted: Callable[[m.HeartbeatAck], bool]) -> None:
+def await_echo(engine: ScriptedEngine, wanted: Callable[[m.HeartbeatAck], bool]) -> None:
     until(
         lambda: any(isinstance(got, m.HeartbeatAck) and wanted(got) for got in list(engine.got)),
         "such an HEARTBEAT_ACK",
     )
 
 
-def protect(lab: Lab) -> Engine:
+def protect(lab: SecondaryLab) -> ScriptedEngine:
     """Return an engine whose epoch 2, with X at the start of the disk, is on the secondary's volume."""
     engine = lab.engine(info=GUEST)
     engine.wait(m.HelloAck)
@@ -92,7 +92,7 @@ CHANGES: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_volume_changed_during_session_drops_the_replica(lab: Lab, volume: Path, change: str) -> None:
+def test_volume_changed_during_session_drops_the_replica(lab: SecondaryLab, volume: Path, change: str) -> None:
     engine = protect(lab)
     CHANGES[change](volume)
     assert str(volume) in engine.wait(m.ResyncRequest).reason
@@ -109,7 +109,7 @@ def test_volume_changed_during_session_drops_the_replica(lab: Lab, volume: Path,
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_volume_changed_just_before_failover_fences_nothing(
-    lab: Lab, volume: Path, change: str, monkeypatch: pytest.MonkeyPatch
+    lab: SecondaryLab, volume: Path, change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(monitor.VolumeMonitor, "tick", lambda *_: None)
     engine = protect(lab)
@@ -121,7 +121,7 @@ def test_volume_changed_just_before_failover_fences_nothing(
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_forced_failover_from_changed_volume_is_refused(
-    lab: Lab, volume: Path, change: str, monkeypatch: pytest.MonkeyPatch
+    lab: SecondaryLab, volume: Path, change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(monitor.VolumeMonitor, "tick", lambda *_: None)
     engine = protect(lab)
@@ -133,7 +133,7 @@ def test_forced_failover_from_changed_volume_is_refused(
 
 
 def test_volume_replaced_after_fence_starts_only_once_it_is_back(
-    lab: Lab, volume: Path, monkeypatch: pytest.MonkeyPatch
+    lab: SecondaryLab, volume: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(monitor.VolumeMonitor, "tick", lambda *_: None)
     monkeypatch.setattr(monitor.VolumeMonitor, "before_fence", lambda _: "")
@@ -150,7 +150,7 @@ def test_volume_replaced_after_fence_starts_only_once_it_is_back(
 # ---------------------------------------------------------------- growth
 
 
-def test_volume_grown_during_session_keeps_the_replica(lab: Lab, volume: Path) -> None:
+def test_volume_grown_during_session_keeps_the_replica(lab: SecondaryLab, volume: Path) -> None:
     engine = protect(lab)
     os.truncate(volume, 2 * SIZE)
     await_echo(engine, lambda echo: echo.capacities == (2 * SIZE,))
@@ -161,7 +161,7 @@ def test_volume_grown_during_session_keeps_the_replica(lab: Lab, volume: Path) -
 
 
 @pytest.mark.parametrize("secondary_first", [False, True])
-def test_disk_grown_between_sessions_keeps_its_epoch(lab: Lab, volume: Path, secondary_first: bool) -> None:
+def test_disk_grown_between_sessions_keeps_its_epoch(lab: SecondaryLab, volume: Path, secondary_first: bool) -> None:
     engine = protect(lab)
     engine.control.send(m.Invalidate("resize"))
     engine.wait(m.Invalidated)
@@ -199,7 +199,7 @@ def hanging(monkeypatch: pytest.MonkeyPatch, volume: Path) -> Iterator[None]:
 
 
 def test_storage_hangs_is_reported_and_delays_the_fence(
-    lab: Lab, volume: Path, monkeypatch: pytest.MonkeyPatch
+    lab: SecondaryLab, volume: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = protect(lab)
     with hanging(monkeypatch, volume):
@@ -214,7 +214,7 @@ def test_storage_hangs_is_reported_and_delays_the_fence(
 
 
 def test_storage_hangs_with_full_journal_releases_the_primary(
-    lab: Lab, volume: Path, monkeypatch: pytest.MonkeyPatch
+    lab: SecondaryLab, volume: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.restart_secondary(disk_journal=MIB, peer_timeout=NEVER_NS // 10**4)
     engine = protect(lab)
@@ -237,7 +237,7 @@ def test_storage_hangs_with_full_journal_releases_the_primary(
 class Backup:
     """A client of `disk freeze`."""
 
-    def __init__(self, lab: Lab, timeout_ns: int = freeze.MAX_TIMEOUT_NS) -> None:
+    def __init__(self, lab: SecondaryLab, timeout_ns: int = freeze.MAX_TIMEOUT_NS) -> None:
         self._orders = lab.secondary.service.disk_commands()
         self.frozen = self._orders["freeze"](INFO.uuid, timeout_ns)
 
@@ -245,7 +245,7 @@ class Backup:
         self._orders["thaw"](INFO.uuid, self.frozen["token"])
 
 
-def test_freeze_epochs_continue_and_the_volume_is_unchanged(lab: Lab, volume: Path) -> None:
+def test_freeze_epochs_continue_and_the_volume_is_unchanged(lab: SecondaryLab, volume: Path) -> None:
     engine = protect(lab)
     backup = Backup(lab)
     assert backup.frozen["epoch"] == 2
@@ -261,7 +261,7 @@ def test_freeze_epochs_continue_and_the_volume_is_unchanged(lab: Lab, volume: Pa
 
 @pytest.mark.parametrize("cause", ["timeout", "renew", "journal", "failover"])
 def test_freeze_ended_early_is_reported_as_inconsistent(
-    lab: Lab, volume: Path, cause: str, monkeypatch: pytest.MonkeyPatch
+    lab: SecondaryLab, volume: Path, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.restart_secondary(disk_journal=MIB)
     engine = protect(lab)
@@ -279,7 +279,7 @@ def test_freeze_ended_early_is_reported_as_inconsistent(
         backup.thaw()
 
 
-def test_freeze_during_first_copy_is_refused(lab: Lab) -> None:
+def test_freeze_during_first_copy_is_refused(lab: SecondaryLab) -> None:
     lab.engine(info=GUEST).wait(m.HelloAck)
     with pytest.raises(StateError, match="no consistent replica"):
         Backup(lab)

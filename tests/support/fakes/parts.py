@@ -1,4 +1,4 @@
-"""Whole parts of epochs as the assembler hands them over, without a budget that they count in."""
+"""Complete parts, as the assembler returns them, but charged to no budget."""
 
 from __future__ import annotations
 

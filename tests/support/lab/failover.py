@@ -16,7 +16,7 @@ LOST = 10.0
 AHEAD = 5.0  # s. A guest cannot run longer than the elapsed time, but the previous tick may have arrived late
 TICKS_AFTER = 3
 SETTLED = 5.0  # s. Opening a console keeps host b busy for seconds, which delays the epochs
-STARTED = re.compile(r"starting the guest from epoch (\d+)")  # in the secondary's log
+STARTED = re.compile(r"Starting the guest from epoch (\d+)")  # in the secondary's log
 
 
 @dataclass(frozen=True, slots=True)

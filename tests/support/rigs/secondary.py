@@ -1,6 +1,6 @@
-"""A whole secondary over real sockets, with an engine, a fence and a hypervisor that the test plays.
+"""A complete secondary over real sockets, with a scripted engine, fence and hypervisor.
 
-Waiting is always for a condition, with a limit that only a failure reaches.
+Every wait is for a condition, with a timeout that only a failure reaches.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ if TYPE_CHECKING:
     from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.sockets import Context
 
-LIMIT_S = 20.0  # for any wait; none comes near it
-SILENCE_NS = 1_000_000_000  # a busy machine may keep a thread waiting for a good part of this
+LIMIT_S = 20.0  # for any wait
+PEER_TIMEOUT_NS = 1_000_000_000  # a busy machine may delay a thread for a large part of this
 NR_PFNS = 1024
 HOST = HostIdentity("boot", 1, 1)
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "g", NR_PFNS, NR_PFNS, "fake", HOST)
@@ -62,16 +62,16 @@ KEY = DigestKey(SEED)
 
 
 class FakeFence:
-    """A fence that finds the old host as the test wants it."""
+    """A fence with scripted results."""
 
     def __init__(self) -> None:
         self.view = HostStatus(False, False, "the host has exited")
         self.result = FenceResult(True, "it has exited")
         self.calls: list[str] = []
-        self.lack = ""  # why it could not be
+        self.problem = ""  # the result of precheck()
 
     def precheck(self) -> Problem | None:
-        return Problem("fence-not-executable", self.lack) if self.lack else None
+        return Problem("fence-not-executable", self.problem) if self.problem else None
 
     def check(self) -> Problem | None:
         return None
@@ -89,7 +89,7 @@ class FakeFence:
 
 
 class FakeHypervisor:
-    """Starts guests by remembering what memory and registers they would have."""
+    """Records the memory and registers of each guest that it starts."""
 
     name = "fake"
     process_fence = EmbeddedFence
@@ -97,14 +97,14 @@ class FakeHypervisor:
 
     def __init__(self, disks: Path) -> None:
         self.started: list[tuple[DomainInfo, bytes, bytes]] = []
-        self.trouble: Exception | None = None  # why no guest can be started
-        self.failed = 0  # starts that met it
-        self.blind = 0  # so many looks at its domains fail
-        self.lack = ""  # why no guest could be started here, as a look finds
+        self.start_error: Exception | None = None  # raised by every start
+        self.failed = 0  # starts that raised it
+        self.failing_listings = 0  # this many calls of domains() fail
+        self.problem = ""  # the result of check_can_restore()
         self.disks = disks  # the folder with the volumes
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
-        """Go by names, as the domains may have those of xl."""
+        """Decide by name, because the domains may have the names that xl assigns."""
         return migration_detect.is_guest(info.name, promoted=promoted)
 
     def records(self, state_dir: Path) -> OwnershipStore:
@@ -114,14 +114,14 @@ class FakeHypervisor:
         return self.volumes(info)
 
     def domains(self) -> list[DomainInfo]:
-        if self.blind:
-            self.blind -= 1
+        if self.failing_listings:
+            self.failing_listings -= 1
             raise HypervisorError("no memory for a hypercall")
-        """In a host of their own, which is none that they were replicated from."""
+        # On a separate host, not the one from which they were replicated.
         return [replace(info, host=replace(info.host, pid=info.host.pid + 1)) for info, _, _ in self.started]
 
     def check_can_restore(self, config: str) -> Problem | None:
-        return Problem("requirements-missing", self.lack) if self.lack else None
+        return Problem("requirements-missing", self.problem) if self.problem else None
 
     def require_allowed(self, info: DomainInfo) -> None:
         pass
@@ -142,9 +142,9 @@ class FakeHypervisor:
             def start(
                 self, context: bytes, devices: bytes, populated: bytes, *, paused: bool = False, term: int = 0
             ) -> DomainInfo:
-                if hypervisor.trouble is not None:
+                if hypervisor.start_error is not None:
                     hypervisor.failed += 1
-                    raise hypervisor.trouble
+                    raise hypervisor.start_error
                 memory = os.pread(fd, NR_PFNS * 4096, 0)
                 os.close(fd)
                 hypervisor.started.append((info, memory, context))
@@ -156,7 +156,7 @@ class FakeHypervisor:
         return Domain()
 
 
-class Secondary:
+class SecondaryRig:
     def __init__(self, directory: Path, context: Context, keys: KeyStore, **more: Any) -> None:
         self.hypervisor = FakeHypervisor(directory)
         self.fence = FakeFence()
@@ -170,7 +170,7 @@ class Secondary:
             control_port=0,
             bulk_port=0,
             keep_images=directory / "keep",
-            **{"peer_timeout": SILENCE_NS, "engine_restart_timeout": 0, **more},
+            **{"peer_timeout": PEER_TIMEOUT_NS, "engine_restart_timeout": 0, **more},
         )
         self.service = SecondaryService(
             options,
@@ -202,7 +202,7 @@ class Secondary:
         return self.domain(info)
 
     def close(self) -> None:
-        """End as by SIGKILL, because the test's engines never let their replicas go."""
+        """Exit as if by SIGKILL, because the scripted engines never invalidate their replicas."""
         for driver in self.service._drivers.values():
             driver.may_exit = lambda *, may_request: True  # type: ignore[method-assign]
         self.service.stop()
@@ -210,8 +210,8 @@ class Secondary:
         assert not self._thread.is_alive()
 
 
-class Engine:
-    """A primary's engine: real links, and epochs made up here."""
+class ScriptedEngine:
+    """A primary's engine with real links and synthetic epochs."""
 
     def __init__(
         self,
@@ -228,7 +228,7 @@ class Engine:
         generations: tuple[str, ...] = ("first",),
         first_epoch: int = 1,
     ) -> None:
-        """`static`: records that begin its stream; `tail`: those that end each epoch."""
+        """`static`: the records at the start of its stream. `tail`: those at the end of each epoch."""
         endpoint = Endpoint("127.0.0.1", keys.trusted()["loopback"], *ports)
         self.got: list[m.Message] = []
         self.fatal: list[BaseException] = []
@@ -285,11 +285,11 @@ class Engine:
     def send(self, frames: list[tuple[Header, bytes]]) -> None:
         for header, payload in frames:
             assert self.bulk.send(header, payload, timeout_s=LIMIT_S)
-        if frames[-1][0].kind is Kind.PART_END:  # the secondary confirms no other one of a few
+        if frames[-1][0].kind is Kind.PART_END:  # the secondary acknowledges no other frame of a short burst
             assert self.bulk.flush(LIMIT_S)
 
     def protect(self, epoch: int = 1, fill: int = 1) -> Self:
-        """Send one whole epoch, and wait for its commit."""
+        """Send one complete epoch, and wait for its commit."""
         self.wait(m.HelloAck)
         self.send(self.frames(epoch, {1: fill, 2: fill}))
         until(
@@ -302,23 +302,23 @@ class Engine:
         self.bulk.close()
 
 
-class Lab:
-    """Makes engines and secondaries, and closes them all."""
+class SecondaryLab:
+    """Creates engines and secondaries, and closes them all."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.context = new_context()
         self.primary_keys, self.secondary_keys = loopback_pair(directory / "keys")
-        self.secondary = Secondary(directory, self.context, self.secondary_keys)
-        self.engines: list[Engine] = []
+        self.secondary = SecondaryRig(directory, self.context, self.secondary_keys)
+        self.engines: list[ScriptedEngine] = []
 
-    def engine(self, session: int = 7, **more: Any) -> Engine:
+    def engine(self, session: int = 7, **more: Any) -> ScriptedEngine:
         ports = self.secondary.ports
-        self.engines.append(Engine(self.context, self.primary_keys, ports, session=session, **more))
+        self.engines.append(ScriptedEngine(self.context, self.primary_keys, ports, session=session, **more))
         return self.engines[-1]
 
-    def watcher(self, session: int = 7, term: int = 1) -> SupervisorLink:
-        """The watcher's link, which speaks for a dead engine. The test closes it."""
+    def supervisor(self, session: int = 7, term: int = 1) -> SupervisorLink:
+        """Return the link of a dead engine's supervisor. The test closes it."""
         keys = self.primary_keys
         endpoint = Endpoint("127.0.0.1", keys.trusted()["loopback"], *self.secondary.ports)
         return SupervisorLink(self.context, endpoint, keys.own(), session=session, term=term)
@@ -326,7 +326,7 @@ class Lab:
     def restart_secondary(self, **options: Any) -> None:
         started = self.secondary.hypervisor
         self.secondary.close()
-        self.secondary = Secondary(self.directory, self.context, self.secondary_keys, **options)
+        self.secondary = SecondaryRig(self.directory, self.context, self.secondary_keys, **options)
         self.secondary.hypervisor.started += started.started
 
     def close(self) -> None:
@@ -337,12 +337,12 @@ class Lab:
 
 
 @contextmanager
-def lab_in(directory: Path) -> Iterator[Lab]:
-    """Closed at the end, which must leave nothing behind and have met no failure."""
+def lab_in(directory: Path) -> Iterator[SecondaryLab]:
+    """Yield a lab. On exit, check that it had no failure and leaked no thread or descriptor."""
     _start_collector_of_pyzmq()
     threads = set(threading.enumerate())
     descriptors = len(os.listdir("/proc/self/fd"))
-    lab = Lab(directory)
+    lab = SecondaryLab(directory)
     yield lab
     failpoints.arm("")
     lab.close()
@@ -353,7 +353,7 @@ def lab_in(directory: Path) -> Iterator[Lab]:
 
 @cache
 def _start_collector_of_pyzmq() -> None:
-    """pyzmq starts a thread for the whole process at its first send without copying: before we count."""
+    """Start the thread that pyzmq creates at its first zero-copy send, before threads are counted."""
     with zmq.Context() as context, context.socket(zmq.PAIR) as a, context.socket(zmq.PAIR) as b:
         a.bind("inproc://warm")
         b.connect("inproc://warm")

@@ -1,4 +1,4 @@
-"""How stories of the standby's state machine begin, and its words in short."""
+"""Starting states and event shorthands for tests of the secondary's state machine."""
 
 from __future__ import annotations
 
@@ -30,24 +30,24 @@ def hello(session: int = 1, term: int = 1, **extra: Any) -> ev.HelloReceived:
     return ev.HelloReceived(session, term, **fields)
 
 
-def tell(standby: SecondaryMachine, *events: ev.SecondaryEvent) -> list[ev.Instruction]:
-    """The instructions that the last event gave; those of Hello's term are done on the way."""
+def feed(secondary: SecondaryMachine, *events: ev.SecondaryEvent) -> list[ev.Instruction]:
+    """Handle the events, and return the last one's instructions. A HELLO's term is stored automatically."""
     out: list[ev.Instruction] = []
     for event in events:
-        out = standby.handle(event)
+        out = secondary.handle(event)
         for step in out:
             if isinstance(step, ev.StoreTerm) and step.owner is Side.PEER:
-                out = [*out, *standby.handle(ev.TermStored(step.term, step.owner))]
+                out = [*out, *secondary.handle(ev.TermStored(step.term, step.owner))]
     return out
 
 
-def state(standby: SecondaryMachine) -> SecondaryState:
-    """Asked anew each time; mypy would take a second `standby.state` for the first."""
-    return standby.state
+def state(secondary: SecondaryMachine) -> SecondaryState:
+    """Return the state through a call, so that mypy does not narrow it."""
+    return secondary.state
 
 
-def reason_code(standby: SecondaryMachine) -> str | None:
-    return standby.reason.code if standby.reason else None
+def reason_code(secondary: SecondaryMachine) -> str | None:
+    return secondary.reason.code if secondary.reason else None
 
 
 def of_kind(kind: type, out: list[ev.Instruction]) -> list[ev.Instruction]:
@@ -62,39 +62,39 @@ def committed(epoch: int, *mismatches: int) -> ev.CommitDone:
     return ev.CommitDone(epoch, 16, mismatches, 1000)
 
 
-def standing_by(*, pending: bool = False) -> SecondaryMachine:
+def in_standby(*, pending: bool = False) -> SecondaryMachine:
     """After epoch 1 was committed; with `pending`, epoch 2 is acked and not committed."""
-    standby = machine()
-    tell(standby, hello(), final(1), committed(1))
-    assert state(standby) is SecondaryState.STANDBY
+    secondary = machine()
+    feed(secondary, hello(), final(1), committed(1))
+    assert state(secondary) is SecondaryState.STANDBY
     if pending:
-        tell(standby, final(2))
-    return standby
+        feed(secondary, final(2))
+    return secondary
 
 
-def silence(now: int = 0) -> ev.Tick:
+def timeout(now: int = 0) -> ev.Tick:
     return ev.Tick(now, 2 * SECOND)
 
 
 def fencing() -> SecondaryMachine:
-    standby = standing_by()
-    tell(standby, silence(), ev.ProbeDone(1, DEAD, 0))
-    assert state(standby) is SecondaryState.FENCING
-    return standby
+    secondary = in_standby()
+    feed(secondary, timeout(), ev.ProbeDone(1, DEAD, 0))
+    assert state(secondary) is SecondaryState.FENCING
+    return secondary
 
 
-def activating() -> SecondaryMachine:
-    standby = fencing()
-    tell(standby, ev.FenceDone(2, FENCED, 0))
-    assert state(standby) is SecondaryState.PROMOTING
-    return standby
+def promoting() -> SecondaryMachine:
+    secondary = fencing()
+    feed(secondary, ev.FenceDone(2, FENCED, 0))
+    assert state(secondary) is SecondaryState.PROMOTING
+    return secondary
 
 
 def active() -> SecondaryMachine:
-    standby = activating()
-    tell(standby, ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
-    assert state(standby) is SecondaryState.ACTIVE
-    return standby
+    secondary = promoting()
+    feed(secondary, ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
+    assert state(secondary) is SecondaryState.ACTIVE
+    return secondary
 
 
 def refused(out: list[ev.Instruction]) -> list[str]:

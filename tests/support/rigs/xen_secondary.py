@@ -1,7 +1,7 @@
-"""A whole secondary for Xen guests on a fake host in a folder, so that one can be killed and another one follow.
+"""A complete secondary for Xen guests on a fake host in a directory, which tests can kill and restart.
 
-Run as a program it is one that tests kill: `xen_secondary.py FOLDER CONTROL_PORT BULK_PORT`. Images are on disk if
-FOLDER/images is there.
+As a program: `xen_secondary.py FOLDER CONTROL_PORT BULK_PORT`. Images are kept on disk if
+FOLDER/images exists.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import Hypervisor
 
-SILENCE_NS = 500_000_000
-# Where nothing is to hang, no limit is to matter.
+PEER_TIMEOUT_NS = 500_000_000
+# Long enough never to expire.
 PATIENT = XlTimeouts(20.0, 20.0, 20.0, 20.0, 20.0, 20.0)
 
 
@@ -73,14 +73,14 @@ class FakeXen:
         return found
 
 
-class FenceThatCounts(Fence):
+class CountingFence(Fence):
     """A fence that always succeeds, and writes a line into FOLDER/fenced each time."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def probe(self, timeout: float) -> HostStatus:
-        return HostStatus(None, None, "not looked at")
+        return HostStatus(None, None, "not probed")
 
     def fence(self, timeout: float) -> FenceResult:
         with (self._folder / "fenced").open("a") as file:
@@ -90,8 +90,8 @@ class FenceThatCounts(Fence):
     def close(self) -> None: ...
 
 
-class XenStandby:
-    """One life of the standby."""
+class XenSecondary:
+    """One run of the secondary."""
 
     def __init__(self, folder: Path, control_port: int, bulk_port: int) -> None:
         self.context = new_context()
@@ -104,7 +104,7 @@ class XenStandby:
             run_dir=folder,
             control_port=control_port,
             bulk_port=bulk_port,
-            peer_timeout=SILENCE_NS,
+            peer_timeout=PEER_TIMEOUT_NS,
             engine_restart_timeout=0,
             **on_disk,
         )
@@ -114,14 +114,14 @@ class XenStandby:
             context=self.context,
             keys=loopback_pair(folder / "keys")[1],
             metrics=SecondaryMetrics(list(SecondaryState)),
-            make_fence=lambda *_: FenceThatCounts(folder),
+            make_fence=lambda *_: CountingFence(folder),
         )
 
     def close(self) -> None:
-        """After the end of run()."""
+        """Call this after run() has returned."""
         self.context.term()
 
 
 if __name__ == "__main__":
-    life = XenStandby(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
-    life.service.run()
+    secondary = XenSecondary(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
+    secondary.service.run()

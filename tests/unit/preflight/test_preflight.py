@@ -595,9 +595,7 @@ def test_reply_reports_unusable_volumes(tmp_path: Path, monkeypatch: pytest.Monk
     assert str(reply_of(tmp_path, volumes="its disks").start_problem) == "there is no /dev/vg/web"
     monkeypatch.setattr(EmbeddedHypervisor, "volumes", lambda *_: {})
     assert reply_of(tmp_path, volumes="its disks", disk_journal=MIB).start_problem is None
-    assert "set a smaller disk-journal" in str(
-        reply_of(tmp_path, volumes="its disks", disk_journal=1 << 60).start_problem
-    )
+    assert "reduce --disk-journal" in str(reply_of(tmp_path, volumes="its disks", disk_journal=1 << 60).start_problem)
 
 
 def test_reply_reports_split_brain_after_a_failover(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The standby's state machine in a life that finds an activation which an earlier one began."""
+"""The secondary's state machine in a process that finds an interrupted failover."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ OURS = Ownership(UUID, 2, next_epoch=9, promoted=True)
 BEFORE = Ownership(UUID, 1, next_epoch=9)
 
 
-def note(phase: FailoverPhase = FailoverPhase.SEALED) -> FailoverRecord:
+def failover_record(phase: FailoverPhase = FailoverPhase.SEALED) -> FailoverRecord:
     return FailoverRecord(UUID, "web", "192.0.2.1", 2, 8, phase, "boot")
 
 
-def life(record: Ownership, left: FailoverRecord) -> SecondaryMachine:
+def process(record: Ownership, left: FailoverRecord) -> SecondaryMachine:
     return SecondaryMachine(POLICY, record, left)
 
 
@@ -26,99 +26,99 @@ def hello(term: int, *, guest_here: bool = False) -> ev.HelloReceived:
 
 
 def resuming(phase: FailoverPhase = FailoverPhase.SEALED) -> SecondaryMachine:
-    standby = life(OURS, note(phase))
-    assert state(standby) is SecondaryState.PROMOTING
-    alarm, resume = standby.handle(ev.Tick(0, 0))
+    secondary = process(OURS, failover_record(phase))
+    assert state(secondary) is SecondaryState.PROMOTING
+    alarm, resume = secondary.handle(ev.Tick(0, 0))
     assert isinstance(alarm, ev.Alarm)
     assert f"promoting epoch 8 in term 2 ({phase})" in alarm.problem.message
     assert resume == ev.ResumeFailover()
-    return standby
+    return secondary
 
 
 @pytest.mark.parametrize("phase", list(FailoverPhase))
-def test_an_activation_whose_term_is_ours_is_resumed_at_once(phase: FailoverPhase) -> None:
-    """FENCING, too: its note was late, and the term tells more."""
-    standby = resuming(phase)
-    assert standby.handle(ev.Tick(SECOND, 0)) == []
-    assert standby.handle(ev.GuestStarted(4)) == [ev.ClearFailoverRecord()]
-    assert state(standby) is SecondaryState.ACTIVE
-    assert standby.handle(ev.Tick(100 * SECOND, 0)) == []
+def test_failover_with_stored_term_is_resumed_at_first_tick(phase: FailoverPhase) -> None:
+    """Also in phase FENCING: the record may lag behind the term."""
+    secondary = resuming(phase)
+    assert secondary.handle(ev.Tick(SECOND, 0)) == []
+    assert secondary.handle(ev.GuestStarted(4)) == [ev.ClearFailoverRecord()]
+    assert state(secondary) is SecondaryState.ACTIVE
+    assert secondary.handle(ev.Tick(100 * SECOND, 0)) == []
 
 
-def test_an_end_does_not_wait_for_what_the_next_life_finds_too_and_says_so() -> None:
-    standby = resuming()
-    assert not standby.has_only_copy
-    assert "Restart the secondary to complete the failover" in str(standby.exit_delay)
-    standby.handle(ev.GuestStarted(4))
-    assert standby.exit_delay is None
+def test_exit_during_resumed_failover_is_not_delayed_but_logged() -> None:
+    secondary = resuming()
+    assert not secondary.has_only_copy
+    assert "Restart the secondary to complete the failover" in str(secondary.exit_delay)
+    secondary.handle(ev.GuestStarted(4))
+    assert secondary.exit_delay is None
 
 
-def test_what_cannot_be_resumed_is_told_once_and_looked_at_again() -> None:
-    standby = resuming()
-    (alarm,) = standby.handle(ev.StartFailed("nothing is left", 0))
+def test_resume_failure_alarms_once_and_is_retried() -> None:
+    secondary = resuming()
+    (alarm,) = secondary.handle(ev.StartFailed("nothing is left", 0))
     assert alarm == ev.Alarm(problems.promotion_failed("starting the guest", "nothing is left"))
-    assert state(standby) is SecondaryState.FAILED
-    assert standby.handle(ev.Tick(RESUME_RETRY_NS - 1, 0)) == []
-    assert standby.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [ev.ResumeFailover()]
-    assert standby.handle(ev.StartFailed("nothing is left", RESUME_RETRY_NS)) == []
-    standby.handle(ev.Tick(2 * RESUME_RETRY_NS, 0))
-    assert standby.handle(ev.GuestStarted(4)) == [ev.ClearFailoverRecord()]
+    assert state(secondary) is SecondaryState.FAILED
+    assert secondary.handle(ev.Tick(RESUME_RETRY_NS - 1, 0)) == []
+    assert secondary.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [ev.ResumeFailover()]
+    assert secondary.handle(ev.StartFailed("nothing is left", RESUME_RETRY_NS)) == []
+    secondary.handle(ev.Tick(2 * RESUME_RETRY_NS, 0))
+    assert secondary.handle(ev.GuestStarted(4)) == [ev.ClearFailoverRecord()]
 
 
 @pytest.mark.parametrize("failed", [False, True])
-def test_the_old_primary_is_refused(failed: bool) -> None:
-    standby = resuming()
+def test_resumed_failover_refuses_old_primary(failed: bool) -> None:
+    secondary = resuming()
     if failed:
-        standby.handle(ev.StartFailed("nothing is left", 0))
+        secondary.handle(ev.StartFailed("nothing is left", 0))
     for term, code in ((1, "term"), (2, "active")):
-        (refused,) = standby.handle(hello(term))
+        (refused,) = secondary.handle(hello(term))
         assert isinstance(refused, ev.SendRefused)
         assert refused.code == code
 
 
-def test_a_primary_of_a_later_term_makes_it_history_but_not_while_it_is_resumed() -> None:
-    standby = resuming()
-    (refused,) = standby.handle(hello(3))
+def test_later_term_supersedes_failed_resume_but_not_running_one() -> None:
+    secondary = resuming()
+    (refused,) = secondary.handle(hello(3))
     assert isinstance(refused, ev.SendRefused)
-    standby.handle(ev.StartFailed("nothing is left", 0))
-    (refused,) = standby.handle(hello(3, guest_here=True))
+    secondary.handle(ev.StartFailed("nothing is left", 0))
+    (refused,) = secondary.handle(hello(3, guest_here=True))
     assert isinstance(refused, ev.SendRefused)
-    assert standby.handle(hello(3)) == [ev.StoreTerm(3, Side.PEER, 9)]
-    assert standby.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [], "nothing is started meanwhile"
-    out = standby.handle(ev.TermStored(3, Side.PEER))
+    assert secondary.handle(hello(3)) == [ev.StoreTerm(3, Side.PEER, 9)]
+    assert secondary.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [], "nothing is started meanwhile"
+    out = secondary.handle(ev.TermStored(3, Side.PEER))
     assert out == [ev.BeginSession(5), ev.SendHelloAck(5, 0, None)]
-    assert state(standby) is SecondaryState.SYNCING
-    assert standby.handle(ev.Tick(100 * SECOND, 0)) == []
+    assert state(secondary) is SecondaryState.SYNCING
+    assert secondary.handle(ev.Tick(100 * SECOND, 0)) == []
 
 
 @pytest.mark.parametrize(
-    ("phase", "says"),
+    ("phase", "expected"),
     [
         (FailoverPhase.FENCING, "which may or may not be stopped. Epoch 8"),
         (FailoverPhase.FEEDING, "The old guest at 192.0.2.1 counts as stopped (). Epoch 8"),
     ],
 )
-def test_a_fence_without_a_term_is_told_and_nothing_is_ever_started(phase: FailoverPhase, says: str) -> None:
-    standby = life(BEFORE, note(phase))
-    assert state(standby) is SecondaryState.FAILOVER_INTERRUPTED
-    assert says in str(standby.reason)
-    assert "Start the guest on 192.0.2.1" in str(standby.reason)
-    (alarm,) = standby.handle(ev.Tick(0, 0))
+def test_failover_without_stored_term_alarms_and_never_starts(phase: FailoverPhase, expected: str) -> None:
+    secondary = process(BEFORE, failover_record(phase))
+    assert state(secondary) is SecondaryState.FAILOVER_INTERRUPTED
+    assert expected in str(secondary.reason)
+    assert "Start the guest on 192.0.2.1" in str(secondary.reason)
+    (alarm,) = secondary.handle(ev.Tick(0, 0))
     assert isinstance(alarm, ev.Alarm)
-    assert alarm.problem == standby.reason
+    assert alarm.problem == secondary.reason
     for now in range(0, 100 * SECOND, SECOND):
-        assert standby.handle(ev.Tick(now, 5 * SECOND)) == []
-    assert state(standby) is SecondaryState.FAILOVER_INTERRUPTED
+        assert secondary.handle(ev.Tick(now, 5 * SECOND)) == []
+    assert state(secondary) is SecondaryState.FAILOVER_INTERRUPTED
 
 
-def test_a_primary_that_is_back_begins_anew() -> None:
-    standby = life(BEFORE, note(FailoverPhase.FEEDING))
-    out = standby.handle(hello(1))
+def test_failover_interrupted_returning_primary_resyncs() -> None:
+    secondary = process(BEFORE, failover_record(FailoverPhase.FEEDING))
+    out = secondary.handle(hello(1))
     assert out == [ev.BeginSession(5), ev.SendHelloAck(5, 0, None)]
-    assert state(standby) is SecondaryState.SYNCING
-    assert standby.handle(ev.Tick(0, 0)) == [], "no alarm of what is over"
+    assert state(secondary) is SecondaryState.SYNCING
+    assert secondary.handle(ev.Tick(0, 0)) == [], "no obsolete alarm"
 
 
-def test_a_note_of_another_term_is_void() -> None:
-    assert life(Ownership(UUID, 3, next_epoch=9, promoted=True), note()).state is SecondaryState.ACTIVE
-    assert life(Ownership(UUID, 2, next_epoch=9), note()).state is SecondaryState.WAITING
+def test_failover_record_of_other_term_is_ignored() -> None:
+    assert process(Ownership(UUID, 3, next_epoch=9, promoted=True), failover_record()).state is SecondaryState.ACTIVE
+    assert process(Ownership(UUID, 2, next_epoch=9), failover_record()).state is SecondaryState.WAITING

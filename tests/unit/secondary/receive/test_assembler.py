@@ -1,4 +1,4 @@
-"""An epoch in the making: any order, loss, repetition and corruption of its frames."""
+"""EpochAssembler with reordered, lost, duplicated and corrupt frames."""
 
 from __future__ import annotations
 
@@ -134,20 +134,20 @@ def check(part: Part, frames: list[Frame]) -> None:
     assert part[AUDIT] == b"".join(of(Kind.AUDIT))
 
 
-def test_a_part_is_whole_with_its_last_frame_and_not_before(bench: Bench) -> None:
+def test_part_is_complete_only_with_last_frame(bench: Bench) -> None:
     frames = a_part()
     assert bench.feed(*frames[:-1]) == []
-    (whole,) = bench.feed(frames[-1])
-    assert isinstance(whole, Part)
-    assert (whole.epoch, whole.number, whole.final) == (1, 0, True)
-    check(whole, frames)
-    assert bench.budget.used == whole.memory.size
+    (complete,) = bench.feed(frames[-1])
+    assert isinstance(complete, Part)
+    assert (complete.epoch, complete.number, complete.final) == (1, 0, True)
+    check(complete, frames)
+    assert bench.budget.used == complete.memory.size
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 2**32))
-def test_any_order_with_losses_and_repetitions_ends_in_the_same_part(seed: int) -> None:
-    """A sender that ships what Missing says, over a network that reorders, repeats and loses."""
+def test_reordered_lost_and_duplicated_frames_yield_same_part(seed: int) -> None:
+    """The sender resends what MISSING lists."""
     dice = random.Random(seed)
     bench = Bench()
     frames = a_part(kinds=8)
@@ -163,82 +163,82 @@ def test_any_order_with_losses_and_repetitions_ends_in_the_same_part(seed: int) 
             break
         answer = bench.assembler.query(1, 0)
         assert isinstance(answer, Missing)
-        lacking = {
+        reply = {
             sequence for sequence in by_sequence if any(first <= sequence <= last for first, last in answer.ranges)
         }
-        waiting = [by_sequence[sequence] for sequence in lacking]
+        waiting = [by_sequence[sequence] for sequence in reply]
         dice.shuffle(waiting)
     assert len(bench.parts) == 1
     check(bench.parts[0], frames)
-    assert bench.feed(*frames) == []  # whole once, whatever comes again
+    assert bench.feed(*frames) == []  # a part is returned only once
     bench.close()
 
 
-def test_an_end_with_gaps_says_which(bench: Bench) -> None:
+def test_part_end_with_gaps_lists_them(bench: Bench) -> None:
     frames = a_part(kinds=6)
     end = len(frames) - 1
     kept = [frames[i] for i in (0, 1, 4, 7)]
-    (lacking,) = bench.feed(*kept, frames[-1])
-    assert lacking == Missing(1, 0, ((2, 3), (5, 6), (8, end - 1)))
+    (reply,) = bench.feed(*kept, frames[-1])
+    assert reply == Missing(1, 0, ((2, 3), (5, 6), (8, end - 1)))
 
 
-def test_before_the_end_the_end_is_missing_too(bench: Bench) -> None:
+def test_query_before_part_end_lists_open_range(bench: Bench) -> None:
     frames = a_part()
     bench.feed(frames[0], frames[2])
     assert bench.assembler.query(1, 0) == Missing(1, 0, ((1, 1), (3, U32_MAX)))
     assert bench.assembler.query(7, 0) == Missing(7, 0, ((0, U32_MAX),))
 
 
-def test_live_parts_come_one_after_another(bench: Bench) -> None:
-    live, last = a_part(part=0, final=False), a_part(part=1)
-    (whole,) = bench.feed(*live)
-    assert isinstance(whole, Part)
-    assert not whole.final
+def test_next_part_before_ack_is_rejected(bench: Bench) -> None:
+    precopy, last = a_part(part=0, final=False), a_part(part=1)
+    (complete,) = bench.feed(*precopy)
+    assert isinstance(complete, Part)
+    assert not complete.final
     with pytest.raises(FrameError, match="part 0 is not acked"):
         bench.feed(last[0])
-    bench.ack(whole)
-    (whole,) = bench.feed(*last)
-    assert isinstance(whole, Part)
-    assert (whole.number, whole.final) == (1, True)
+    bench.ack(complete)
+    (complete,) = bench.feed(*last)
+    assert isinstance(complete, Part)
+    assert (complete.number, complete.final) == (1, True)
 
 
-def test_planted_no_ack_before_whole(bench: Bench) -> None:
-    """A query for what is under way, or whole and not acked, is never answered by an ack."""
+def test_planted_no_ack_before_complete(bench: Bench) -> None:
+    """A query for an incomplete or unacked part is never answered with an ack."""
     frames = a_part()
     for header, payload in frames[:-1]:
         bench.feed((header, payload))
         assert isinstance(bench.assembler.query(1, 0), Missing)
-    (whole,) = bench.feed(frames[-1])
+    (complete,) = bench.feed(frames[-1])
     assert bench.assembler.query(1, 0) is None
     assert bench.feed(frames[-1]) == []
-    assert isinstance(whole, Part)
-    bench.ack(whole)
+    assert isinstance(complete, Part)
+    bench.ack(complete)
     assert bench.assembler.query(1, 0) == Ack(1, 0, final=True)
 
 
-def test_a_lost_ack_is_given_again(bench: Bench) -> None:
-    live, last = a_part(part=0, final=False), a_part(part=1)
-    for frames in (live, last):
-        (whole,) = bench.feed(*frames)
-        assert isinstance(whole, Part)
-        bench.ack(whole)
-        assert bench.feed(*frames) == [Ack(1, whole.number, whole.final)]
+def test_lost_ack_is_repeated(bench: Bench) -> None:
+    precopy, last = a_part(part=0, final=False), a_part(part=1)
+    for frames in (precopy, last):
+        (complete,) = bench.feed(*frames)
+        assert isinstance(complete, Part)
+        bench.ack(complete)
+        assert bench.feed(*frames) == [Ack(1, complete.number, complete.final)]
     assert bench.assembler.query(1, 0) == Ack(1, 0, final=False)
     assert bench.assembler.query(1, 1) == Ack(1, 1, final=True)
 
 
-def test_a_higher_epoch_leaves_no_trace_of_a_partial_one(bench: Bench) -> None:
+def test_higher_epoch_discards_partial_epoch(bench: Bench) -> None:
     bench.feed(*a_part(1, kinds=5)[:-1])
     frames = a_part(2, kinds=1, start=40)
-    (whole,) = bench.feed(*frames)
-    assert isinstance(whole, Part)
-    check(whole, frames)
+    (complete,) = bench.feed(*frames)
+    assert isinstance(complete, Part)
+    check(complete, frames)
     assert bench.assembler.discarded == 1
     assert bench.feed(*a_part(1)) == []  # the past
-    assert bench.budget.used == whole.memory.size
+    assert bench.budget.used == complete.memory.size
 
 
-def test_epochs_of_another_session_are_none_of_ours() -> None:
+def test_epoch_before_session_is_ignored() -> None:
     budget = Budget(1 << 20)
     assembler = EpochAssembler(INFO, KEY, budget, first_epoch=10)
     for header, payload in a_part(9):
@@ -266,7 +266,7 @@ BAD: dict[str, Callable[[], Frame]] = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_bad_frame_is_told_and_not_kept(bench: Bench, name: str) -> None:
+def test_bad_frame_raises_and_is_not_stored(bench: Bench, name: str) -> None:
     used = bench.budget.used
     with pytest.raises(FrameError):
         bench.feed(BAD[name]())
@@ -282,7 +282,7 @@ def ends_badly(*, count: int | None = None, nbytes: int | None = None) -> list[F
     return [*frames[:-1], frame(Kind.PART_END, end.pack(), sequence=end.frames)]
 
 
-def live_with(kind: Kind, payload: bytes) -> list[Frame]:
+def precopy_with(kind: Kind, payload: bytes) -> list[Frame]:
     frames = [frame(kind, payload)]
     end = PartEnd(1, final=False, nbytes=len(payload)).pack()
     return [*frames, frame(Kind.PART_END, end, sequence=1)]
@@ -301,11 +301,11 @@ def devices(state: bytes) -> Frame:
 BAD_ENDS: dict[str, Callable[[], list[Frame]]] = {
     "nbytes": lambda: ends_badly(nbytes=1),
     "fewer frames than came": lambda: ends_badly(count=2),
-    "context in a live part": lambda: live_with(Kind.CONTEXT, TAIL),
-    "audit in a live part": lambda: live_with(Kind.AUDIT, words(1, 0, 0)),
+    "context in a pre-copy part": lambda: precopy_with(Kind.CONTEXT, TAIL),
+    "audit in a pre-copy part": lambda: precopy_with(Kind.AUDIT, words(1, 0, 0)),
     "no context": lambda: final_of(frame(Kind.PAGES, pages(1))),
     "cut context": lambda: final_of(frame(Kind.CONTEXT, TAIL[:-8])),
-    "devices in a live part": lambda: live_with(Kind.DEVICES, PACKED),
+    "devices in a pre-copy part": lambda: precopy_with(Kind.DEVICES, PACKED),
     "cut devices": lambda: final_of(frame(Kind.CONTEXT, TAIL), devices(MODEL[:-8])),
     "devices twice": lambda: final_of(frame(Kind.CONTEXT, TAIL), devices(MODEL * 2)),
     "other devices": lambda: final_of(frame(Kind.CONTEXT, TAIL), devices(TAIL)),
@@ -316,7 +316,7 @@ BAD_ENDS: dict[str, Callable[[], list[Frame]]] = {
 
 
 @pytest.mark.parametrize("name", BAD_ENDS)
-def test_a_bad_part_is_told_and_leaves_no_trace(bench: Bench, name: str) -> None:
+def test_bad_part_raises_and_frees_memory(bench: Bench, name: str) -> None:
     with pytest.raises(FrameError):
         bench.feed(*BAD_ENDS[name]())
     bench.assembler.restart_part()
@@ -325,7 +325,7 @@ def test_a_bad_part_is_told_and_leaves_no_trace(bench: Bench, name: str) -> None
     assert isinstance(bench.feed(*a_part())[-1], Part)
 
 
-def test_the_smallest_frames_count_too() -> None:
+def test_tiny_frames_are_charged_overhead() -> None:
     """A flood of frames with 8 bytes each meets the limit after as many as their real cost allows."""
     bench = Bench(limit=100 * FRAME_OVERHEAD)
     flood = [frame(Kind.ZERO, words(1), sequence=sequence) for sequence in range(200)]
@@ -336,18 +336,18 @@ def test_the_smallest_frames_count_too() -> None:
     bench.close()
 
 
-def test_memory_that_others_hold_is_waited_for() -> None:
+def test_starved_part_completes_once_memory_is_free() -> None:
     bench = Bench()
     assert bench.others.resize(bench.budget.limit - 6000)
     frames = a_part()
     assert bench.feed(*frames) == [LATER]
     bench.others.release()
-    lacking = bench.assembler.query(1, 0)
-    assert isinstance(lacking, Missing)
+    reply = bench.assembler.query(1, 0)
+    assert isinstance(reply, Missing)
     again = [
         (header, payload)
         for header, payload in frames
-        if any(first <= header.sequence <= last for first, last in lacking.ranges)
+        if any(first <= header.sequence <= last for first, last in reply.ranges)
     ]
     assert 0 < len(again) < len(frames)
     assert isinstance(bench.feed(*again)[-1], Part)
@@ -356,14 +356,14 @@ def test_memory_that_others_hold_is_waited_for() -> None:
 
 @dataclass
 class Copying:
-    """An engine that has these parts to ship, one after the other, and does as it is told."""
+    """An engine that sends these parts in order, and follows the replies."""
 
     assembler: EpochAssembler
     parts: list[list[Frame]]
-    rest: list[Frame]  # of the first of them, still to be shipped
-    asked: int = 0  # when it last did, or had shipped it
+    rest: list[Frame]  # of the first part, still to be sent
+    asked: int = 0  # when it last sent a QUERY or the last frame
 
-    def told(self, answer: Part | Missing | Ack | None, now: int) -> None:
+    def on_reply(self, answer: Part | Missing | Ack | None, now: int) -> None:
         match answer:
             case Part(epoch, part, final):
                 self.assembler.acked(epoch, part, final=final)
@@ -379,12 +379,12 @@ class Copying:
             self.asked = now
 
 
-@pytest.mark.parametrize(("guests", "room"), [(2, 1.5), (6, 2.5), (40, 5)])
-def test_guests_that_copy_at_once_take_turns_and_do_not_fill_the_link_in_vain(guests: int, room: float) -> None:
-    """After a restart of the secondary all do. Memory is for so many of their parts."""
+@pytest.mark.parametrize(("guests", "capacity"), [(2, 1.5), (6, 2.5), (40, 5)])
+def test_concurrent_syncs_queue_without_wasting_bandwidth(guests: int, capacity: float) -> None:
+    """All guests resync after a restart of the secondary. The buffer holds `capacity` parts."""
     rng = random.Random(guests)
     parts = [a_part(1, part, final=False, kinds=30) for part in range(6)]
-    budget = Budget(int(room * sum(len(payload) + FRAME_OVERHEAD for _, payload in parts[0])))
+    budget = Budget(int(capacity * sum(len(payload) + FRAME_OVERHEAD for _, payload in parts[0])))
     engines = [Copying(EpochAssembler(INFO, KEY, budget, first_epoch=1), [*parts], [*parts[0]]) for _ in range(guests)]
     now = nbytes = 0
     committing: list[tuple[int, Part]] = []
@@ -399,14 +399,14 @@ def test_guests_that_copy_at_once_take_turns_and_do_not_fill_the_link_in_vain(gu
             answer = engine.assembler.frame(header, payload)
             if isinstance(answer, Part):
                 committing.append((now + 5, answer))
-            engine.told(answer, now)
+            engine.on_reply(answer, now)
         for engine in unfinished:
             if engine.rest:
                 continue
             if turn := engine.assembler.tick():
-                engine.told(turn, now)
+                engine.on_reply(turn, now)
             elif now - engine.asked > 50:
-                engine.told(engine.assembler.query(*engine.assembler.current), now)
+                engine.on_reply(engine.assembler.query(*engine.assembler.current), now)
         while committing and committing[0][0] <= now:
             committing.pop(0)[1].memory.release()
     for _, part in committing:
@@ -416,10 +416,8 @@ def test_guests_that_copy_at_once_take_turns_and_do_not_fill_the_link_in_vain(gu
     assert nbytes < 1.25 * wanted
 
 
-def test_a_guest_that_has_a_replica_goes_past_those_that_wait() -> None:
-    """The memory that it keeps beside the replica is free only once its epoch is whole. If it waited for the others,
-    each might wait for the other.
-    """
+def test_urgent_part_bypasses_queue() -> None:
+    """Its overlay is freed only by its commit, so queueing behind the others could deadlock."""
     large = Bench()
     urgent = Bench(urgent=True, beside=large)
     held = large.budget.limit - 30_000
@@ -436,8 +434,8 @@ def test_a_guest_that_has_a_replica_goes_past_those_that_wait() -> None:
     large.close()
 
 
-def test_a_guest_that_has_a_replica_does_not_wait_for_the_half_of_a_first_copy() -> None:
-    """Its users wait for their answers. The other guest's part has to wait in any case."""
+def test_urgent_part_preempts_partial_full_sync() -> None:
+    """Its output is waiting, and the other guest's part has to wait in any case."""
     large = Bench()
     urgent = Bench(urgent=True, beside=large)
     assert large.others.resize(large.budget.limit - 30_000)
@@ -454,12 +452,12 @@ def test_a_guest_that_has_a_replica_does_not_wait_for_the_half_of_a_first_copy()
     large.close()
 
 
-def test_what_lies_beside_a_replica_is_not_waited_for_for_ever() -> None:
-    """That memory may be this guest's own, and is free only once the epoch is whole of which this is a part."""
+def test_part_starved_by_own_overlay_becomes_stuck() -> None:
+    """The memory may be this guest's overlay, which is freed only once this epoch is complete."""
     bench = Bench(urgent=True)
-    (whole,) = bench.feed(*a_part(1, 0, final=False))
-    assert isinstance(whole, Part)
-    bench.ack(whole)
+    (complete,) = bench.feed(*a_part(1, 0, final=False))
+    assert isinstance(complete, Part)
+    bench.ack(complete)
     assert bench.others.resize(bench.budget.limit - bench.budget.used)
     assert bench.feed(*a_part(1, 1)) == [Missing(1, 1, ())]
     for _ in range(MAX_DEFERRALS):
@@ -472,7 +470,7 @@ def test_what_lies_beside_a_replica_is_not_waited_for_for_ever() -> None:
     bench.close()
 
 
-def test_how_much_a_part_takes_is_asked_for_where_its_end_was_lost() -> None:
+def test_starved_part_without_end_requests_only_part_end() -> None:
     bench = Bench()
     assert bench.others.resize(bench.budget.limit)
     assert bench.feed(*a_part()[:-1]) == [LATER]
@@ -484,10 +482,8 @@ def test_how_much_a_part_takes_is_asked_for_where_its_end_was_lost() -> None:
     bench.close()
 
 
-def test_what_a_silent_primary_has_sent_of_a_part_is_let_go_for_others() -> None:
-    """The memory goes to others who wait, and to nobody else: a primary that often falls silent would never get a part
-    across.
-    """
+def test_yield_memory_only_if_others_wait() -> None:
+    """Otherwise a primary that often times out would never complete a part."""
     bench = Bench()
     other = Bench(beside=bench)
     bench.feed(*a_part()[:3])
@@ -506,28 +502,28 @@ def test_what_a_silent_primary_has_sent_of_a_part_is_let_go_for_others() -> None
     other.feed(*a_part())
     other.parts.pop().memory.release()
     other.close()
-    (whole,) = bench.feed(*a_part())
-    bench.assembler.yield_memory()  # it is whole: its owner sees to it
-    assert isinstance(whole, Part)
-    assert bench.budget.used == whole.memory.size
+    (complete,) = bench.feed(*a_part())
+    bench.assembler.yield_memory()  # complete, so its owner releases it
+    assert isinstance(complete, Part)
+    assert bench.budget.used == complete.memory.size
     bench.close()
 
 
-def test_a_silent_primary_whose_turn_it_is_holds_up_nobody() -> None:
-    silent = Bench()
-    other = Bench(beside=silent)
+def test_yield_memory_leaves_head_of_queue() -> None:
+    unreachable = Bench()
+    other = Bench(beside=unreachable)
     other.feed(a_part()[0])
-    silent.feed(a_part()[0])
-    assert silent.others.resize(silent.budget.limit - silent.budget.used)
-    assert silent.feed(a_part()[1]) == [LATER]
-    silent.others.release()
+    unreachable.feed(a_part()[0])
+    assert unreachable.others.resize(unreachable.budget.limit - unreachable.budget.used)
+    assert unreachable.feed(a_part()[1]) == [LATER]
+    unreachable.others.release()
     other.feed(*a_part(kinds=8))
     assert other.assembler.query(1, 0) == LATER
-    silent.assembler.yield_memory()
+    unreachable.assembler.yield_memory()
     assert other.assembler.tick() == ALL_OF_8
-    (whole,) = other.feed(*a_part(kinds=8))
-    assert isinstance(whole, Part)
-    assert silent.budget.used == whole.memory.size
+    (complete,) = other.feed(*a_part(kinds=8))
+    assert isinstance(complete, Part)
+    assert unreachable.budget.used == complete.memory.size
     other.close()
 
 
@@ -545,9 +541,7 @@ def test_a_silent_primary_whose_turn_it_is_holds_up_nobody() -> None:
         max_size=20,
     )
 )
-def test_whatever_a_trusted_peer_sends_ends_in_an_answer_or_a_frame_error(
-    frames: list[tuple[Kind, int, int, int, bytes, bool]],
-) -> None:
+def test_arbitrary_frames_yield_reply_or_frame_error(frames: list[tuple[Kind, int, int, int, bytes, bool]]) -> None:
     bench = Bench(limit=10_000)
     for kind, epoch, part, sequence, payload, true in frames:
         header = Header(kind, 1, 1, epoch, part, sequence, length=len(payload))
@@ -560,19 +554,19 @@ def test_whatever_a_trusted_peer_sends_ends_in_an_answer_or_a_frame_error(
     bench.close()
 
 
-# ---------------------------------------------------------------- frames that come reduced
+# ---------------------------------------------------------------- compressed frames
 
 
-def reduced(record: bytes, nbytes: int = 100, sequence: int = 0) -> Frame:
-    """A COMPRESSED frame that stands for a record. Its body has so many bytes, which mean nothing."""
+def compressed(record: bytes, nbytes: int = 100, sequence: int = 0) -> Frame:
+    """A COMPRESSED frame for a record, with a meaningless body of `nbytes`."""
     body = CompressedPayload(KEY.digest(record), len(record), nbytes, DELTA, bytes(nbytes))
     return frame(Kind.COMPRESSED, body.pack(), sequence=sequence)
 
 
-def reduced_part(nbytes: int = 100, *, final: bool = True) -> list[Frame]:
-    """Two frames of pages, the first of them reduced."""
+def compressed_part(nbytes: int = 100, *, final: bool = True) -> list[Frame]:
+    """Two frames of pages, the first of them compressed."""
     first, second = pages(1, 2), pages(3)
-    frames = [reduced(first, nbytes), frame(Kind.PAGES, second, sequence=1)]
+    frames = [compressed(first, nbytes), frame(Kind.PAGES, second, sequence=1)]
     length = len(first) + len(second)
     if final:
         frames.append(frame(Kind.CONTEXT, TAIL, sequence=2))
@@ -581,44 +575,44 @@ def reduced_part(nbytes: int = 100, *, final: bool = True) -> list[Frame]:
     return [*frames, frame(Kind.PART_END, end, sequence=len(frames))]
 
 
-def test_a_reduced_frame_counts_as_what_it_stands_for(bench: Bench) -> None:
-    frames = reduced_part()
-    (whole,) = bench.feed(*frames)
-    assert isinstance(whole, Part)
-    assert [len(frame) for frame in whole[COMPRESSED]] == [len(pages(1, 2))]
-    assert whole[PAGES] == [frames[1][1]]
+def test_compressed_frame_is_charged_at_decompressed_size(bench: Bench) -> None:
+    frames = compressed_part()
+    (complete,) = bench.feed(*frames)
+    assert isinstance(complete, Part)
+    assert [len(frame) for frame in complete[COMPRESSED]] == [len(pages(1, 2))]
+    assert complete[PAGES] == [frames[1][1]]
     assert bench.budget.used == len(pages(1, 2)) + len(pages(3)) + len(TAIL) + 3 * FRAME_OVERHEAD
 
 
-def test_a_malformed_reduced_frame_is_named(bench: Bench) -> None:
+def test_compressed_frame_malformed_raises(bench: Bench) -> None:
     with pytest.raises(FrameError, match="COMPRESSED has a body of 0"):
-        bench.feed(frame(Kind.COMPRESSED, reduced(pages(1), 0)[1] + b"?"))
+        bench.feed(frame(Kind.COMPRESSED, compressed(pages(1), 0)[1] + b"?"))
 
 
-def test_a_part_that_fits_as_it_is_fits_reduced() -> None:
+def test_compressed_part_fits_where_uncompressed_does() -> None:
     bench = Bench(len(pages(1, 2)) + len(pages(3)) + len(TAIL) + 3 * FRAME_OVERHEAD)
-    assert isinstance(bench.feed(*reduced_part(nbytes=4000))[-1], Part)
+    assert isinstance(bench.feed(*compressed_part(nbytes=4000))[-1], Part)
     bench.close()
 
 
-# ---------------------------------------------------------------- frames made ready ahead
+# ---------------------------------------------------------------- prefetching
 
 
 def to_prefetch(bench: Bench) -> list[tuple[int, object]]:
     return [*iter(bench.assembler.next_to_prefetch, None)]
 
 
-def test_frames_of_pages_that_are_kept_are_made_ready_ahead_once(bench: Bench) -> None:
+def test_prefetch_returns_each_page_frame_once(bench: Bench) -> None:
     frames = a_part()
     bench.feed(*frames[:-1], frames[0])
     assert to_prefetch(bench) == [(1, payload) for header, payload in frames[:3]]
     assert to_prefetch(bench) == []
 
 
-@pytest.mark.parametrize("how", ["whole", "restart", "higher epoch", "discard"])
-def test_nothing_that_is_gone_from_here_waits_to_be_made_ready(bench: Bench, how: str) -> None:
+@pytest.mark.parametrize("how", ["complete", "restart", "higher epoch", "discard"])
+def test_prefetch_skips_discarded_frames(bench: Bench, how: str) -> None:
     bench.feed(*a_part()[:2])
-    if how == "whole":
+    if how == "complete":
         bench.feed(*a_part()[2:])
     elif how == "restart":
         bench.assembler.restart_part()
@@ -629,23 +623,23 @@ def test_nothing_that_is_gone_from_here_waits_to_be_made_ready(bench: Bench, how
     assert to_prefetch(bench) == []
 
 
-def test_a_part_that_is_too_large_is_refused_however_it_comes() -> None:
+def test_compressed_part_too_large_raises() -> None:
     bench = Bench(len(pages(1, 2)) + FRAME_OVERHEAD - 1)
     with pytest.raises(FrameError, match="exceed the limit"):
-        bench.feed(reduced(pages(1, 2)))
+        bench.feed(compressed(pages(1, 2)))
     bench.close()
 
 
 # ---------------------------------------------------------------- writes to disks
 
 
-def test_writes_to_disks_reach_the_commit_in_their_order(bench: Bench) -> None:
+def test_disk_writes_keep_their_order(bench: Bench) -> None:
     sent = [written(0, 0, bytes(512)), written(1, 512, b"x" * 1024, 2) + zeroed(0, 0, 4096, 2)]
     frames = [frame(Kind.WRITES, payload, sequence=sequence) for sequence, payload in enumerate(sent)]
     end = PartEnd(2, False, sum(map(len, sent))).pack()
-    (whole,) = bench.feed(*reversed(frames), frame(Kind.PART_END, end, sequence=2))
-    assert isinstance(whole, Part)
-    assert (whole[WRITES], whole[PAGES]) == (sent, [])
+    (complete,) = bench.feed(*reversed(frames), frame(Kind.PART_END, end, sequence=2))
+    assert isinstance(complete, Part)
+    assert (complete[WRITES], complete[PAGES]) == (sent, [])
 
 
 @pytest.mark.parametrize(
@@ -653,14 +647,14 @@ def test_writes_to_disks_reach_the_commit_in_their_order(bench: Bench) -> None:
     [
         (written(2, 0, bytes(512)), "names disk 2 of 2"),
         (written(0, 4096, bytes(512)), "at 4096 of a disk of 4096"),
-        (zeroed(1, 0, 8704), "8704 octets at 0 of a disk of 8192"),
+        (zeroed(1, 0, 8704), "8704 bytes at 0 of a disk of 8192"),
         (struct.pack("<IIQQQ", 0, 2, 0, 512, 1) + bytes(512), "flags 0x2"),
-        (written(0, 256, bytes(512)), "no whole sectors"),
-        (written(0, 0, bytes(512))[:-32], "480 came"),
-        (zeroed(0, 0, 0), "0 octets at 0"),
+        (written(0, 256, bytes(512)), "512 bytes at 256, which are not aligned"),
+        (written(0, 0, bytes(512))[:-32], "with 480 bytes of data"),
+        (zeroed(0, 0, 0), "0 bytes at 0"),
         (written(0, 0, bytes(512), 2) + written(0, 0, bytes(512), 1), "epoch 1 after one of epoch 2"),
     ],
 )
-def test_a_write_that_no_disk_can_have_had_is_malformed(bench: Bench, payload: bytes, why: str) -> None:
+def test_disk_write_invalid_raises(bench: Bench, payload: bytes, why: str) -> None:
     with pytest.raises(FrameError, match=why):
         bench.feed(frame(Kind.WRITES, payload))

@@ -1,4 +1,4 @@
-"""Whatever becomes of an arriving part, its memory is given back, once, and not before the part is done with."""
+"""The memory of every received part is released exactly once, and not while the part is in use."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ METRICS = SecondaryMetrics(list(SecondaryState)).domain(INFO.uuid)
 
 
 class Secondary:
-    """An intake with a real replica, whose thread works when the test says so, and a machine that acks whole parts."""
+    """A receiver with a real replica, a manually stepped replica thread, and a machine that acks complete parts."""
 
     def __init__(self) -> None:
         self.budget = Budget(LIMIT)
         self.others = Reservation(self.budget)  # of other guests
         self.jobs: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
-        # The standby machine:
+        # The state machine:
         self.session = SimpleNamespace(number=0)
         self.state = SecondaryState.SYNCING
         self.committed: int | None = None
@@ -67,7 +67,7 @@ class Secondary:
         admit, commit = self.worker.admit, self.worker.commit
         self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap
         self.worker.commit = lambda part: commit(self.reserved(part))  # type: ignore[method-assign]  # a tap
-        self.intake = EpochReceiver(
+        self.receiver = EpochReceiver(
             machine, self.worker, anything, self.budget, METRICS, handle=self.handle, send=nothing, alarm=nothing
         )
 
@@ -80,10 +80,10 @@ class Secondary:
             case ev.PartComplete() if self.fencing:
                 self.held.append(event)
             case ev.PartComplete(_, epoch, part, final) if self.accepts_epochs:
-                self.intake.acked(epoch, part, final=final)
+                self.receiver.acked(epoch, part, final=final)
                 if final:
                     self.pending.append(epoch)
-                    self.intake.commit(epoch)
+                    self.receiver.commit(epoch)
             case ev.EpochAborted():
                 self.held.clear()
             case ev.CommitDone(epoch) if epoch in self.pending:
@@ -98,24 +98,24 @@ class Secondary:
         self.pending.clear()
         self.committed, self.state = None, SecondaryState.SYNCING
         self.accepts_epochs &= keep_pages
-        self.intake.drop(keep_pages=keep_pages)
+        self.receiver.drop(keep_pages=keep_pages)
 
     def begin(self, session: int, first_epoch: int) -> None:
         self.session.number, self.accepts_epochs = session, True
         self.held.clear()
         hello = Hello(session, 1, INFO, 1, SEED, b"", first_epoch, resume=False)
-        self.intake.start_session(hello)
+        self.receiver.start_session(hello)
         self.jobs.append((lambda: self.worker.start_session(hello, "192.0.2.1"), lambda _: None))
 
     def suspend(self) -> None:
         self.accepts_epochs = False
-        self.intake.suspend()
+        self.receiver.suspend()
 
     def resume(self) -> None:
-        """The engine has said HELLO in the same session, which is answered once no fence is under way."""
+        """Handle a HELLO of the same session, which is answered after the fence."""
         if self.fencing:
             self.fence()
-        self.accepts_epochs = self.intake.assembler is not None
+        self.accepts_epochs = self.receiver.assembler is not None
 
     def fence(self) -> None:
         """Begin a fence, or let the one under way fail."""
@@ -132,16 +132,16 @@ class Secondary:
             then(work())
 
     def close(self) -> None:
-        """The jobs are waited for, and what came of them is heard afterwards."""
+        """Wait for the jobs, and deliver their results afterwards."""
         done = [(then, work()) for work, then in self.jobs]
         self.worker.close()
-        self.intake.reset()
+        self.receiver.reset()
         for then, result in done:
             then(result)
 
 
 class Engine:
-    """Ships epochs of a few parts, again and again, as long as they are not acked."""
+    """Sends epochs of a few parts, and repeats them until they are acked."""
 
     def __init__(self, dice: random.Random, secondary: Secondary) -> None:
         self.dice = dice
@@ -158,19 +158,19 @@ class Engine:
     def next_part(self) -> None:
         self.frames: list[tuple[Header, bytes]] = []
 
-    def give_up(self) -> None:
+    def abort_epoch(self) -> None:
         self.epoch += 1
         self.next_part()
 
     def ship(self) -> None:
         """Send the next frame of the part that the secondary waits for."""
-        assembler = self.secondary.intake.assembler
+        assembler = self.secondary.receiver.assembler
         epoch, part = assembler.current if assembler else (self.epoch, 0)
         if not self.frames or epoch > self.epoch:
             self.epoch = max(self.epoch, epoch)
             self.frames = [*self.part(self.epoch, part if epoch == self.epoch else 0)]
         try:
-            self.secondary.intake.frame(*self.frames.pop(0))
+            self.secondary.receiver.frame(*self.frames.pop(0))
         except FrameError:
             self.secondary.suspend()
 
@@ -194,8 +194,8 @@ class Engine:
         if self.dice.random() < 0.5:
             return Kind.PAGES, page_data, len(page_data)
         digest = KEY.digest(page_data) if self.dice.random() < 0.9 else bytes([1] * 16)  # not what was staged
-        reduced = CompressedPayload(digest, len(page_data), len(page_data), ZSTD, ZstdCodec().compress(page_data))
-        return Kind.COMPRESSED, reduced.pack(), len(page_data)
+        compressed = CompressedPayload(digest, len(page_data), len(page_data), ZSTD, ZstdCodec().compress(page_data))
+        return Kind.COMPRESSED, compressed.pack(), len(page_data)
 
     def sealed(self, kind: Kind, payload: bytes, epoch: int, part: int, sequence: int) -> tuple[Header, bytes]:
         return seal(Header(kind, self.session, 1, epoch, part, sequence), payload, KEY), payload
@@ -203,7 +203,7 @@ class Engine:
 
 @pytest.fixture(scope="module")
 def reservations() -> Iterator[WeakSet[Reservation]]:
-    """All reservations that somebody still refers to."""
+    """All reservations that are still referenced."""
     known: WeakSet[Reservation] = WeakSet()
     begin = Reservation.__init__
 
@@ -218,9 +218,7 @@ def reservations() -> Iterator[WeakSet[Reservation]]:
 
 @settings(max_examples=60, deadline=None)
 @given(seed=st.integers(0, 2**32))
-def test_no_way_of_a_part_leaks_its_memory_or_gives_it_back_twice(
-    reservations: WeakSet[Reservation], seed: int
-) -> None:
+def test_random_operations_never_leak_or_double_release(reservations: WeakSet[Reservation], seed: int) -> None:
     dice = random.Random(seed)
     reservations.clear()
     secondary = Secondary()
@@ -228,14 +226,14 @@ def test_no_way_of_a_part_leaks_its_memory_or_gives_it_back_twice(
     steps: dict[Callable[[], object], float] = {
         engine.ship: 60,
         secondary.work: 40,
-        lambda: secondary.intake.query(engine.epoch, dice.randrange(3)): 10,
-        secondary.intake.tick: 5,
-        secondary.intake.on_primary_alive: 5,
+        lambda: secondary.receiver.query(engine.epoch, dice.randrange(3)): 10,
+        secondary.receiver.tick: 5,
+        secondary.receiver.on_primary_alive: 5,
         lambda: secondary.others.resize(dice.randrange(LIMIT)): 3,
         secondary.others.release: 3,
         secondary.fence: 2,
-        secondary.intake.yield_memory: 1,
-        engine.give_up: 1,
+        secondary.receiver.yield_memory: 1,
+        engine.abort_epoch: 1,
         engine.begin: 1,
         secondary.suspend: 1,
         secondary.resume: 2,

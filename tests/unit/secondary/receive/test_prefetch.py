@@ -1,4 +1,4 @@
-"""Frames on their way to the replica's thread before their part is whole: few at a time, none that was thrown away."""
+"""Prefetcher queues a few frames at a time for the replica thread, and none that was discarded."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from checkpointd.secondary.receive.receiver import PREFETCH_DEPTH, Prefetcher
 
 
 class Jobs:
-    """Jobs that wait for the thread until the test has them done."""
+    """A job queue that the test steps."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
@@ -46,7 +46,7 @@ def bench() -> Bench:
     return Bench()
 
 
-def test_a_few_frames_at_a_time_in_order(bench: Bench) -> None:
+def test_prefetch_is_bounded_and_ordered(bench: Bench) -> None:
     frames = [(7, bytes([number])) for number in range(2 * PREFETCH_DEPTH)]
     for number, frame in enumerate(frames, 1):
         bench.arrives(*frame)
@@ -57,8 +57,8 @@ def test_a_few_frames_at_a_time_in_order(bench: Bench) -> None:
     assert bench.worked == frames
 
 
-def test_what_was_thrown_away_is_not_worked_on(bench: Bench) -> None:
-    """However long the thread is busy with something else, the frames given out are all of it that is still held."""
+def test_prefetch_skips_discarded_frames(bench: Bench) -> None:
+    """However long the thread is busy, only the queued frames stay in memory."""
     for epoch in range(100):
         bench.arrives(epoch, bytes(1))
         bench.frames.clear()

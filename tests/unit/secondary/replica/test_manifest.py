@@ -1,4 +1,4 @@
-"""An image on disk that an unfinished activation left is taken up by the next life, if it is certainly that epoch."""
+"""After an interrupted failover, the next process uses the image on disk only if it is certain to be that epoch."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ QEMU = record(LibxlType.EMULATOR_CONTEXT, b"qemu")
 KEPT = ImageManifest(INFO, b"static", 8, b"registers", QEMU, bytes(Bitmap(NR_PFNS)))
 
 
-def test_it_comes_back_as_it_was(tmp_path: Path) -> None:
+def test_manifest_round_trip(tmp_path: Path) -> None:
     path = tmp_path / "kept"
     KEPT.write(path)
     assert ImageManifest.read(path) == KEPT
-    assert path.stat().st_mode & 0o077 == 0, "registers are the guest's own"
+    assert path.stat().st_mode & 0o077 == 0, "registers are confidential"
 
 
 @pytest.mark.parametrize("spoil", [{"boot_id": "before"}, {"context": "!"}, {"epoch": None}])
-def test_of_another_boot_or_spoilt_it_is_none(tmp_path: Path, spoil: dict[str, Any]) -> None:
+def test_manifest_of_other_boot_or_corrupt_is_none(tmp_path: Path, spoil: dict[str, Any]) -> None:
     path = tmp_path / "kept"
     assert ImageManifest.read(path) is None
     KEPT.write(path)
@@ -50,7 +50,7 @@ def test_of_another_boot_or_spoilt_it_is_none(tmp_path: Path, spoil: dict[str, A
 
 
 class Restorer:
-    """Has nothing of an earlier life, and starts whatever it is given."""
+    """Has no domain from an earlier process, and starts any replica."""
 
     def __init__(self) -> None:
         self.started: list[tuple[DomainInfo, int | None, bytes, bytes, bytes, bool]] = []
@@ -84,7 +84,7 @@ def worker(folder: Path, restorer: Restorer) -> ReplicaWorker:
 
 
 def committed(folder: Path) -> Replica:
-    """A replica as a process that died has left it."""
+    """Return a replica as a crashed process leaves it."""
     replica = Replica(UUID, NR_PFNS, Budget(1 << 20), directory=folder)
     epoch = part(8, 0, {CONTEXT: b"registers", DEVICES: QEMU, ZERO: [(5).to_bytes(8, "little")]})
     replica.admit(epoch)
@@ -103,7 +103,7 @@ def unfinished(folder: Path, epoch: int = 8) -> None:
     )
 
 
-def test_the_image_is_the_epoch_once_more(tmp_path: Path) -> None:
+def test_resume_with_manifest_starts_image(tmp_path: Path) -> None:
     replica = committed(tmp_path)
     replace(KEPT, populated=bytes(replica.populated)).write(manifest_of(replica))
     unfinished(tmp_path)
@@ -117,7 +117,7 @@ def test_the_image_is_the_epoch_once_more(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("spoil", ["epoch", "size", "none"])
-def test_an_image_that_may_be_another_is_not_taken_up(tmp_path: Path, spoil: str) -> None:
+def test_resume_with_mismatched_image_fails(tmp_path: Path, spoil: str) -> None:
     replica = committed(tmp_path)
     replace(KEPT, populated=bytes(replica.populated)).write(manifest_of(replica))
     unfinished(tmp_path, epoch=9 if spoil == "epoch" else 8)
@@ -134,7 +134,7 @@ def test_an_image_that_may_be_another_is_not_taken_up(tmp_path: Path, spoil: str
         replica.close()
 
 
-def test_an_image_that_changes_is_no_epoch_any_more(tmp_path: Path) -> None:
+def test_admit_removes_manifest(tmp_path: Path) -> None:
     KEPT.write(ImageFiles(tmp_path, UUID).manifest)
     replica = committed(tmp_path)
     assert not manifest_of(replica).exists()

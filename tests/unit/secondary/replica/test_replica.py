@@ -116,7 +116,7 @@ def commit(replica: Replica, part: Part) -> tuple[int, tuple[int, ...]]:
     return replica.commit(part, KEY)
 
 
-def test_the_first_copy_goes_straight_into_the_image(replica: Replica, budget: Budget) -> None:
+def test_first_sync_writes_directly_to_image(replica: Replica, budget: Budget) -> None:
     replica.admit(load(1, 0, final=False, data={1: page(1), 699: page(2)}, zero=[3]))
     assert budget.used == 0
     assert replica.state is ReplicaState.SYNCING
@@ -126,7 +126,7 @@ def test_the_first_copy_goes_straight_into_the_image(replica: Replica, budget: B
     assert contents(replica) == {1: page(5), 3: bytes(4096)}
 
 
-def test_live_parts_leave_the_committed_epoch_alone_until_theirs_is_whole(replica: Replica, budget: Budget) -> None:
+def test_precopy_parts_leave_committed_epoch_until_commit(replica: Replica, budget: Budget) -> None:
     commit(replica, load(1, data={1: page(1), 2: page(2)}))
     before = contents(replica)
     replica.admit(load(2, 0, final=False, data={1: page(3), 5: page(4)}, gone=[2]))
@@ -141,14 +141,14 @@ def test_live_parts_leave_the_committed_epoch_alone_until_theirs_is_whole(replic
     assert budget.used == 0
 
 
-def test_an_epoch_that_was_given_up_leaves_no_trace(replica: Replica) -> None:
+def test_aborted_epoch_leaves_no_trace(replica: Replica) -> None:
     commit(replica, load(1, data={1: page(1)}))
     replica.admit(load(2, 0, final=False, data={1: page(2), 2: page(3)}))
     commit(replica, load(3, data={4: page(4)}))
     assert contents(replica) == {1: page(1), 4: page(4)}
 
 
-def test_an_epoch_is_never_mixed_with_parts_of_another(replica: Replica) -> None:
+def test_commit_after_part_of_other_epoch_raises(replica: Replica) -> None:
     commit(replica, load(1, data={1: page(1)}))
     replica.admit(load(2, 0, final=False, data={2: page(2)}))
     late = load(2, 1, data={3: page(3)})
@@ -161,7 +161,7 @@ def test_an_epoch_is_never_mixed_with_parts_of_another(replica: Replica) -> None
 
 @settings(max_examples=40, deadline=None)
 @given(st.integers(0, 2**32))
-def test_any_epochs_leave_what_a_dict_says(seed: int) -> None:
+def test_random_epochs_match_dict_model(seed: int) -> None:
     dice = random.Random(seed)
     budget = Budget(64 << 20)
     replica = Replica(UUID, NR_PFNS, budget)
@@ -182,7 +182,7 @@ def test_any_epochs_leave_what_a_dict_says(seed: int) -> None:
             if replica.state is ReplicaState.COMPLETE:
                 assert replica.epoch == last
         if dice.random() < 0.3 and replica.state is ReplicaState.COMPLETE:
-            continue  # given up before its commit
+            continue  # aborted before its commit
         replica.commit(made, KEY)
         committed, last = making, epoch
         assert contents(replica) == committed
@@ -194,7 +194,7 @@ def entries(pages: Pages) -> bytes:
     return b"".join(struct.pack("<Q", pfn) + KEY.digest(data) for pfn, data in pages.items())
 
 
-def test_the_audit_finds_missed_dirt_and_nothing_else(replica: Replica) -> None:
+def test_audit_finds_exactly_missed_writes(replica: Replica) -> None:
     pages = {pfn: page(pfn) for pfn in range(20)}
     assert commit(replica, load(1, data=pages, audit=entries(pages))) == (20, ())
     dirtied = {**pages, 7: page(100), 11: bytes(4096)}  # on the primary, and never shipped
@@ -203,7 +203,7 @@ def test_the_audit_finds_missed_dirt_and_nothing_else(replica: Replica) -> None:
     assert commit(replica, load(3, data={31: page(1)}, audit=absent)) == (2, (50,))
 
 
-def test_digests_are_of_what_is_here(replica: Replica) -> None:
+def test_digests_cover_populated_pages(replica: Replica) -> None:
     assert replica.digests(KEY, 0, NR_PFNS) == b""
     commit(replica, load(1, data={3: page(1), 64: page(2), 65: page(3)}, zero=[200]))
     expected = {3: page(1), 64: page(2), 65: page(3), 200: bytes(4096)}
@@ -216,7 +216,7 @@ def test_digests_are_of_what_is_here(replica: Replica) -> None:
             assert found[16 * i : 16 * i + 16] == (KEY.digest(contents) if contents else bytes(16))
 
 
-def test_a_part_that_does_not_fit_beside_the_replica_is_refused_and_changes_nothing() -> None:
+def test_overlay_over_budget_raises_and_changes_nothing() -> None:
     budget = Budget(10 * 4096)
     replica = Replica(UUID, NR_PFNS, budget)
     commit(replica, load(1, data={1: page(1)}))
@@ -227,7 +227,7 @@ def test_a_part_that_does_not_fit_beside_the_replica_is_refused_and_changes_noth
         replica.admit(big)
     assert budget.used == used
     assert contents(replica) == {1: page(1)}
-    replica.invalidate_epoch()  # what the standby decides then
+    replica.invalidate_epoch()  # as the state machine decides then
     assert budget.used == 0
     assert replica.state is ReplicaState.SYNCING
     replica.admit(big)
@@ -236,9 +236,7 @@ def test_a_part_that_does_not_fit_beside_the_replica_is_refused_and_changes_noth
     replica.close()
 
 
-def test_live_parts_for_which_there_is_no_descriptor_are_no_end_of_the_daemon(
-    replica: Replica, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_overlay_without_descriptor_raises_no_space(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     commit(replica, load(1, data={1: page(1)}))
 
     monkeypatch.setattr(os, "memfd_create", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
@@ -246,10 +244,8 @@ def test_live_parts_for_which_there_is_no_descriptor_are_no_end_of_the_daemon(
         replica.admit(load(2, data={1: page(2)}, final=False))
 
 
-def test_what_a_live_part_brings_has_its_memory_beside_the_replica(
-    replica: Replica, budget: Budget, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Zero pages as well: the commit reads them, and where none is it would take some, or die for want of it."""
+def test_overlay_allocates_all_pages_of_part(replica: Replica, budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Including zero pages: the commit reads them, which would allocate memory and could fail."""
     commit(replica, load(1, data={1: page(1)}))
     replica.admit(load(2, data={1: page(2), 600: page(3)}, zero=[5, 6, 300], final=False))
     assert replica._overlay is not None
@@ -262,9 +258,7 @@ def test_what_a_live_part_brings_has_its_memory_beside_the_replica(
     assert budget.used == used
 
 
-def test_an_overlay_that_cannot_be_mapped_leaves_no_descriptor(
-    replica: Replica, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_overlay_mmap_failure_leaks_no_descriptor(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     commit(replica, load(1, data={1: page(1)}))
     before = len(os.listdir("/proc/self/fd"))
 
@@ -274,7 +268,7 @@ def test_an_overlay_that_cannot_be_mapped_leaves_no_descriptor(
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
-def test_what_the_commit_writes_is_reserved_before_the_ack(replica: Replica) -> None:
+def test_admit_reserves_all_that_commit_writes(replica: Replica) -> None:
     """After admit() a commit takes no more memory or disk: it overwrites what is there."""
     part = load(1, data={1: page(1), 600: page(2)}, zero=[690])
     replica.admit(part)
@@ -284,14 +278,14 @@ def test_what_the_commit_writes_is_reserved_before_the_ack(replica: Replica) -> 
     assert replica.size == taken
 
 
-def test_an_image_that_cannot_be_had_is_told(tmp_path: Path) -> None:
+def test_image_creation_failure_raises_no_space(tmp_path: Path) -> None:
     with pytest.raises(NoSpaceError, match="no space for a replica"):
         Replica(UUID, 1 << 40, Budget(1))
     with pytest.raises(NoSpaceError, match="no space for a replica"):
         Replica(UUID, NR_PFNS, Budget(1), directory=tmp_path / "missing")
 
 
-def test_an_image_of_an_earlier_life_is_good_for_its_digests(tmp_path: Path, budget: Budget) -> None:
+def test_image_of_earlier_process_serves_digests(tmp_path: Path, budget: Budget) -> None:
     first = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
     commit(first, load(5, data={1: page(1), 2: page(2)}))
     first.close()
@@ -307,7 +301,7 @@ def test_an_image_of_an_earlier_life_is_good_for_its_digests(tmp_path: Path, bud
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_image_of_another_size_is_begun_anew(tmp_path: Path, budget: Budget) -> None:
+def test_image_of_other_size_is_recreated(tmp_path: Path, budget: Budget) -> None:
     first = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
     commit(first, load(5, data={1: page(1)}))
     first.close()
@@ -316,13 +310,11 @@ def test_an_image_of_another_size_is_begun_anew(tmp_path: Path, budget: Budget) 
     second.close()
 
 
-@pytest.mark.parametrize("late", [False, True], ids=["by the look", "by the call"])
-def test_an_image_too_large_for_the_disk_takes_nothing_of_it(
+@pytest.mark.parametrize("late", [False, True], ids=["by statvfs", "by the call"])
+def test_image_too_large_for_disk_is_removed(
     tmp_path: Path, budget: Budget, monkeypatch: pytest.MonkeyPatch, late: bool
 ) -> None:
-    """The notes of other guests' activations must find room there. A file system keeps all that it gave before it was
-    full.
-    """
+    """Failover records need that space, and a failed fallocate keeps what it has allocated."""
 
     def fills_it(fd: int, offset: int, size: int) -> None:
         os.pwrite(fd, b"x" * 4096, 0)
@@ -338,7 +330,7 @@ def test_an_image_too_large_for_the_disk_takes_nothing_of_it(
 
 
 @pytest.mark.parametrize("remove", [False, True])
-def test_a_disk_that_refuses_keeps_no_replica_open(
+def test_close_on_read_only_disk_closes_descriptor(
     tmp_path: Path, budget: Budget, monkeypatch: pytest.MonkeyPatch, remove: bool
 ) -> None:
     replica = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
@@ -379,7 +371,7 @@ class Built:
         self.discarded += 1
 
 
-def test_only_a_whole_replica_is_started(replica: Replica) -> None:
+def test_restorer_starts_only_complete_replica(replica: Replica) -> None:
     hypervisor = Built()
     restorer = EmbeddedRestorer(hypervisor)  # type: ignore[arg-type]  # what it uses is there
     info = DomainInfo("", 1, "", NR_PFNS, NR_PFNS, "embedded", HostIdentity("", 0, 0))
@@ -402,13 +394,13 @@ def test_only_a_whole_replica_is_started(replica: Replica) -> None:
     assert (hypervisor.made, hypervisor.discarded) == (1, 0)
 
 
-def test_a_kept_image_is_a_stream_that_verifies_and_holds_the_guest(replica: Replica, tmp_path: Path) -> None:
+def test_export_writes_valid_stream_of_guest(replica: Replica, tmp_path: Path) -> None:
     directory = tmp_path / "keep"
     assert ImageExporter(directory).export(UUID, STATIC, replica) is None  # nothing is committed
     pages = {pfn: page(pfn) for pfn in (0, 1, 2, 300, 699)}
     for epoch in (1, 2):
         commit(replica, load(epoch, data=pages))
-        path = ImageExporter(directory).export(UUID, STATIC, replica)  # each in a life of its own
+        path = ImageExporter(directory).export(UUID, STATIC, replica)  # as if by a new process each time
         assert path is not None
     assert sorted(entry.name for entry in (tmp_path / "keep").iterdir()) == [f"{UUID}.2.xen", f"{UUID}.latest"]
     assert (tmp_path / "keep" / f"{UUID}.latest").resolve() == path
@@ -419,26 +411,26 @@ def test_a_kept_image_is_a_stream_that_verifies_and_holds_the_guest(replica: Rep
     assert found == pages
 
 
-def test_a_disk_that_loses_what_was_written_is_told(
+def test_image_writeback_error_is_reported_and_image_removed(
     tmp_path: Path, budget: Budget, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
     commit(replica, load(5, data={1: page(1)}))
 
-    def look() -> Problem | None:
+    def sync() -> Problem | None:
         lost = replica.sync()
         replica._syncing.wait()
         return lost
 
-    assert look() is None
+    assert sync() is None
 
     monkeypatch.setattr(os, "fdatasync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
-    assert look() is None
+    assert sync() is None
     monkeypatch.undo()  # the kernel reports it once
     for _ in range(2):
-        assert str(look()) == "The replica's image could not be written to disk: No space left on device."
+        assert str(sync()) == "The replica's image could not be written to disk: No space left on device."
     replica.close()
-    assert list(tmp_path.iterdir()) == [], "nor does another life trust it"
+    assert list(tmp_path.iterdir()) == [], "the next process must not reuse it"
 
 
 def test_replica_with_scattered_pages_is_bounded_by_guest_memory(

@@ -1,4 +1,4 @@
-"""Parts that come reduced, on the replica's thread: what is reserved for them, and what comes of failures."""
+"""ReplicaWorker: compressed parts, their reservations, and failures."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def page_data_of(count: int, first: int = 0) -> bytes:
     return record(RecordType.PAGE_DATA, struct.pack("<II", count, 0) + words + data)
 
 
-def reduced_pages(page_data: bytes, *, length: int | None = None, digest: bytes = b"") -> CompressedPages:
-    """Pages reduced by the codec. `length` and `digest` are true unless they are given."""
+def compressed_pages(page_data: bytes, *, length: int | None = None, digest: bytes = b"") -> CompressedPages:
+    """Compressed pages. `length` and `digest` are correct unless given."""
     body = ZstdCodec().compress(page_data)
     length = len(page_data) if length is None else length
     return CompressedPages(CompressedPayload(digest or KEY.digest(page_data), length, length, ZSTD, body).pack())
@@ -55,7 +55,7 @@ def reduced_pages(page_data: bytes, *, length: int | None = None, digest: bytes 
 class Bench:
     def __init__(self, limit: int) -> None:
         self.budget = Budget(limit)
-        self.started: list[tuple[DomainInfo, DomainInfo]] = []  # what was said at last to begin(), and to start()
+        self.started: list[tuple[DomainInfo, DomainInfo]] = []  # the last arguments of set_guest() and start()
         self.described: Any = None
         restorer: Any = SimpleNamespace(
             set_guest=self.describe,
@@ -79,12 +79,12 @@ class Bench:
         self.started.append((self.described, info))
         return info
 
-    def part(self, epoch: int, number: int, first: int, count: int, *, final: bool, reduced: bool) -> Part:
-        """Pages of noise with some order in it, as the assembler would hand them over."""
+    def part(self, epoch: int, number: int, first: int, count: int, *, final: bool, compressed: bool) -> Part:
+        """A part of slightly compressible pages, as the assembler returns it."""
         records = [page_data_of(min(FRAME, first + count - at), at) for at in range(first, first + count, FRAME)]
         part = Part(epoch, number, final, Reservation(self.budget), {CONTEXT: TAIL if final else b""})
-        if reduced:
-            part[COMPRESSED].extend(map(reduced_pages, records))
+        if compressed:
+            part[COMPRESSED].extend(map(compressed_pages, records))
         else:
             part[PAGES].extend(records)
         assert part.memory.resize(sum(map(len, records)))
@@ -106,68 +106,66 @@ def bench() -> Iterator[Bench]:
 
 
 def committed(bench: Bench) -> None:
-    first = bench.part(1, 0, 0, 8, final=True, reduced=False)
+    first = bench.part(1, 0, 0, 8, final=True, compressed=False)
     bench.worker.admit(first)
     bench.worker.commit(first)
     first.memory.release()
 
 
-@pytest.mark.parametrize("whole", [False, True])
-def test_an_epoch_is_started_as_the_guest_was_when_it_was_taken(bench: Bench, whole: bool) -> None:
-    """A disk was detached while it had no engine, say: the memory of before knows it yet."""
+@pytest.mark.parametrize("complete", [False, True])
+def test_start_uses_description_of_committed_epoch(bench: Bench, complete: bool) -> None:
+    """For example, a disk was detached between sessions, and the older memory still refers to it."""
     committed(bench)
     changed = replace(INFO, config={"disks": "none"})
     bench.worker.start_session(replace(bench.hello, session=8, info=changed), "192.0.2.1")
-    if whole:
-        part = bench.part(2, 0, 0, 8, final=True, reduced=False)
+    if complete:
+        part = bench.part(2, 0, 0, 8, final=True, compressed=False)
         bench.worker.admit(part)
         bench.worker.commit(part)
     bench.worker.start(2, paused=False)
-    was = changed if whole else INFO
+    was = changed if complete else INFO
     assert bench.started == [(was, was.in_term(2))]
 
 
-@pytest.mark.parametrize("reduced", [False, True], ids=["as it is", "reduced"])
-def test_a_live_part_that_fits_as_it_is_fits_reduced(bench: Bench, reduced: bool) -> None:
-    """The reduced form gives its memory back before the pages need theirs. Otherwise the committed epoch would be given
-    up to make room.
-    """
+@pytest.mark.parametrize("compressed", [False, True], ids=["plain", "compressed"])
+def test_compressed_precopy_part_fits_where_uncompressed_does(bench: Bench, compressed: bool) -> None:
+    """The compressed form is freed before the pages need memory. Otherwise the committed epoch would be dropped."""
     committed(bench)
-    live = bench.part(2, 0, 0, 700, final=False, reduced=reduced)
-    bench.worker.admit(live)
-    live.memory.release()
+    precopy = bench.part(2, 0, 0, 700, final=False, compressed=compressed)
+    bench.worker.admit(precopy)
+    precopy.memory.release()
     assert bench.budget.used == 700 * 4096  # in the overlay
 
 
-def test_a_part_that_did_not_fit_may_come_again(bench: Bench) -> None:
+def test_admit_after_no_space_can_be_repeated(bench: Bench) -> None:
     committed(bench)
     other = 2_300_000  # too much for both the part and what it is laid into
     others = Reservation(bench.budget)
     assert others.resize(other)
-    live = bench.part(2, 0, 0, 500, final=False, reduced=True)
+    precopy = bench.part(2, 0, 0, 500, final=False, compressed=True)
     with pytest.raises(NoSpaceError):
-        bench.worker.admit(live)
-    assert (len(live[COMPRESSED]), len(live[PAGES])) == (0, 500 // FRAME)
+        bench.worker.admit(precopy)
+    assert (len(precopy[COMPRESSED]), len(precopy[PAGES])) == (0, 500 // FRAME)
     others.release()
-    bench.worker.admit(live)
-    live.memory.release()
+    bench.worker.admit(precopy)
+    precopy.memory.release()
     assert bench.budget.used == 500 * 4096
 
 
-def test_a_part_that_is_not_what_was_staged_leaves_no_trace(bench: Bench) -> None:
-    """The second frame is wrong. The pages that the first one was expanded to go with the part."""
+def test_admit_digest_mismatch_leaves_no_trace(bench: Bench) -> None:
+    """The second frame is corrupt. The decompressed pages of the first are discarded with the part."""
     committed(bench)
-    part = bench.part(2, 0, 0, 8, final=False, reduced=True)
-    part[COMPRESSED].append(reduced_pages(page_data_of(3), digest=bytes([1] * 16)))
+    part = bench.part(2, 0, 0, 8, final=False, compressed=True)
+    part[COMPRESSED].append(compressed_pages(page_data_of(3), digest=bytes([1] * 16)))
     before = bench.worker.digests(0, 64)
     with pytest.raises(DeltaBaseError, match="differ from the primary's"):
         bench.worker.admit(part)
     assert bench.worker.digests(0, 64) == before
 
 
-def test_what_was_prefetched_is_not_made_twice(bench: Bench) -> None:
+def test_prefetched_frame_is_decompressed_once(bench: Bench) -> None:
     committed(bench)
-    part = bench.part(2, 0, 0, 8, final=True, reduced=True)
+    part = bench.part(2, 0, 0, 8, final=True, compressed=True)
     (arrived,) = part[COMPRESSED]
     bench.worker.prefetch(8, 2, arrived)  # of another session
     assert arrived.record is None
@@ -179,29 +177,25 @@ def test_what_was_prefetched_is_not_made_twice(bench: Bench) -> None:
     bench.worker.commit(part)
 
 
-def test_an_image_that_cannot_be_looked_at_is_not_said_to_be_empty(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An earlier process may have left the image. If its primary believed that nothing is here, nothing would be sent
-    for it.
-    """
+def test_digests_of_inaccessible_image_match_no_page(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An earlier process may have left the image, so the primary must not assume that it is empty."""
     monkeypatch.setattr(
         "checkpointd.secondary.replica.worker.Replica", Mock(side_effect=NoSpaceError("too many open files"))
     )
     assert bench.worker.digests(0, 3) == b"\xff" * 48
 
 
-def test_prefetching_what_will_fail_fails_when_it_is_due(bench: Bench) -> None:
+def test_prefetch_error_is_raised_by_admit(bench: Bench) -> None:
     committed(bench)
-    part = bench.part(2, 0, 0, 8, final=True, reduced=True)
-    part[COMPRESSED][0] = bad = reduced_pages(page_data_of(3), length=8)
+    part = bench.part(2, 0, 0, 8, final=True, compressed=True)
+    part[COMPRESSED][0] = bad = compressed_pages(page_data_of(3), length=8)
     bench.worker.prefetch(7, 2, bad)
     assert bad.record is None
-    with pytest.raises(DeltaBaseError, match="octets, not 8"):
+    with pytest.raises(DeltaBaseError, match="bytes, and the limit is 8"):
         bench.worker.admit(part)
 
 
-def test_a_disk_without_room_for_what_a_failover_adds_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_can_restore_reports_full_replica_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nothing: Any = None
     restorer: Any = SimpleNamespace(check_can_restore=lambda *_: None)
     disk = ReplicaWorker(
@@ -214,8 +208,8 @@ def test_a_disk_without_room_for_what_a_failover_adds_says_so(tmp_path: Path, mo
     assert "is full" in str(disk.check_can_restore(INFO))
 
 
-def test_a_host_without_memory_for_what_the_guest_may_still_write_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An embedded guest lives in the memory of its replica, which has no place for pages that are zeros."""
+def test_check_can_restore_reports_missing_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An embedded guest runs in its replica's memory, in which zero pages are not allocated."""
     able: Any = SimpleNamespace(check_can_restore=lambda _: None)
     restorer = EmbeddedRestorer(able)
     nothing: Any = None
