@@ -326,7 +326,7 @@ class Hypervisor(Protocol):
         """Return whether this host starts the guest at boot, which could cause a split brain after a failover."""
         ...
 
-    def restorer(self, activations: FailoverLog) -> Restorer:
+    def restorer(self, failover_log: FailoverLog) -> Restorer:
         """Create the Restorer of one guest, which records its progress in the failover log. Raises HypervisorError."""
         ...
 

@@ -217,8 +217,8 @@ class EmbeddedHypervisor:
         """Return False: no host starts an embedded guest when it boots."""
         return False
 
-    def restorer(self, activations: FailoverLog) -> EmbeddedRestorer:
-        return EmbeddedRestorer(self, activations.records.state_dir)
+    def restorer(self, failover_log: FailoverLog) -> EmbeddedRestorer:
+        return EmbeddedRestorer(self, failover_log.records.state_dir)
 
     def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> EmbeddedIncoming:
         """Start the process that is to run the guest `info` later, with the image `memory_fd` as its memory (pfn p at

@@ -168,11 +168,11 @@ class XenHypervisor:
     def starts_at_boot(self, uuid: str, name: str) -> bool:
         return autostart.starts_at_boot(uuid, name) is not None
 
-    def restorer(self, activations: FailoverLog) -> XlRestorer:
+    def restorer(self, failover_log: FailoverLog) -> XlRestorer:
         return XlRestorer(
             self._xl_domains(),
             self._run_dir / "xen",
-            activations,
+            failover_log,
             builders=self._builders,
             allowed=self._allow.settings,
         )

@@ -74,16 +74,16 @@ class Guest:
     def page(self) -> bytes:
         return struct.pack("<Q", self.random.getrandbits(64)) * 512
 
-    def run(self, pages: int = 40, *, live: int = 0) -> int:
-        """Commit an epoch of `pages` written pages, and a tenth as many zeroed and unpopulated ones. `live`: pages in a
-        pre-copy part.
+    def run(self, pages: int = 40, *, precopy: int = 0) -> int:
+        """Commit an epoch of `pages` written pages, and a tenth as many zeroed and unpopulated ones. `precopy`: pages
+        in a pre-copy part.
         """
         self.epoch += 1
-        for number, count in enumerate((live, pages) if live else (pages,)):
+        for number, count in enumerate((precopy, pages) if precopy else (pages,)):
             data = {self.random.randrange(NR_PFNS): self.page() for _ in range(count)}
             zero = {self.random.randrange(NR_PFNS) for _ in range(count // 10)} - data.keys()
             gone = {self.random.randrange(NR_PFNS) for _ in range(count // 10)} - data.keys() - zero
-            final = not live or number == 1
+            final = not precopy or number == 1
             made = part(self.epoch, number, final=final)
             if final:
                 made.content[CONTEXT] = tail(self.epoch)
@@ -139,9 +139,9 @@ def fenced(epoch: int, *, phase: FailoverPhase = FailoverPhase.FEEDING) -> Failo
 
 def run_secondary(folder: Path) -> None:
     """Resume a recorded failover. If there is none, apply two epochs and fail over to a third."""
-    domains, activations = FakeDomains(folder), failover_log_in(folder)
-    restorer = XlRestorer(domains, folder / "notes", activations, limits=PATIENT)
-    left = activations.load(UUID)
+    domains, failover_log = FakeDomains(folder), failover_log_in(folder)
+    restorer = XlRestorer(domains, folder / "incoming", failover_log, limits=PATIENT)
+    left = failover_log.load(UUID)
     if left is not None:
         restorer.resume(left)
         return
@@ -152,7 +152,7 @@ def run_secondary(folder: Path) -> None:
         restorer.committed(guest.replica)
         until(lambda: restorer.status().applied_epoch == guest.epoch, "not applied")
         guest.run(30)
-    activations.begin(fenced(guest.epoch))
+    failover_log.begin(fenced(guest.epoch))
     restorer.start(INFO, guest.replica, paused=(folder / "paused").exists())
 
 

@@ -129,7 +129,7 @@ class FakeHypervisor:
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         return {disk: self.disks / disk for disk in info.disks}
 
-    def restorer(self, activations: FailoverLog) -> EmbeddedRestorer:
+    def restorer(self, failover_log: FailoverLog) -> EmbeddedRestorer:
         return EmbeddedRestorer(cast("EmbeddedHypervisor", self))
 
     def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> Any:

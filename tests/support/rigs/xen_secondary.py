@@ -43,11 +43,11 @@ class FakeXen:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def restorer(self, activations: FailoverLog) -> XlRestorer:
-        return XlRestorer(FakeDomains(self._folder), self._folder / "notes", activations, limits=PATIENT)
+    def restorer(self, failover_log: FailoverLog) -> XlRestorer:
+        return XlRestorer(FakeDomains(self._folder), self._folder / "incoming", failover_log, limits=PATIENT)
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
-        notes = IncomingFiles(self._folder / "notes")
+        notes = IncomingFiles(self._folder / "incoming")
         left = not promoted and notes.is_orphan(FakeDomains(self._folder), info)
         return migration_detect.is_guest(info.name, promoted=promoted) and not left
 

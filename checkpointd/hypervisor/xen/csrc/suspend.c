@@ -150,7 +150,7 @@ static int mark_foreign(struct xen_domain *d)
     return -EBUSY;
 }
 
-#define REQUESTED 1              /* writes of the node from our request on: only the request */
+#define REQUESTED 1           /* writes to the node from this engine's request on: only the request */
 #define REQUESTED_AND_ACKED 2 /* the request and its acknowledgement */
 
 /* The suspend has timed out. Withdraw the request (-ETIMEDOUT), or expect a late suspend (-EINPROGRESS). Never withdraw

@@ -74,7 +74,7 @@ class Feed:
             undo.callback(os.close, self._stop)
             self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
             undo.callback(os.close, self._wake)
-            self.receive = make_receiver(self._stop)
+            self.receiver = make_receiver(self._stop)
             self._thread = threading.Thread(target=self._run, name=f"xl-feed-{info.uuid[:8]}")
             self._thread.start()
             undo.pop_all()
@@ -110,10 +110,10 @@ class Feed:
         """After catch_up(), let xl finish the domain, and return the domid. Also frees the pages that the guest has
         ballooned out. Raises HypervisorError.
         """
-        domid = self.receive.finish()
+        domid = self.receiver.finish()
         left = self._replica.populated
         gone = native.Bitmap.from_bytes(self._replica.nr_pfns, _without(bytes(self._allocated), bytes(left)))
-        self.receive.shrink(_chunks(gone, CHUNK_PAGES), left.count())
+        self.receiver.shrink(_chunks(gone, CHUNK_PAGES), left.count())
         return domid
 
     def close(self) -> None:
@@ -139,7 +139,7 @@ class Feed:
         except (CheckpointdError, OSError) as error:
             self.error = error
             try:
-                self.receive.abort()
+                self.receiver.abort()
             except (CheckpointdError, OSError) as left:
                 self.error = HypervisorError(f"{error} The incoming domain could not be destroyed. {left}")
 
@@ -153,19 +153,19 @@ class Feed:
         )
         # Admission has checked this too, but not for a replica that an earlier process has left on disk.
         require_allowed(config, self._allowed, self._info.disks)
-        self.receive.start()
-        self._reservation.started(self.receive.identity)
+        self.receiver.start()
+        self._reservation.started(self.receiver.identity)
         stream = RemusStream(self._parts.append)
         stream.begin(config, self._static)
         self._flush()
-        self.receive.hold()
-        self._reservation.started(self.receive.identity, self.receive.domid)
+        self.receiver.hold()
+        self._reservation.started(self.receiver.identity, self.receiver.domid)
         while True:
             size = self._epoch(stream, behind)
-            self.receive.wait_applied(self._limits.stall + size / APPLY_RATE)
+            self.receiver.wait_applied(self._limits.stall + size / APPLY_RATE)
             self.applied = self.epoch
             while self.epoch == self._replica.epoch and not self._last:
-                self.receive.wait(self._wake)
+                self.receiver.wait(self._wake)
                 with suppress(BlockingIOError):
                     os.eventfd_read(self._wake)
             if self.epoch == self._replica.epoch:
@@ -190,9 +190,9 @@ class Feed:
                 raise HypervisorError(
                     f"The guest's memory changes faster than xl receives it: one epoch has grown to {size >> 20} MiB."
                 )
-        self.receive.feed(context)
+        self.receiver.feed(context)
         failpoints.point("xl.before-seal")
-        self.receive.seal(seal(devices), context)
+        self.receiver.seal(seal(devices), context)
         self.epoch = epoch
         failpoints.point("xl.after-seal")
         return size
@@ -222,7 +222,7 @@ class Feed:
 
     def _flush(self) -> None:
         for part in self._parts:
-            self.receive.feed(part)
+            self.receiver.feed(part)
         self._parts.clear()
 
 

@@ -28,9 +28,7 @@ log = logging.getLogger(__name__)
 # repeats are within the first second.
 REPEAT_AT: Final = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8)
 RETRY: Final = 1.0  # s; between later announcements, while a bridge port does not forward
-MAX_DURATION: Final = (
-    120.0  # s; STP blocks a new port for twice the forward delay, 60 s at most, after the guest connects
-)
+MAX_DURATION: Final = 120.0  # s; STP blocks a new port for up to 60 s (twice the forward delay) after it connects
 CONFIRMATIONS: Final = 3  # announcements through a forwarding port, because a single frame can be lost
 
 

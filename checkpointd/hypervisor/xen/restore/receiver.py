@@ -171,7 +171,7 @@ class XlReceiver:
         self._await_banner()
 
     def _await_banner(self) -> None:
-        assert self._process is not None, "started"
+        assert self._process is not None, "start() was called"
         assert self._process.stdout is not None
         descriptor = self._process.stdout.fileno()
         deadline = self._clock() + self._limits.banner
@@ -316,8 +316,8 @@ class XlReceiver:
         """Close xl's input, so that it finishes the domain as of the last sealed epoch, and return the domid. The
         domain stays paused until release(). On HypervisorError, call abort().
         """
-        assert self._process is not None, "started"
-        assert self.domid is not None, "held"
+        assert self._process is not None, "start() was called"
+        assert self.domid is not None, "hold() was called"
         self._check()
         self._refuse_others()
         self._close_pipe(self._process)
@@ -349,7 +349,7 @@ class XlReceiver:
         grow again. `left`: the guest's current page count. xl takes the balloon target from the older configuration, so
         a guest that has shrunk since would otherwise grow back.
         """
-        assert self.domid is not None, "held"
+        assert self.domid is not None, "hold() was called"
         try:
             self._domains.lower_target(self.domid, left)
             for pfns in gone:
@@ -359,7 +359,7 @@ class XlReceiver:
 
     def release(self) -> None:
         """Remove the extra pause. The guest runs unless another process has paused it too. Raises HypervisorError."""
-        assert self.domid is not None, "held"
+        assert self.domid is not None, "hold() was called"
         self._refuse_others()
         try:
             self._domains.unpause(self.domid)

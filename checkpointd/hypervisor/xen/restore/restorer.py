@@ -194,9 +194,9 @@ class XlRestorer:
         if feed is None:
             return
         feed.close()
-        uuid = feed.receive.uuid
+        uuid = feed.receiver.uuid
         try:
-            feed.receive.abort()
+            feed.receiver.abort()
             if feed.reserved and not any(found.paused for found in self._domains.all_of(uuid)):
                 self._incoming_files.remove(uuid)
         except (CheckpointdError, OSError) as error:
@@ -234,7 +234,7 @@ class XlRestorer:
         new domid.
         """
         feed.catch_up(limit)
-        self._failover_log.advance(info.uuid, FailoverPhase.SEALED, domid=feed.receive.domid, paused=paused)
+        self._failover_log.advance(info.uuid, FailoverPhase.SEALED, domid=feed.receiver.domid, paused=paused)
         failpoints.point("xl.sealed")
         domid = feed.finish()
         failpoints.point("xl.finished")
@@ -244,7 +244,7 @@ class XlRestorer:
         failpoints.point("xl.incoming-removed")
         if not paused:
             garp.announce(self._domains, domid)
-            feed.receive.release()
+            feed.receiver.release()
         self._feed = None  # the domain is now the guest, and must not be destroyed
         feed.close()
         failpoints.point("xl.after-release")

@@ -1,4 +1,4 @@
-"""Derives from a domain configuration what libxl needs from this host to finish a restore.
+"""Checks that this host has what libxl needs to finish the restore of a guest, and that dom0's memory is fixed.
 
 A warm domain proves only the steps up to the end of the stream. libxl performs the remaining ones after the primary
 has been fenced (libxl_create.c, from domcreate_rebuild_done()), in this order:
@@ -9,7 +9,7 @@ has been fenced (libxl_create.c, from domcreate_rebuild_done()), in this order:
     4. store the configuration in /var/lib/xen
 
 requirements_of() follows these steps. A requirement that cannot be tested without performing the step has no probe, and
-is reported as unknown. So is every device type and every hotplug script that this module does not know.
+is reported as unknown. So is every device type and every hotplug script that this module does not recognize.
 """
 
 from __future__ import annotations
@@ -27,19 +27,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.xen.toolstack import permissions
-from checkpointd.hypervisor.xen.toolstack import xl as commands
+from checkpointd.hypervisor.xen.toolstack.xl import TIMEOUT, run
 from checkpointd.util.errors import HypervisorError, UsageError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     Fields = dict[str, Any]
-    from collections.abc import Sequence
 
 
-RUN_TIMEOUT: Final = 20.0  # s; QEMU prints its version at once, but is slow to load on a busy host
-OVS_TIMEOUT: Final = 5  # s; ovs-vsctl waits for a database that is not running, and a running one answers at once
+RUN_TIMEOUT: Final = 20.0  # s; QEMU can be slow to load on a busy host
+OVS_TIMEOUT: Final = 5  # s; ovs-vsctl blocks if its database is not running
 STATE_SPACE: Final = 4 << 20  # bytes in /var/lib/xen; the configuration and a device model's state take 1 MiB at most
 VNC_PORT: Final = 5900  # of display 0
 _IFF_UP: Final = 0x1  # <linux/if.h>
@@ -83,7 +82,7 @@ class Requirement:
 
 
 def missing(config: str, root: str = "/") -> list[str]:
-    """Name the requirements of `config` (JSON, as `xl list -l` has it) that this host does not meet.
+    """List the requirements of `config` (JSON, as `xl list -l` has it) that this host does not meet.
 
     Executes the device model that `config` names: call permissions.require_allowed() first.
     """
@@ -99,12 +98,12 @@ def missing(config: str, root: str = "/") -> list[str]:
 
 
 def unverified(config: str) -> list[str]:
-    """Name the requirements of `config` that cannot be tested before a failover. Performs no I/O."""
+    """List the requirements of `config` that cannot be tested before a failover. Performs no I/O."""
     return [requirement.name for requirement in requirements_of(config) if requirement.probe is None]
 
 
 def slow_bridges(config: str, root: str = "/") -> list[str]:
-    """Name the guest's bridges that run STP here, so that a new port does not forward at once."""
+    """List the guest's bridges that run STP on this host, which delays forwarding on a new port."""
     try:
         bridges = {_bridge_name(nic) for nic in json.loads(config).get("nics", ()) if _script_of(nic) == "vif-bridge"}
         return sorted(name for name in bridges if _number(_bridge(name, Path(root)) / "bridge/stp_state"))
@@ -437,7 +436,7 @@ _DOM0_MEM: Final = re.compile(rf"(^| )dom0_mem=((min:|max:)?({_SIZE}|({_SIZE}\+)
 
 
 def check_can_restore(
-    config: str, allowed: Sequence[str] = (), *, xl: str = "xl", timeout: float = commands.TIMEOUT, root: str = "/"
+    config: str, allowed: Sequence[str] = (), *, xl: str = "xl", timeout: float = TIMEOUT, root: str = "/"
 ) -> Problem | None:
     """Check that xl can build the guest of `config` on this host. Runs `xl list 0` for at most `timeout` s, which
     exercises xl's libraries, xenstored and Xen without side effects. `allowed`: see permissions.require_allowed(). An
@@ -454,7 +453,7 @@ def check_can_restore(
             "Provide the missing items on this host.",
         )
     try:
-        commands.run(xl, "list", "0", timeout=timeout)
+        run(xl, "list", "0", timeout=timeout)
     except HypervisorError as error:
         return Problem("xl-failed", str(error))
     return None
@@ -480,7 +479,7 @@ def has_network(config: str) -> bool:
         return False
 
 
-def require_fixed_dom0(*, xl: str = "xl", timeout: float = commands.TIMEOUT, root: str = "/") -> None:
+def require_fixed_dom0(*, xl: str = "xl", timeout: float = TIMEOUT, root: str = "/") -> None:
     """Raise UsageError if xl autoballoons dom0. xl would then hold its global lock while it builds a domain
     (xl_vmcontrol.c, create_domain()), which for a warm domain is as long as the guest is protected. Raises
     HypervisorError if xl fails.
@@ -493,9 +492,7 @@ def require_fixed_dom0(*, xl: str = "xl", timeout: float = commands.TIMEOUT, roo
     word = found[-1] if found else "auto"
     if word in ("off", "0"):
         return
-    if word not in ("on", "1") and _DOM0_MEM.search(
-        commands.run(xl, "info", "xen_commandline", timeout=timeout).strip()
-    ):
+    if word not in ("on", "1") and _DOM0_MEM.search(run(xl, "info", "xen_commandline", timeout=timeout).strip()):
         return
     raise UsageError(
         "xl autoballooning is enabled on this host. No other domain could be created while a guest is replicated here. "

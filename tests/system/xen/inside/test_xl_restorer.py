@@ -147,8 +147,8 @@ class Recorded:
     def xl(self) -> int:
         feed = self.restorer._feed
         assert feed is not None
-        assert feed.receive._process is not None
-        return feed.receive._process.pid
+        assert feed.receiver._process is not None
+        return feed.receiver._process.pid
 
     def start(self) -> float:
         """Start the guest, and check that it runs with intact memory. Return the seconds until it was unpaused."""
@@ -177,7 +177,7 @@ def find(domains: LocalXenDomains, uuid: str) -> DomainEntry | None:
 @pytest.fixture
 def make(recording: Path, tmp_path: Path) -> Iterator[Callable[..., Recorded]]:
     with ExitStack() as made:
-        yield lambda limits=None: made.enter_context(closing(Recorded(recording, tmp_path / "notes", limits)))
+        yield lambda limits=None: made.enter_context(closing(Recorded(recording, tmp_path / "incoming", limits)))
 
 
 def test_warm_failover_starts_the_guest(
@@ -235,7 +235,7 @@ def test_interrupted_failover_is_finished_after_a_restart(recording: Path, tmp_p
     try:
         left = activations.load(uuid)
         assert left is not None
-        domid = XlRestorer(domains, tmp_path / "notes", activations).resume(left)
+        domid = XlRestorer(domains, tmp_path / "incoming", activations).resume(left)
         until(lambda: tick_count() >= before + 2, "the guest does not run")
         found = find(domains, uuid)
         assert found is not None
@@ -249,7 +249,7 @@ def test_interrupted_failover_is_finished_after_a_restart(recording: Path, tmp_p
 def crash_at(recording: Path, folder: Path, point: str) -> None:
     """Run this file as a secondary that is killed at the failpoint."""
     done = subprocess.run(
-        (sys.executable, __file__, str(recording), str(folder / "notes")),
+        (sys.executable, __file__, str(recording), str(folder / "incoming")),
         env={**os.environ, "CHECKPOINTD_FAULTS": f"{point}=kill", "PYTHONPATH": os.pathsep.join(sys.path)},
         timeout=LIMIT,
         check=False,

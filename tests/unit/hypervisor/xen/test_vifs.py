@@ -113,7 +113,7 @@ def test_packet_is_released_with_its_epoch(dom0: Dom0, attach: Callable[..., Att
     until(lambda: domain.output.stats().buffered_packets == 1, "a buffered datagram")
     closed = Table(domain).close_output()
     datagrams.send("in epoch 2")
-    until(lambda: domain.output.stats().buffered_packets == 2, "another one")
+    until(lambda: domain.output.stats().buffered_packets == 2, "a second buffered datagram")
     domain.output.release(closed)
     until(lambda: datagrams.received()[1:], "the first of them")
     assert datagrams.received()[1:] == ["in epoch 1"]
@@ -145,7 +145,7 @@ def test_hotplugged_vif_is_buffered_from_first_packet(
         client.settimeout(TIMEOUT)
         held = domain.output.stats().buffered_packets
         new.send(FRAME)
-        until(lambda: domain.output.stats().buffered_packets > held, "a frame of the new vif that is held")
+        until(lambda: domain.output.stats().buffered_packets > held, "a frame of the new vif to be buffered")
         domain.output.unplug()
         while client.recv(2000) != FRAME:
             pass
@@ -162,7 +162,7 @@ def test_emulated_nic_is_buffered(dom0: Dom0, attach: Callable[..., Attached], n
         client.settimeout(TIMEOUT)
         held = domain.output.stats().buffered_packets
         sender.send(FRAME)
-        until(lambda: domain.output.stats().buffered_packets > held, "a frame of the emulated card that is held")
+        until(lambda: domain.output.stats().buffered_packets > held, "a frame of the emulated card to be buffered")
         domain.output.unplug()
         while client.recv(2000) != FRAME:
             pass

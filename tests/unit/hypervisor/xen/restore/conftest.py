@@ -38,8 +38,8 @@ def make(xen: FakeDomains) -> Iterator[Callable[..., XlRestorer]]:
     made: list[XlRestorer] = []
 
     def make(limits: XlTimeouts = PATIENT, clock: Callable[[], float] = time.monotonic) -> XlRestorer:
-        activations = failover_log_in(xen.folder)
-        made.append(XlRestorer(xen, xen.folder / "notes", activations, limits=limits, clock=clock))
+        failover_log = failover_log_in(xen.folder)
+        made.append(XlRestorer(xen, xen.folder / "incoming", failover_log, limits=limits, clock=clock))
         made[-1].set_guest(INFO, STATIC)
         return made[-1]
 

@@ -64,7 +64,7 @@ def expected_memory() -> Pages:
     return guest.memory
 
 
-def left(xen: FakeDomains) -> FailoverRecord:
+def stored(xen: FakeDomains) -> FailoverRecord:
     found = failover_log_in(xen.folder).load(UUID)
     assert found is not None
     return found
@@ -91,7 +91,7 @@ def test_crash_never_starts_guest(
     die(xen, point)
     if here:
         until(lambda: (xen.get(UUID) or {}).get("name") == "guest", "xl has not finished it")
-        assert (xen.the(UUID)["epochs"], xen.the(UUID)["pauses"]) == (epochs, 1), "held"
+        assert (xen.the(UUID)["epochs"], xen.the(UUID)["pauses"]) == (epochs, 1), "the extra pause"
     else:
         until(lambda: xen.get(UUID) is None, "xl has not aborted")
     guest.run()
@@ -112,7 +112,7 @@ def test_purge_destroys_orphaned_domain(xen: FakeDomains, make: Callable[..., Xl
     assert xen.get(UUID) is not None, "it may be all that is left of the guest"
     restorer.purge(UUID)
     assert xen.get(UUID) is None
-    assert not list((xen.folder / "notes").iterdir())
+    assert not list((xen.folder / "incoming").iterdir())
 
 
 @pytest.mark.parametrize(("domid", "pauses"), [(9, 1), (3, 0)])
@@ -123,7 +123,7 @@ def test_purge_keeps_migrated_or_running_domain(
     xen.put(UUID, domid=domid, name="guest--incoming", pauses=pauses)
     restorer.purge(UUID)
     assert xen.get(UUID) is not None
-    assert not list((xen.folder / "notes").iterdir())
+    assert not list((xen.folder / "incoming").iterdir())
 
 
 def test_purge_keeps_possible_orphan_and_its_incoming_file(xen: FakeDomains, restorer: XlRestorer) -> None:
@@ -155,16 +155,16 @@ class RacingDomains:
 
 def test_orphan_unpaused_concurrently_is_not_destroyed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The log message offers `xl unpause` to the operator."""
-    notes = IncomingFiles(tmp_path)
-    notes.write(UUID)
+    files = IncomingFiles(tmp_path)
+    files.write(UUID)
     domains: Any = RacingDomains()
     with pytest.raises(HypervisorError, match=r"Domain 4 .* already exists"):
-        UuidReservation(domains, notes, UUID, XlTimeouts()).acquire()
+        UuidReservation(domains, files, UUID, XlTimeouts()).acquire()
 
-    notes.write(UUID, identify(), 3)
+    files.write(UUID, identify(), 3)
     domains = RacingDomains()
     monkeypatch.setattr(orphans, "stop_builder", lambda *_: domains.unpause_all())  # stop_builder() takes time
-    UuidReservation(domains, notes, UUID, XlTimeouts()).cancel()
+    UuidReservation(domains, files, UUID, XlTimeouts()).cancel()
     assert len(domains.here) == 2
 
 
@@ -179,17 +179,17 @@ def test_resume_with_uncertain_epoch_leaves_domain_paused_and_raises(
     until(lambda: (xen.get(UUID) or {}).get("name") == "guest", "xl has not finished it")
     number = xen.the(UUID)["domid"]
     restorer = make()
-    assert left(xen).phase is FailoverPhase.FEEDING
+    assert stored(xen).phase is FailoverPhase.FEEDING
     for _ in range(2):
         with pytest.raises(
             HypervisorError,
             match=rf"guest is not running\. .*192\.0\.2\.1.*epoch 3, .*`xl unpause {number}`\. "
             rf"Otherwise run `xl destroy {number}`",
         ):
-            restorer.resume(left(xen))
+            restorer.resume(stored(xen))
         assert xen.the(UUID)["pauses"] == 1
     xen.add_pauses(UUID, -1)
-    assert restorer.resume(left(xen)) == number, "the operator has unpaused it"
+    assert restorer.resume(stored(xen)) == number, "the operator has unpaused it"
 
 
 @pytest.mark.parametrize(
@@ -206,16 +206,16 @@ def test_resume_with_complete_epoch_unpauses_domain(
     xen: FakeDomains, make: Callable[..., XlRestorer], point: str, phase: FailoverPhase
 ) -> None:
     die(xen, point)
-    assert left(xen).phase is phase
-    assert make().resume(left(xen)) == xen.the(UUID)["domid"]
+    assert stored(xen).phase is phase
+    assert make().resume(stored(xen)) == xen.the(UUID)["domid"]
     assert (xen.the(UUID)["name"], xen.the(UUID)["pauses"]) == ("guest", 0)
     assert xen.the(UUID)["epochs"] == EPOCH
     memory = xen.pages(UUID)
     expected = expected_memory()
     assert {pfn: memory[pfn] for pfn in expected} == expected
     assert xen.devices(UUID) == devices(EPOCH)
-    assert not list((xen.folder / "notes").iterdir())
-    assert make().resume(left(xen)) == xen.the(UUID)["domid"], "idempotent"
+    assert not list((xen.folder / "incoming").iterdir())
+    assert make().resume(stored(xen)) == xen.the(UUID)["domid"], "idempotent"
 
 
 @pytest.mark.parametrize("point", ["xl.before-release", "xl.incoming-removed", "xl.after-release"])
@@ -224,7 +224,7 @@ def test_resume_after_second_crash_finishes_failover(
 ) -> None:
     die(xen, "xl.sealed")
     die(xen, point)
-    assert make().resume(left(xen)) == xen.the(UUID)["domid"]
+    assert make().resume(stored(xen)) == xen.the(UUID)["domid"]
     assert runs(xen)
 
 
@@ -234,7 +234,7 @@ def test_resume_of_paused_failover_keeps_domain_paused(
 ) -> None:
     (xen.folder / "paused").touch()
     die(xen, point)
-    assert make().resume(left(xen)) == xen.the(UUID)["domid"]
+    assert make().resume(stored(xen)) == xen.the(UUID)["domid"]
     assert (xen.the(UUID)["name"], xen.the(UUID)["pauses"]) == ("guest", 1)
 
 
@@ -245,7 +245,7 @@ def test_resume_kills_hung_xl_and_distrusts_its_domain(xen: FakeDomains, make: C
     builder = restorer._incoming_files.builder(UUID)
     assert builder is not None
     with pytest.raises(HypervisorError, match="incomplete if its name ends in --incoming"):
-        restorer.resume(left(xen))
+        restorer.resume(stored(xen))
     assert xen.the(UUID)["pauses"] == 2
     with pytest.raises(ProcessLookupError):
         identify(builder.pid)
@@ -256,20 +256,20 @@ def test_resume_without_domain_kills_earlier_xl(
 ) -> None:
     restorer = make(HASTY)
     restorer._incoming_files.write(UUID, identify(old_xl.pid))
-    with pytest.raises(HypervisorError, match="nobody runs guest"):
+    with pytest.raises(HypervisorError, match="guest is not running on either host"):
         restorer.resume(fenced(EPOCH))
     assert old_xl.wait(PATIENCE) == -signal.SIGKILL
 
 
 def test_resume_without_domain_reports_lost_epoch(xen: FakeDomains, make: Callable[..., XlRestorer]) -> None:
-    with pytest.raises(HypervisorError, match=r"lost with the process that died.*nobody runs guest"):
+    with pytest.raises(HypervisorError, match=r"lost because the secondary died.*guest is not running on either host"):
         make().resume(fenced(EPOCH))
-    with pytest.raises(HypervisorError, match=r"lost with the memory of this machine"):
+    with pytest.raises(HypervisorError, match=r"lost because this host was rebooted"):
         make().resume(replace(fenced(EPOCH), boot_id="before"))
 
 
 @pytest.mark.parametrize(
-    "note",
+    "record",
     [
         replace(fenced(EPOCH, phase=FailoverPhase.SEALED), domid=4),
         replace(fenced(EPOCH, phase=FailoverPhase.FINISHED), domid=4),
@@ -278,11 +278,11 @@ def test_resume_without_domain_reports_lost_epoch(xen: FakeDomains, make: Callab
     ],
 )
 def test_resume_does_not_unpause_domain_unknown_to_record(
-    xen: FakeDomains, make: Callable[..., XlRestorer], note: FailoverRecord
+    xen: FakeDomains, make: Callable[..., XlRestorer], record: FailoverRecord
 ) -> None:
     xen.put(UUID, domid=3, name="guest", pauses=1)
     with pytest.raises(HypervisorError, match="not started automatically"):
-        make().resume(note)
+        make().resume(record)
     assert xen.the(UUID)["pauses"] == 1
 
 
@@ -290,8 +290,8 @@ def test_failed_start_resets_record_to_feeding(xen: FakeDomains, guest: Guest, m
     """The domain is lost after the seal. The record must not claim that a complete domain exists."""
     xen.inject("no-finish")
     guest.run()
-    activations = failover_log_in(xen.folder)
-    activations.begin(fenced(guest.epoch))
+    failover_log = failover_log_in(xen.folder)
+    failover_log.begin(fenced(guest.epoch))
     with pytest.raises(HypervisorError, match="did not finish the domain"):
         make(HASTY).start(INFO, guest.replica, paused=False)
-    assert left(xen) == fenced(guest.epoch)
+    assert stored(xen) == fenced(guest.epoch)

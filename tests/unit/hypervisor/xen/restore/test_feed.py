@@ -82,11 +82,11 @@ def test_sealed_epoch_equals_committed_epoch_with_concurrent_commits(guest: Gues
         nonlocal left
         if left and chance.random() < 0.3:
             left -= 1
-            guest.run(chance.choice((1, 40, 300)), live=chance.choice((0, 20)))
+            guest.run(chance.choice((1, 40, 300)), precopy=chance.choice((0, 20)))
 
     guest.run(NR_PFNS)
     receiver = FakeReceiver(happen)
-    feed = Feed(lambda stop: receiver, RESERVATION, INFO, STATIC, guest.replica, PATIENT)  # type: ignore[arg-type, return-value]  # the recorder
+    feed = Feed(lambda stop: receiver, RESERVATION, INFO, STATIC, guest.replica, PATIENT)  # type: ignore[arg-type, return-value]  # a fake
     try:
         for _ in range(4):
             feed.committed()
@@ -116,7 +116,7 @@ def test_feed_that_never_catches_up_is_aborted(guest: Guest) -> None:
     guest.run(NR_PFNS)
     receiver = FakeReceiver(happen)
     small = replace(INFO, ram_pages=20)
-    feed = Feed(lambda stop: receiver, RESERVATION, small, STATIC, guest.replica, PATIENT)  # type: ignore[arg-type, return-value]  # the recorder
+    feed = Feed(lambda stop: receiver, RESERVATION, small, STATIC, guest.replica, PATIENT)  # type: ignore[arg-type, return-value]  # a fake
     try:
         until(lambda: receiver.seals, "not fed")
         guest.run(5)

@@ -118,10 +118,10 @@ def test_resume_announces_guest(
     """The process that unpaused the guest may have died before announcing it."""
     network.ready.set()
     xen.put(UUID, domid=3, name="guest", pauses=pauses)
-    activations = failover_log_in(xen.folder)
-    activations.begin(fenced(1))
-    activations.advance(UUID, FailoverPhase.SEALED, domid=3, paused=False)
-    left = activations.load(UUID)
+    failover_log = failover_log_in(xen.folder)
+    failover_log.begin(fenced(1))
+    failover_log.advance(UUID, FailoverPhase.SEALED, domid=3, paused=False)
+    left = failover_log.load(UUID)
     assert left is not None
     assert make().resume(left) == 3
     until(lambda: network.sent == [CARDS, CARDS], "announcements")

@@ -75,7 +75,7 @@ def test_catch_up_with_trickling_xl_times_out(xen: FakeDomains, guest: Guest, ma
     restorer.committed(guest.replica)
     feed = restorer._feed
     assert feed is not None
-    until(lambda: feed.sent > 40 * 4096 and feed.receive.unread > 1 << 19, "not on its way")
+    until(lambda: feed.sent > 40 * 4096 and feed.receiver.unread > 1 << 19, "not on its way")
     with pytest.raises(HypervisorError, match=r"xl did not apply epoch 2 within \d"):
         feed.catch_up(0.5)
     (xen.folder / "faults" / "drip").unlink()
@@ -85,7 +85,7 @@ def test_catch_up_with_trickling_xl_times_out(xen: FakeDomains, guest: Guest, ma
 
 def test_abort_with_unkillable_xl_destroys_domain_and_raises(xen: FakeDomains) -> None:
     xen.put(UUID, domid=3, name="guest--incoming", pauses=2)
-    receive = XlReceiver(xen, UUID, limits=HASTY)
+    receiver = XlReceiver(xen, UUID, limits=HASTY)
 
     class Undead:
         """A process that SIGKILL does not end."""
@@ -99,11 +99,11 @@ def test_abort_with_unkillable_xl_destroys_domain_and_raises(xen: FakeDomains) -
         def wait(self, timeout: float) -> int:
             raise subprocess.TimeoutExpired("xl", timeout)
 
-    receive._process = Undead()  # type: ignore[assignment]
+    receiver._process = Undead()  # type: ignore[assignment]
     with pytest.raises(HypervisorError, match=r"hangs in the kernel\. This host may have to be"):
-        receive.abort()
+        receiver.abort()
     assert xen.get(UUID) is None
-    receive.abort()
+    receiver.abort()
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_feed_failure_after_applied_epoch_is_no_problem(
         xen.inject("die-at-epoch", "2")
         guest.run()
         restorer.committed(guest.replica)
-        until(lambda: restorer._feed is not None and not restorer._feed.alive, "it lives")
+        until(lambda: restorer._feed is not None and not restorer._feed.alive, "the feed is still running")
         (xen.folder / "faults" / "die-at-epoch").unlink()
         guest.run()
         restorer.committed(guest.replica)

@@ -23,53 +23,53 @@ from tests.support.fakes.xl_guest import CONFIG, HASTY, PATIENCE, PATIENT, STATI
 from tests.support.processes import until
 
 
-def start(receive: XlReceiver) -> None:
+def start(receiver: XlReceiver) -> None:
     """Start xl, and send the headers from which it creates the domain."""
     parts: list[object] = []
-    receive.start()
+    receiver.start()
     RemusStream(parts.append).begin(CONFIG, STATIC)
-    receive.feed(parts.pop())  # type: ignore[arg-type]  # octets
+    receiver.feed(parts.pop())  # type: ignore[arg-type]  # bytes-like
 
 
-def begin(receive: XlReceiver) -> None:
-    start(receive)
-    receive.hold()
+def start_and_hold(receiver: XlReceiver) -> None:
+    start(receiver)
+    receiver.hold()
 
 
 def one_page(pfn: int) -> bytes:
     return record(RecordType.PAGE_DATA, struct.pack("<IIQ", 1, 0, pfn) + bytes(4096))
 
 
-def apply(receive: XlReceiver, epoch: int) -> None:
+def apply(receiver: XlReceiver, epoch: int) -> None:
     """Send and apply an epoch of one page."""
-    receive.feed(one_page(epoch))
-    receive.feed(tail(epoch))
-    receive.seal(seal(devices(epoch)), tail(epoch))
-    receive.wait_applied(PATIENCE)
+    receiver.feed(one_page(epoch))
+    receiver.feed(tail(epoch))
+    receiver.seal(seal(devices(epoch)), tail(epoch))
+    receiver.wait_applied(PATIENCE)
 
 
 def test_unread_probe_means_epoch_is_not_applied(xen: FakeDomains) -> None:
-    receive = XlReceiver(xen, UUID, limits=PATIENT)
+    receiver = XlReceiver(xen, UUID, limits=PATIENT)
     os.mkfifo(xen.folder / "faults" / "gate-open")
     xen.inject("gate")
     try:
-        begin(receive)
+        start_and_hold(receiver)
         for epoch in (1, 2):
-            receive.feed(one_page(epoch))
-            receive.feed(tail(epoch))
-            receive.seal(seal(devices(epoch)), tail(epoch))
+            receiver.feed(one_page(epoch))
+            receiver.feed(tail(epoch))
+            receiver.seal(seal(devices(epoch)), tail(epoch))
             if epoch == 2:
-                until(lambda: receive.unread == 8, "CHECKPOINT_END has not been read")
+                until(lambda: receiver.unread == 8, "CHECKPOINT_END has not been read")
                 with pytest.raises(HypervisorError, match="has not applied an epoch"):
-                    receive.wait_applied(0.05)
+                    receiver.wait_applied(0.05)
                 (xen.folder / "faults" / "gate-open").write_bytes(b"1")
-            receive.wait_applied(PATIENCE)
+            receiver.wait_applied(PATIENCE)
             domain = xen.the(UUID)
             assert domain["epochs"] == epoch
-        assert receive.finish() == receive.domid
+        assert receiver.finish() == receiver.domid
         assert set(xen.pages(UUID)) == {1, 2}
     finally:
-        receive.abort()
+        receiver.abort()
 
 
 def test_wait_applied_after_sigstop_of_secondary_does_not_time_out(xen: FakeDomains) -> None:
@@ -78,130 +78,130 @@ def test_wait_applied_after_sigstop_of_secondary_does_not_time_out(xen: FakeDoma
 
     def after_the_stop() -> float:
         (xen.folder / "faults" / "gate-open").write_bytes(b"1")
-        until(lambda: not receive.unread, "xl has not applied the epoch")
+        until(lambda: not receiver.unread, "xl has not applied the epoch")
         return 3600.0
 
-    receive = XlReceiver(xen, UUID, limits=PATIENT, clock=lambda: readings.pop(0)() if readings else 0.0)
+    receiver = XlReceiver(xen, UUID, limits=PATIENT, clock=lambda: readings.pop(0)() if readings else 0.0)
     os.mkfifo(xen.folder / "faults" / "gate-open")
     xen.inject("gate")
     try:
-        begin(receive)
-        apply(receive, 1)
-        receive.feed(tail(2))
-        receive.seal(seal(devices(2)), tail(2))
+        start_and_hold(receiver)
+        apply(receiver, 1)
+        receiver.feed(tail(2))
+        receiver.seal(seal(devices(2)), tail(2))
         readings += [lambda: 0.0, after_the_stop]
-        receive.wait_applied(PATIENCE)
+        receiver.wait_applied(PATIENCE)
         assert xen.the(UUID)["epochs"] == 2
     finally:
-        receive.abort()
+        receiver.abort()
 
 
 def test_per_epoch_messages_do_not_displace_error_output(xen: FakeDomains) -> None:
-    receive = XlReceiver(xen, UUID, limits=PATIENT)
+    receiver = XlReceiver(xen, UUID, limits=PATIENT)
     xen.inject("die-at-epoch", str(LINES_KEPT))
     try:
-        begin(receive)
+        start_and_hold(receiver)
         for epoch in range(1, LINES_KEPT):
-            apply(receive, epoch)
+            apply(receiver, epoch)
         with pytest.raises(HypervisorError, match=r"Last output: .*Ready to receive domain.*something broke"):
-            apply(receive, LINES_KEPT)
+            apply(receiver, LINES_KEPT)
     finally:
-        receive.abort()
+        receiver.abort()
 
 
 @pytest.mark.parametrize("by", ["secondary", "operator"])
 def test_release_of_already_unpaused_domain_succeeds(xen: FakeDomains, by: str) -> None:
     """Xen refuses to unpause a running domain. Treating that as a failure would destroy and rebuild the guest."""
-    receive = XlReceiver(xen, UUID, limits=PATIENT)
+    receiver = XlReceiver(xen, UUID, limits=PATIENT)
     try:
-        begin(receive)
-        receive.feed(one_page(1))
-        receive.feed(tail(1))
-        receive.seal(seal(devices(1)), tail(1))
-        domid = receive.finish()
+        start_and_hold(receiver)
+        receiver.feed(one_page(1))
+        receiver.feed(tail(1))
+        receiver.seal(seal(devices(1)), tail(1))
+        domid = receiver.finish()
         if by == "operator":
             xen.unpause(domid)
-        receive.release()
+        receiver.release()
         found = xen.find(UUID)
         assert found is not None
         assert not found.paused
         xen.pause(domid)
         xen.pause(domid)
-        receive.release()
+        receiver.release()
         found = xen.find(UUID)
         assert found is not None
         assert found.paused, "another pause remains"
     finally:
-        receive.abort()
+        receiver.abort()
 
 
 def test_stalled_xl_times_out_without_partial_seal(xen: FakeDomains) -> None:
-    receive = XlReceiver(xen, UUID, limits=HASTY)
+    receiver = XlReceiver(xen, UUID, limits=HASTY)
     try:
-        begin(receive)
+        start_and_hold(receiver)
         domain = xen.the(UUID)
         os.kill(domain["xl"], signal.SIGSTOP)
         with pytest.raises(HypervisorError, match="read nothing for"):
-            receive.feed(one_page(1) * 2000)  # more than any pipe takes
-        full = receive.unread
+            receiver.feed(one_page(1) * 2000)  # more than any pipe takes
+        full = receiver.unread
         with pytest.raises(HypervisorError, match="read nothing for"):
-            receive.seal(seal(devices(1)), tail(1))
-        assert receive.unread == full, "all of the seal or nothing"
+            receiver.seal(seal(devices(1)), tail(1))
+        assert receiver.unread == full, "all of the seal or nothing"
     finally:
-        receive.abort()
+        receiver.abort()
     assert xen.get(UUID) is None
 
 
 def test_interrupt_ends_wait_immediately(xen: FakeDomains) -> None:
     interrupt = os.eventfd(0)
-    receive = XlReceiver(xen, UUID, interrupt=interrupt, limits=PATIENT)
+    receiver = XlReceiver(xen, UUID, interrupt=interrupt, limits=PATIENT)
     try:
-        begin(receive)
+        start_and_hold(receiver)
         os.eventfd_write(interrupt, 1)
         with pytest.raises(InterruptedFeedError):
-            receive.wait(receive._exited)
+            receiver.wait(receiver._exited)
     finally:
-        receive.abort()
+        receiver.abort()
         os.close(interrupt)
 
 
 def test_hold_ignores_nameless_domain(xen: FakeDomains) -> None:
     """libxl may replace a nameless domain. The replacement would have no extra pause, and run if the secondary died."""
-    receive = XlReceiver(xen, UUID, limits=HASTY)
+    receiver = XlReceiver(xen, UUID, limits=HASTY)
     xen.inject("no-domain")
     try:
-        start(receive)
+        start(receiver)
         xen.put(UUID, domid=3, name="", pauses=1)
         with pytest.raises(HypervisorError, match="created no domain"):
-            receive.hold()
+            receiver.hold()
         found = xen.the(UUID)
         assert found["pauses"] == 1
     finally:
-        receive.abort()
+        receiver.abort()
     assert xen.get(UUID) is None, "nor is it left behind"
 
 
 def test_abort_keeps_foreign_domain_with_same_uuid(xen: FakeDomains) -> None:
     """The other domain may be arriving by `xl migrate`, after an operator has destroyed the warm domain."""
-    receive = XlReceiver(xen, UUID, limits=PATIENT)
-    begin(receive)
+    receiver = XlReceiver(xen, UUID, limits=PATIENT)
+    start_and_hold(receiver)
     xen.put(UUID, domid=77)
-    receive.abort()
+    receiver.abort()
     assert xen.get(UUID) is not None
 
 
 def test_xl_does_not_inherit_oom_protection(xen: FakeDomains) -> None:
     ours = Path("/proc/self/oom_score_adj")
     before = ours.read_text()
-    receive = XlReceiver(xen, UUID, limits=PATIENT)
+    receiver = XlReceiver(xen, UUID, limits=PATIENT)
     ours.write_text("7")
     try:
-        receive.start()
-        assert receive.identity is not None
-        assert Path(f"/proc/{receive.identity.pid}/oom_score_adj").read_text() == "0\n"
+        receiver.start()
+        assert receiver.identity is not None
+        assert Path(f"/proc/{receiver.identity.pid}/oom_score_adj").read_text() == "0\n"
     finally:
         ours.write_text(before)
-        receive.abort()
+        receiver.abort()
 
 
 def test_stderr_kept_open_by_helper_is_not_closed_early(
@@ -213,8 +213,8 @@ def test_stderr_kept_open_by_helper_is_not_closed_early(
     os.mkfifo(gate)
     late = f"setsid sh -c 'read line < {gate}; echo a late word >&2' &"
     script(tmp_path / "bin" / "xl", f"{late}\nprintf %s '{BANNER.decode()}'\nexec sleep 600")
-    receive = XlReceiver(xen, UUID, limits=PATIENT)
-    receive.start()
+    receiver = XlReceiver(xen, UUID, limits=PATIENT)
+    receiver.start()
     opened: list[int] = []
 
     def waits() -> bool:
@@ -223,7 +223,7 @@ def test_stderr_kept_open_by_helper_is_not_closed_early(
         return bool(opened)
 
     until(waits, "the process that outlives xl")
-    receive.abort()
+    receiver.abort()
     (tmp_path / "other").write_text("not for xl's reader\n" * 100)
     with os.fdopen(opened[0], "w") as go, ExitStack() as files:
         for _ in range(20):  # one of them would have its number

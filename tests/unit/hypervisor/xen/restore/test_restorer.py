@@ -34,7 +34,7 @@ from tests.support.fakes.xl_guest import (
 )
 from tests.support.processes import until
 
-ROOMY = f'{{"c_info":{{"name":"guest","uuid":"{UUID}"}},"b_info":{{"target_memkb":8000}}}}'
+LARGER = f'{{"c_info":{{"name":"guest","uuid":"{UUID}"}},"b_info":{{"target_memkb":8000}}}}'
 
 # ---------------------------------------------------------------- normal promotion
 
@@ -42,8 +42,8 @@ ROOMY = f'{{"c_info":{{"name":"guest","uuid":"{UUID}"}},"b_info":{{"target_memkb
 def test_start_from_warm_domain_restores_last_committed_epoch(
     xen: FakeDomains, guest: Guest, restorer: XlRestorer
 ) -> None:
-    for live in (0, 30, 0, 50, 0, 0, 20):
-        epoch = guest.run(live=live)
+    for precopy in (0, 30, 0, 50, 0, 0, 20):
+        epoch = guest.run(precopy=precopy)
         restorer.committed(guest.replica)
         if epoch % 2:
             until(lambda: restorer.status().applied_epoch == guest.epoch, "not applied")
@@ -52,14 +52,14 @@ def test_start_from_warm_domain_restores_last_committed_epoch(
     domain = xen.the(UUID)
     assert (started.domid, domain["name"], domain["pauses"]) == (domain["domid"], "guest", 0)
     assert_restored(xen, guest)
-    assert not list((xen.folder / "notes").iterdir())
+    assert not list((xen.folder / "incoming").iterdir())
 
 
 def test_start_without_warm_domain_builds_from_image(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
 ) -> None:
     guest.run(300)
-    guest.run(live=20)
+    guest.run(precopy=20)
     make().start(INFO, guest.replica, paused=False)
     assert runs(xen)
     assert_restored(xen, guest)
@@ -83,14 +83,14 @@ def test_ballooned_down_guest_keeps_its_size(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], *, warm: bool
 ) -> None:
     """xl sets the balloon target from the start of the session, so the guest would grow back."""
-    begun = replace(INFO, config={**INFO.config, "xl": ROOMY})
+    initial = replace(INFO, config={**INFO.config, "xl": LARGER})
     restorer = make()
-    restorer.set_guest(begun, STATIC)
+    restorer.set_guest(initial, STATIC)
     guest.run(300)
     if warm:
         restorer.committed(guest.replica)
         until(lambda: restorer.status().applied_epoch == 1, "not applied")
-    restorer.start(begun, guest.replica, paused=False)
+    restorer.start(initial, guest.replica, paused=False)
     domain = xen.the(UUID)
     assert domain["target"] == len(guest.memory) * 4
 
@@ -102,7 +102,7 @@ def test_discard_leaves_no_domain(xen: FakeDomains, guest: Guest, restorer: XlRe
     restorer.discard()
     assert xen.get(UUID) is None
     assert guest.replica.changed is None
-    assert not list((xen.folder / "notes").iterdir())
+    assert not list((xen.folder / "incoming").iterdir())
 
 
 def test_new_guest_description_discards_warm_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
@@ -171,9 +171,9 @@ def test_domain_of_running_secondary_process_is_kept(
 ) -> None:
     xen.put(UUID, domid=3, name="guest--incoming", pauses=2)
     guest.run()
-    (xen.folder / "notes").mkdir()
-    note = xen.folder / "notes" / f"incoming-{UUID}.json"
-    note.write_text(json.dumps({"uuid": UUID, "by": asdict(identify(os.getppid())), "builder": None}))
+    (xen.folder / "incoming").mkdir()
+    path = xen.folder / "incoming" / f"incoming-{UUID}.json"
+    path.write_text(json.dumps({"uuid": UUID, "by": asdict(identify(os.getppid())), "builder": None}))
     with pytest.raises(HypervisorError, match="already exists"):
         make().start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is not None
@@ -184,9 +184,9 @@ def test_earlier_xl_is_killed_before_new_xl_starts(
 ) -> None:
     """The old xl could still create a domain, which hold() would mistake for that of the new xl."""
     gone = replace(identify(), start_time=1)
-    (xen.folder / "notes").mkdir()
-    note = xen.folder / "notes" / f"incoming-{UUID}.json"
-    note.write_text(json.dumps({"uuid": UUID, "by": asdict(gone), "builder": asdict(identify(old_xl.pid))}))
+    (xen.folder / "incoming").mkdir()
+    path = xen.folder / "incoming" / f"incoming-{UUID}.json"
+    path.write_text(json.dumps({"uuid": UUID, "by": asdict(gone), "builder": asdict(identify(old_xl.pid))}))
     guest.run()
     make().start(INFO, guest.replica, paused=False)
     assert old_xl.wait(PATIENCE) == -signal.SIGKILL
@@ -221,7 +221,7 @@ def test_earlier_xl_of_running_guest_is_not_killed(
 def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
     warm_up(restorer, guest)
     assert restorer._feed is not None
-    assert restorer._incoming_files.builder(UUID) == restorer._feed.receive.identity is not None
+    assert restorer._incoming_files.builder(UUID) == restorer._feed.receiver.identity is not None
 
 
 # ---------------------------------------------------------------- xl dies, hangs, fails

@@ -76,8 +76,8 @@ def test_feed_sends_adjusted_configuration() -> None:
     replica: Any = SimpleNamespace(nr_pfns=1000, populated=populated, lock=threading.Lock(), changed=None)
     text = config(max_memkb=4000, target_memkb=400)
     info = DomainInfo(UUID, 4, "shop", 1000, 100, "xen", HostIdentity("b", 0, 0), {"xl": text})
-    receive: Any = Receive()
-    feed = Feed(lambda _: receive, RESERVATION, info, STATIC, replica, XlTimeouts())
+    receiver: Any = Receive()
+    feed = Feed(lambda _: receiver, RESERVATION, info, STATIC, replica, XlTimeouts())
     feed._thread.join()
     feed.close()
     assert feed.error is None
