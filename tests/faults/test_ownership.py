@@ -78,7 +78,7 @@ def diverge(alpha: Host, beta: Host) -> Daemon:
     beta.write(NEWER)
     beta.shut_down(guest)
     if (stale := alpha.try_boot()).process.poll() is not None:
-        assert_refused(stale, "That host has newer disks")
+        assert_refused(stale, "The peer has newer disks")
         assert "WRITES THAT ARE MISSING HERE" in alpha.do("standalone", *FORCE)
         alpha.boot()
     return secondary
@@ -189,10 +189,10 @@ def test_old_host_does_not_boot_after_failover(hosts: Hosts) -> None:
     alpha, beta = hosts
     guest, primary, secondary = protected(alpha, beta, timeout="1s")
     fail_over(beta, guest, primary, secondary)
-    assert_refused(alpha.try_boot(), "The guest runs there")
+    assert_refused(alpha.try_boot(), "The guest runs on the peer")
     forced = alpha.run("standalone", *FORCE)
     assert forced.returncode == OwnershipError.exit_code
-    assert "The guest runs there" in forced.stdout
+    assert "The guest runs on the peer" in forced.stdout
 
     assert secondary.stop() == 0
     assert_refused(alpha.try_boot(), f"checkpointd standalone {NAME} --force")

@@ -211,7 +211,7 @@ def test_failback_of_a_guest_with_a_disk_keeps_all_writes(rig: Rig) -> None:
     rest = unwritten_checksum(rig.a)
     there = fail_over(rig, running)
     machine.boot(rig.a.place, {"a": SUITES[machine.suite_of(rig.a)]}, print)
-    check_start_refused(rig, rig.a, "The guest runs there")
+    check_start_refused(rig, rig.a, "The guest runs on the peer")
     daemons.exchange_keys(rig.b, rig.a)
     with Rig(rig.b, rig.a) as reverse:
         reverse.secondary(name="reverse")

@@ -42,7 +42,7 @@ def test_running_skips_invalid_files(tmp_path: Path) -> None:
     with Registration(tmp_path, "primary", "4", domid=4, http=None, control_socket="/no/socket") as mine:
         whole = mine.path.read_text()
         for number, text in enumerate(
-            ["", "{", "[]", "3", whole[:-9], '{"schema": 1}', "[" * 5000, whole.replace(": 1,", ": 2,", 1)]
+            ["", "{", "[]", "3", whole[:-9], '{"schema": 1}', "[" * 5000, whole.replace(":1,", ":2,", 1)]
         ):
             (tmp_path / "daemons" / f"x{number}.json").write_text(text)
         (tmp_path / "daemons" / "directory.json").mkdir()

@@ -168,7 +168,7 @@ def test_refresh_raises_what_went_wrong(guest: Guest) -> None:
 
 def test_a_table_of_another_version_is_refused(guest: Guest) -> None:
     guest.lib.fake_abi(guest.handle, 1)
-    with pytest.raises(HypervisorError, match="install checkpointd again"):
+    with pytest.raises(HypervisorError, match="Reinstall checkpointd"):
         Mappings(guest.table, NR_PFNS, EXTENT * PAGE)
 
 

@@ -198,7 +198,7 @@ def test_a_stale_module_is_noticed(tmp_path: Path) -> None:
     native.check_up_to_date("checkpointd._native", compiled, copy)
     with (copy / "bitmap.c").open("a") as source:
         source.write("/* changed */\n")
-    with pytest.raises(NativeError, match=r"checkpointd\._native .*install checkpointd again"):
+    with pytest.raises(NativeError, match=r"checkpointd\._native .*Reinstall checkpointd"):
         native.check_up_to_date("checkpointd._native", compiled, copy)
     native.check_up_to_date("checkpointd._native", compiled, tmp_path)  # no sources: nothing to compare
 
