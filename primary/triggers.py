@@ -50,7 +50,7 @@ class TriggerThread:
             while self._stop.fd not in (ready := dict(poll.poll())):
                 for fd in ready:
                     with contextlib.suppress(BlockingIOError):
-                        os.eventfd_read(fd)
+                        os.read(fd, 1 << 16)  # drains an eventfd or a pipe
                         self._report(CheckpointRequested(self._signals[fd]))
         except OSError as error:
             self._report(error)

@@ -1,1 +1,1 @@
-"""Inspects volumes: block devices and raw files. This package does not depend on guests."""
+"""Inspects volumes, and intercepts and tracks the writes to them. Independent of the hypervisor."""

@@ -1,9 +1,8 @@
-"""Devices of the kernel's device-mapper: makes them, and exchanges what is behind them while a guest uses them.
+"""Creates device-mapper devices, and swaps their tables while a guest uses them.
 
-A device has a *table*, which says where its sectors are. Here a table has one row: `linear` is a volume as it is,
-`mirror` writes to a volume and to a second device. All calls are ioctls of /dev/mapper/control (linux/dm-ioctl.h), so
-that no other program is needed. Only small modules are imported, because xl waits for the hotplug script, which imports
-this one.
+A device's *table* maps its sectors. The tables here have one row: `linear` passes I/O to a volume, and `mirror` writes
+to a volume and to a second device. All calls are ioctls on /dev/mapper/control (linux/dm-ioctl.h), so dmsetup is not
+needed. The module imports little, because the hotplug script imports it while xl waits.
 """
 
 from __future__ import annotations
@@ -31,15 +30,15 @@ SECTOR: Final = 512  # bytes
 _HEAD: Final = struct.Struct("=3I I I I i I I I Q 128s 129s 7x")
 # struct dm_target_spec: sector_start, length, status, next, target_type
 _ROW: Final = struct.Struct("=Q Q i I 16s")
-_ANSWER: Final = 16 << 10  # bytes; one row is a few hundred
-_VERSION: Final = (4, 0, 0)  # of the interface; each newer kernel of the same 4 takes it
+_BUFFER: Final = 16 << 10  # bytes; one row needs a few hundred
+_VERSION: Final = (4, 0, 0)  # of the ioctl interface; every kernel with major version 4 accepts it
 _CREATE, _REMOVE, _SUSPEND, _INFO, _LOAD, _CLEAR, _STATUS, _MESSAGE, _ARM = 3, 4, 6, 7, 9, 10, 12, 14, 16
 _STOP: Final = 1 << 1  # DM_SUSPEND_FLAG: suspend the device; without it the same call resumes it
 _DEFERRED: Final = 1 << 17  # DM_DEFERRED_REMOVE: a device that is open is removed when it is closed
-_TABLE: Final = 1 << 4  # DM_STATUS_TABLE_FLAG: the table itself, not how it is
+_TABLE: Final = 1 << 4  # DM_STATUS_TABLE_FLAG: return the table instead of the status
 _SKIP_LOCKFS: Final = 1 << 10  # the file systems on the device are the guest's, and not mounted here
-_NOFLUSH: Final = 1 << 11  # writes that the old table could not finish go to the new one; else they end with an error
-# Tells udev, with each change, to make /dev/mapper/NAME and to leave the device alone otherwise. Else LVM would find
+_NOFLUSH: Final = 1 << 11  # writes that the old table could not complete are requeued to the new one instead of failing
+# Makes udev create /dev/mapper/NAME and otherwise ignore the device. Without this, LVM would find
 # the guest's volume groups, and activate them in dom0. (DM_UDEV_* of libdevmapper, in the upper half of the cookie.)
 _UDEV: Final = (0x40 | 0x2 | 0x4 | 0x8) << 16
 
@@ -48,19 +47,19 @@ Device = tuple[int, int]  # major and minor number
 
 
 class Table(NamedTuple):
-    """All sectors of a device, in one row."""
+    """A table with one row."""
 
     sectors: int
     kind: str  # the name of the kernel's target: linear, mirror
-    words: str  # its parameters
+    params: str
 
 
 class MirrorStatus(NamedTuple):
-    """How the mirror of a volume and a second device is."""
+    """The status of a mirror of a volume and a second device."""
 
     regions: int
-    in_sync: int  # regions that both devices have alike
-    devices: str  # a letter for each: A all is well, D a write failed, F a flush, R a read, S copying
+    in_sync: int  # regions that are identical on both devices
+    devices: str  # one letter per device: A alive; D write, F flush, R read or S sync failure
 
 
 def device_name(uuid: str, disk: str) -> str:
@@ -74,14 +73,14 @@ def guest_of(name: str) -> str:
 
 
 def create_linear(name: str, volume: str, size: int | None = None) -> Device:
-    """Make a device that is a block device as it is, and return its major and minor number. Raises OSError: EBUSY if
-    the name is taken, or if the volume is open exclusively. `size`: bytes of it to use; None: all.
+    """Create a linear device over a volume, and return its major and minor number. Raises OSError: EBUSY if the name
+    is taken, or if the volume is open exclusively. `size`: bytes of the volume to use; None: all.
     """
     return create(name, linear(size or size_of(volume), number_of(volume)))
 
 
 def create(name: str, table: Table) -> Device:
-    """Make a device with this table, and return its major and minor number. Raises OSError."""
+    """Create a device with this table, and return its major and minor number. Raises OSError."""
     _call(_CREATE, name)
     try:
         exchange(name, table)
@@ -97,38 +96,37 @@ def linear(size: int, volume: Device) -> Table:
 
 
 def mirrored(size: int, volume: Device, second: Device, region: int, log: Device | None, offset: int = 0) -> Table:
-    """Return the table by which each write goes to a volume and to a second device. `region`: bytes; the kernel copies
-    so much at a time. `log`: says which regions are still to be copied (dm_log.py); None: the devices are alike.
-    `offset`: where the disk starts on the second device, in bytes.
+    """Return the table that mirrors a volume to a second device. `region`: bytes that the kernel copies at a time.
+    `log`: lists the regions to copy (dm_log.py); None: the devices are in sync. `offset`: where the disk starts on the
+    second device, in bytes.
 
-    With `handle_errors` the kernel holds writes that one of the devices has refused until another table comes.
+    With `handle_errors`, the kernel blocks writes that have failed on one device until another table is loaded.
     """
     sectors = region // SECTOR
-    known = f"core 2 {sectors} nosync" if log is None else "disk 2 {}:{} {}".format(*log, sectors)
+    sync_log = f"core 2 {sectors} nosync" if log is None else "disk 2 {}:{} {}".format(*log, sectors)
     devices = "{}:{} 0 {}:{} {}".format(*volume, *second, offset // SECTOR)
-    return Table(size // SECTOR, "mirror", f"{known} 2 {devices} 1 handle_errors")
+    return Table(size // SECTOR, "mirror", f"{sync_log} 2 {devices} 1 handle_errors")
 
 
 def volume_of(table: Table) -> Device:
-    """Return the volume of a table that linear() or mirrored() has made."""
-    words = table.words.split()
-    # In a mirror's row the kind of log, its parameters and the number of devices come first.
-    at = 0 if table.kind == "linear" else int(words[1]) + 3
-    major, minor = words[at].split(":")
+    """Return the volume of a table from linear() or mirrored()."""
+    fields = table.params.split()
+    # In a mirror's row, the log type, its parameters and the number of devices come first.
+    at = 0 if table.kind == "linear" else int(fields[1]) + 3
+    major, minor = fields[at].split(":")
     return int(major), int(minor)
 
 
 def exchange(name: str, table: Table) -> None:
-    """Put another table behind a device. Writes meanwhile wait, and none is lost. Raises OSError, which says what
-    failed; the device then has the table that it had.
+    """Swap a device's table. Writes wait meanwhile, and none is lost. Raises OSError; the old table then stays.
 
-    The kernel suspends the device, changes the table and resumes the device in one call. So a process that is killed in
-    the midst leaves no suspended device behind.
+    The kernel suspends the device, swaps the table and resumes the device in one call, so killing the caller cannot
+    leave the device suspended.
     """
-    words = table.words.encode() + b"\0"
-    row = _ROW.pack(0, table.sectors, 0, 0, table.kind.encode()) + words + bytes(-len(words) % 8)
-    _call(_LOAD, name, row, rows=1, what=f"load the table '{table.kind} {table.words}' into")
-    # A signal would end the kernel's wait for writes that are on their way, and so the exchange.
+    params = table.params.encode() + b"\0"
+    row = _ROW.pack(0, table.sectors, 0, 0, table.kind.encode()) + params + bytes(-len(params) % 8)
+    _call(_LOAD, name, row, rows=1, what=f"load the table '{table.kind} {table.params}' into")
+    # A signal would interrupt the kernel's wait for writes in flight, and abort the swap.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         _call(
@@ -160,7 +158,7 @@ def reload_suspended(name: str, table: Table) -> None:
 
 
 def remove(name: str, *, deferred: bool = False) -> None:
-    """Remove a device. Its volume stays as it is. Raises OSError: ENXIO if there is none, EBUSY while somebody has it
+    """Remove a device without changing its volume. Raises OSError: ENXIO if there is none, EBUSY while it is
     open. With `deferred`, an open device is removed once it is closed instead.
     """
     _call(_REMOVE, name, flags=_DEFERRED * deferred, cookie=_UDEV)
@@ -174,16 +172,16 @@ def message(name: str, text: str) -> None:
 def status(name: str) -> list[str]:
     """Return the fields of the status line of a device's target. Raises OSError."""
     row = _row(name, 0)
-    if row is None or row.words == "Error":
+    if row is None or row.params == "Error":
         raise OSError(errno.ENXIO, os.strerror(errno.ENXIO), name)
-    return row.words.split()
+    return row.params.split()
 
 
 def names(prefix: str) -> list[str]:
-    """Return the names of all devices that begin so."""
+    """Return the names of all devices that start with `prefix`."""
     found = []
     for path in glob.glob("/sys/class/block/dm-*/dm/name"):
-        with suppress(FileNotFoundError), open(path, encoding="utf-8") as file:  # else it has just gone
+        with suppress(FileNotFoundError), open(path, encoding="utf-8") as file:  # the device was just removed
             found.append(file.read().rstrip("\n"))
     return sorted(name for name in found if name.startswith(prefix))
 
@@ -200,14 +198,14 @@ def read(name: str) -> Table | None:
 
 
 def mirror(name: str) -> MirrorStatus | None:
-    """Return how the device's mirror is. None: it has none."""
+    """Return the status of the device's mirror. None: it is no mirror."""
     row = _row(name, 0)
     if row is None or row.kind != "mirror":
         return None
-    words = row.words.split()  # "2 253:0 43:0 17/64 1 AA ...", the first word counts the devices
-    devices = int(words[0])
-    in_sync, regions = words[devices + 1].split("/")
-    return MirrorStatus(int(regions), int(in_sync), words[devices + 3])
+    fields = row.params.split()  # "2 253:0 43:0 17/64 1 AA ..."; the first field is the number of devices
+    devices = int(fields[0])
+    in_sync, regions = fields[devices + 1].split("/")
+    return MirrorStatus(int(regions), int(in_sync), fields[devices + 3])
 
 
 def number(name: str) -> Device:
@@ -238,7 +236,7 @@ def path_of(device: Device) -> str:
 
 
 def size_of(path: str) -> int:
-    """Return how many bytes the block device at a path has. Raises OSError."""
+    """Return the size in bytes of the block device at a path. Raises OSError."""
     return geometry.of_device(*number_of(path)).size
 
 
@@ -263,7 +261,7 @@ def device_over(volume: Path, root: Path = geometry.ROOT) -> str | None:
 
 
 class DeviceEvents:
-    """A descriptor that becomes readable when something happens to any device, such as an error of a mirror."""
+    """A descriptor that becomes readable on an event of any device, such as a mirror error."""
 
     def __init__(self) -> None:
         """Raises OSError."""
@@ -273,8 +271,8 @@ class DeviceEvents:
         return self._fd
 
     def clear(self) -> None:
-        """Make the descriptor unreadable until the next event. Look at the devices after this, not before."""
-        _ask(self._fd, _ARM, bytearray(_HEAD.pack(*_VERSION, _HEAD.size, 0, 0, 0, 0, 0, 0, 0, b"", b"")))
+        """Make the descriptor unreadable until the next event. Poll the devices after this call, not before."""
+        _ioctl(self._fd, _ARM, bytearray(_HEAD.pack(*_VERSION, _HEAD.size, 0, 0, 0, 0, 0, 0, 0, b"", b"")))
 
     def close(self) -> None:
         os.close(self._fd)
@@ -291,20 +289,20 @@ def _row(name: str, flags: int) -> Table | None:
     if not rows:
         return None
     _, sectors, _, _, target = _ROW.unpack_from(answer, start)
-    words = bytes(answer[start + _ROW.size :]).split(b"\0", 1)[0]
-    return Table(sectors, target.rstrip(b"\0").decode(), words.decode())
+    params = bytes(answer[start + _ROW.size :]).split(b"\0", 1)[0]
+    return Table(sectors, target.rstrip(b"\0").decode(), params.decode())
 
 
 def _call(
     command: int, name: str, data: bytes = b"", *, flags: int = 0, rows: int = 0, cookie: int = 0, what: str = ""
 ) -> bytearray:
-    """Make one call about a device, and return the kernel's answer. `what` is for the error's message."""
-    size = max(_HEAD.size + len(data), _ANSWER)
+    """Issue one command for a device, and return the kernel's reply. `what` describes it in error messages."""
+    size = max(_HEAD.size + len(data), _BUFFER)
     head = _HEAD.pack(*_VERSION, size, _HEAD.size, rows, 0, flags, cookie, 0, 0, name.encode(), b"")
     request = bytearray(head + data).ljust(size, b"\0")
     fd = os.open(CONTROL, os.O_RDWR | os.O_CLOEXEC)
     try:
-        _ask(fd, command, request)
+        _ioctl(fd, command, request)
     except OSError as error:
         reason = f"{os.strerror(error.errno or 0)} (to {what} the device)" if what else os.strerror(error.errno or 0)
         raise OSError(error.errno, reason, name) from None
@@ -313,6 +311,6 @@ def _call(
     return request
 
 
-def _ask(fd: int, command: int, request: bytearray) -> None:
-    """Make a call, whose answer takes the place of the request. Raises OSError."""
+def _ioctl(fd: int, command: int, request: bytearray) -> None:
+    """The reply overwrites the request. Raises OSError."""
     fcntl.ioctl(fd, 3 << 30 | _HEAD.size << 16 | 0xFD << 8 | command, request)

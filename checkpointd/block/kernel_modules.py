@@ -1,4 +1,4 @@
-"""Finds out whether dom0's kernel has the modules by which a guest's disks are replicated."""
+"""Checks that the kernel has the modules that disk replication needs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ MODULES: Final = ("dm-mirror", "nbd")
 
 
 def missing_modules(root: Path = Path("/")) -> tuple[str, ...]:
-    """Return the modules that this kernel neither has loaded nor could load. `root` has the folders sys and lib."""
+    """Return the modules that are neither loaded nor installed. `root` contains sys and lib."""
     installed = root / "lib/modules" / os.uname().release
     known = "".join(_read(installed / name) for name in ("modules.dep", "modules.builtin"))
     return tuple(

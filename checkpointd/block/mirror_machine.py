@@ -1,27 +1,27 @@
-"""Decides which table a guest's disk has, and in which order the tables change. (Pure; one Plan for each disk.)
+"""Decides which device-mapper table a guest's disk has, and in which order the tables change. Pure.
 
-The guest's disk is a device of device-mapper. Its table is either the administrator's volume alone, or a *mirror*: the
-kernel writes to the volume and to the *leg*, the process that records writes for the engine.
+The table is either the volume alone (linear), or a mirror of the volume and an NBD device, whose server records the
+writes for the engine.
 
-    LINEAR ◄──────── the leg has failed ────────┬───────────────┐
+    LINEAR ◄────── the NBD device has failed ───┬───────────────┐
       │                                         │               │
-      └─watch()─► MIRRORED ──regions lacking──► COPYING         │
+      └─watch()─► MIRRORED ──regions pending──► COPYING         │
                      │ ▲                        │               │
-                     │ └──watch(), none lacks───┘               │
+                     │ └──watch(), none pending─┘               │
                      └──────────────────────────────────────────┘
-    each ──the volume has failed──► FAILED
+    any state ──the volume has failed──► FAILED
 
-Two things hold at any time. A write of the guest that the leg does not see is known to be missing: its region waits to
-be copied, or the engine has been told that the record has a gap. And a leg that has failed leaves the table at once,
-because the kernel holds the guest's writes until then.
+There are two invariants. No write bypasses the NBD server undetected: either its region is pending, or the write log is
+marked as lost. And a failed NBD device is removed from the table immediately, because the kernel blocks the guest's
+writes until then.
 
-The kernel copies as fast as the volume can be read, and the standby takes records as fast as the network lets it. So
-the kernel is given a few regions at a time, and the next ones only once there is room for their records. Else the leg
-would give up recording, and the copy would never end. The next ones also wait if the copy is ahead of the rate that the
-user has set.
+The kernel copies as fast as the volume can be read, but the secondary receives only as fast as the network allows. So
+the kernel gets a few regions at a time, and the next ones only when the write log has space for them. Otherwise the
+write log would overflow, and the copy would never finish. The next regions also wait if the copy is ahead of the
+configured resync rate.
 
-The engine's end changes nothing: the leg goes on noting which regions are written to, and the next engine begins with
-the table that it finds.
+When the engine exits, the table stays. The NBD server continues to track the written regions, and the next engine
+starts from the table that it finds.
 """
 
 from __future__ import annotations
@@ -32,29 +32,27 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from checkpointd.block.dm import MirrorStatus
 
-HEALTHY: Final = "AA"  # Mirror.devices while neither volume nor leg has given an error
+HEALTHY: Final = "AA"  # MirrorStatus.devices while neither the volume nor the NBD device has returned an error
 
 
 class MirrorState(Enum):
-    LINEAR = "the volume alone: the guest's writes pass unseen"
-    COPYING = "volume and leg: the leg sees each write, and the kernel copies to it what the standby lacks"
-    MIRRORED = "volume and leg: the leg sees each write"
-    FAILED = "the volume alone, which has given an error: the disk is protected no more"
+    LINEAR = "the volume alone: writes are not recorded"
+    COPYING = "a mirror: writes are recorded, and the kernel copies out-of-sync regions to the NBD server"
+    MIRRORED = "a mirror: writes are recorded"
+    FAILED = "the volume alone, after it has returned an error: the disk is no longer protected"
 
 
 class MirrorStep(Enum):
-    """One thing that the driver (block/mirror.py) does. If a step fails, it leaves out the rest, and looks again
-    later.
-    """
+    """An action of the driver (mirror.py). If a step fails, the driver skips the rest and polls again later."""
 
-    GIVE_UP = "tell the engine that writes pass unseen from now on"
-    MARK_ALL = "note all regions as written to, because nobody knows which were"
-    TO_LINEAR = "exchange the table for the volume alone"
-    TO_MIRROR = "exchange the table for a mirror that copies nothing"
-    COPY_SOME = "exchange the table for a mirror that copies the next few of them"
+    MARK_LOST = "flag in the write log that writes are missing from now on"
+    MARK_ALL = "mark all regions as written, because writes were not recorded"
+    TO_LINEAR = "load a linear table"
+    TO_MIRROR = "load a mirror that copies nothing"
+    COPY_SOME = "load a mirror that copies the next pending regions"
 
 
-_REACHED: Final = {
+_STATE_AFTER: Final = {
     MirrorStep.TO_LINEAR: MirrorState.LINEAR,
     MirrorStep.TO_MIRROR: MirrorState.MIRRORED,
     MirrorStep.COPY_SOME: MirrorState.COPYING,
@@ -62,43 +60,42 @@ _REACHED: Final = {
 
 
 class MirrorMachine:
-    """Knows which table one disk has, and says by which steps to change it."""
+    """Tracks the table of one disk, and returns the steps that change it."""
 
     def __init__(self, state: MirrorState) -> None:
-        """`state`: what the device has now."""
+        """`state`: that of the device's current table."""
         self.state = state
-        self._volume_failed = False  # seen, and the table is still a mirror
+        self._volume_failed = False  # detected, but the table is still a mirror
 
     def watch(self, mirror: MirrorStatus | None) -> list[MirrorStep]:
-        """Return the steps after which the leg sees each write. The engine has begun to take records, and the leg may
-        be a new one. `mirror`: see look().
+        """Return the steps after which every write is recorded. The engine has started to read the write log, and the
+        NBD server may be a new one. `mirror`: see poll().
         """
         if self.state is MirrorState.FAILED:
             return []
         return [*[MirrorStep.MARK_ALL] * (mirror is None), MirrorStep.TO_MIRROR]
 
-    def look(self, mirror: MirrorStatus | None, *, lacking: bool, copy_allowance: bool) -> list[MirrorStep]:
-        """Return the steps that the state of the mirror calls for. `mirror`: what the kernel says of it; None: the
-        table is no mirror. `lacking`: the standby lacks regions of which the kernel still does not know.
-        `copy_allowance`: the next of them may be copied now.
+    def poll(self, mirror: MirrorStatus | None, *, pending: bool, may_copy: bool) -> list[MirrorStep]:
+        """Return the steps for the mirror's status; `mirror` is None if the table is no mirror. `pending`: there are
+        regions to copy that were not passed to the kernel yet.
+        `may_copy`: the next of them may be copied now.
         """
         if self.state in (MirrorState.LINEAR, MirrorState.FAILED):
             return []
-        if mirror is None:  # mirror_detach.py was here, because the leg was dead
+        if mirror is None:  # another process has called NbdServer.detach()
             self.state = MirrorState.LINEAR
-            return [MirrorStep.GIVE_UP]
+            return [MirrorStep.MARK_LOST]
         if mirror.devices != HEALTHY:
             self._volume_failed = mirror.devices[0] != HEALTHY[0]
-            return [MirrorStep.GIVE_UP, MirrorStep.TO_LINEAR]
+            return [MirrorStep.MARK_LOST, MirrorStep.TO_LINEAR]
         if mirror.in_sync != mirror.regions:
             return []
-        if lacking:
-            return [MirrorStep.COPY_SOME] if copy_allowance else []
+        if pending:
+            return [MirrorStep.COPY_SOME] if may_copy else []
         return [MirrorStep.TO_MIRROR] if self.state is MirrorState.COPYING else []
 
     def done(self, step: MirrorStep) -> None:
-        """Note that the driver has carried out a step."""
-        if step in _REACHED:
-            self.state = _REACHED[step]
+        """Record that the driver has performed a step."""
+        self.state = _STATE_AFTER.get(step, self.state)
         if step is MirrorStep.TO_LINEAR and self._volume_failed:
             self.state = MirrorState.FAILED

@@ -1,14 +1,15 @@
 """Connects the kernel's NBD devices to servers on this host, by generic netlink.
 
-Numbers have the names of <linux/nbd-netlink.h>, <linux/nbd.h> and <linux/genetlink.h>.
+The constants are named as in <linux/nbd-netlink.h>, <linux/nbd.h> and <linux/genetlink.h>.
 """
 
 from __future__ import annotations
 
 import struct
 import subprocess
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.netlink import NetlinkSocket, attribute, read_attributes
@@ -24,51 +25,63 @@ _INDEX, _SIZE_BYTES, _BLOCK_SIZE_BYTES, _TIMEOUT, _SERVER_FLAGS = 1, 2, 3, 4, 5
 _SOCKETS, _DEAD_CONN_TIMEOUT, _DEVICE_LIST, _BACKEND_IDENTIFIER = 7, 8, 9, 10
 _SOCK_ITEM = _SOCK_FD = _DEVICE_ITEM = _DEVICE_INDEX = 1
 _DEVICE_CONNECTED = 2
-_NBD_FLAG_HAS_FLAGS = 1  # and no others: the device has no cache to flush, and takes no discards
+_NBD_FLAG_HAS_FLAGS = 1  # no other flags: the device has no cache to flush, and does not support discard
 
 _MESSAGE = struct.Struct("=BBxx")  # struct genlmsghdr: command, version
 _VERSION = 1
 
 BLOCK: Final = 512  # bytes; the mirror takes the larger one of this and the sector size of the guest's volume
-# s; a server that owes an answer for so long counts as dead, and the kernel sends the request to the next one. It takes
-# no smaller value.
+# s; the kernel drops a server that does not reply within this time, and resends the request to the next one. This is
+# the smallest value that it accepts.
 TIMEOUT: Final = 1
-# s; the kernel keeps all requests for so long while there is no server. Then they fail, and the mirror holds what the
-# guest writes until the disk gets another table.
+# s for which the kernel queues requests while there is no server. Then they fail, and the mirror blocks the guest's
+# writes until the disk gets another table.
 DEAD_TIMEOUT: Final = 30
 # Bytes of zeros before and after the disk on its NBD device. The disk itself cannot be read there. The kernel, udev and
 # LVM probe the first and last few MiB of every block device, and would log I/O errors without these margins.
 MARGIN: Final = 16 << 20
 
 
-class Nbd(NetlinkSocket):
-    """The NBD devices of this host. Each is known by its index, as /dev/nbd0 is by 0. All calls raise OSError with the
-    kernel's reason.
+class NbdDevices(Protocol):
+    """The NBD devices of a host, by index: 0 is /dev/nbd0. Methods raise OSError, and HypervisorError if the kernel has
+    no NBD driver.
     """
 
-    def __init__(self) -> None:
-        """Raises HypervisorError if this kernel has no NBD."""
-        super().__init__(_NETLINK_GENERIC)
-        try:
-            self._family = self._find_family()
-        except FileNotFoundError:
-            loaded = subprocess.run(["modprobe", "nbd"], capture_output=True, text=True, check=False)
-            if loaded.returncode:
-                self.close()
-                raise HypervisorError(
-                    f"the kernel has no network block devices, by which disks are recorded: {loaded.stderr.strip()}"
-                ) from None
-            self._family = self._find_family()
-
-    def _find_family(self) -> int:
-        body = _MESSAGE.pack(_CTRL_CMD_GETFAMILY, _VERSION) + attribute(_CTRL_ATTR_FAMILY_NAME, b"nbd\0")
-        ((_, found),) = self.query(_GENL_ID_CTRL, 0, body, _MESSAGE.size)
-        return int(struct.unpack("=H", found[_CTRL_ATTR_FAMILY_ID])[0])
+    def find(self, prefix: str) -> dict[str, int]:
+        """Return the index of each device whose name starts with `prefix`, by the rest of its name."""
+        ...
 
     def connect(self, server: socket.socket, size: int, name: str) -> int:
-        """Make a free device a disk of `size` bytes that is served at the other end of this socket, and return its
-        index. `name` says whose it is, for find().
+        """Connect a free device of `size` bytes to the server at the other end of a socket, and return its index."""
+        ...
+
+    def reconnect(self, index: int, server: socket.socket, name: str) -> None:
+        """Give a connected device a new server. If the kernel has not yet noticed that the previous one is gone, it
+        closes the socket without reporting an error.
         """
+        ...
+
+    def disconnect(self, index: int) -> None:
+        """Free a device. Requests in flight fail. Idempotent."""
+        ...
+
+    def number(self, index: int) -> tuple[int, int]:
+        """Return the device's major and minor number."""
+        ...
+
+
+class KernelNbd:
+    """Implements NbdDevices with the kernel's driver, which is loaded on first use."""
+
+    def find(self, prefix: str) -> dict[str, int]:
+        found = {}
+        for file in Path("/sys/block").glob("nbd*/backend"):
+            with suppress(OSError):  # the device was just freed
+                if (name := file.read_text(encoding="utf-8").strip()).startswith(prefix):
+                    found[name.removeprefix(prefix)] = int(file.parent.name.removeprefix("nbd"))
+        return found
+
+    def connect(self, server: socket.socket, size: int, name: str) -> int:
         body = (
             _MESSAGE.pack(_NBD_CMD_CONNECT, _VERSION)
             + attribute(_SIZE_BYTES, struct.pack("=Q", size))
@@ -78,39 +91,54 @@ class Nbd(NetlinkSocket):
             + attribute(_DEAD_CONN_TIMEOUT, struct.pack("=Q", DEAD_TIMEOUT))
             + _served_at(server, name)
         )
-        ((_, found),) = self.query(self._family, 0, body, _MESSAGE.size)
+        with _NbdNetlink() as netlink:
+            ((_, found),) = netlink.query(netlink.family, 0, body, _MESSAGE.size)
         return int(struct.unpack("=I", found[_INDEX])[0])
 
     def reconnect(self, index: int, server: socket.socket, name: str) -> None:
-        """Give a connected device another server. If the kernel has not noticed yet that the one before is gone, it
-        lets go of this socket at once, and says nothing.
-        """
-        body = _MESSAGE.pack(_NBD_CMD_RECONFIGURE, _VERSION) + attribute(_INDEX, struct.pack("=I", index))
-        self.execute(self._family, 0, body + _served_at(server, name))
+        with _NbdNetlink() as netlink:
+            netlink.execute(netlink.family, 0, _command(_NBD_CMD_RECONFIGURE, index) + _served_at(server, name))
 
     def disconnect(self, index: int) -> None:
-        """Free a device. Requests that are under way fail. Does nothing if it is free."""
-        body = _MESSAGE.pack(_NBD_CMD_DISCONNECT, _VERSION) + attribute(_INDEX, struct.pack("=I", index))
-        self.execute(self._family, 0, body)
+        with _NbdNetlink() as netlink:
+            netlink.execute(netlink.family, 0, _command(_NBD_CMD_DISCONNECT, index))
 
     def is_connected(self, index: int) -> bool:
-        """Return whether a device is somebody's disk, though its server may be gone."""
-        body = _MESSAGE.pack(_NBD_CMD_STATUS, _VERSION) + attribute(_INDEX, struct.pack("=I", index))
-        ((_, found),) = self.query(self._family, 0, body, _MESSAGE.size)
+        """Return whether a device is in use. Its server may be gone."""
+        with _NbdNetlink() as netlink:
+            ((_, found),) = netlink.query(netlink.family, 0, _command(_NBD_CMD_STATUS, index), _MESSAGE.size)
         devices = read_attributes(found[_DEVICE_LIST])
         return bool(read_attributes(devices[_DEVICE_ITEM])[_DEVICE_CONNECTED][0]) if devices else False
 
-    def find(self, name: str) -> int | None:
-        """Return the index of the device that was connected with this name; None: there is none."""
-        for file in Path("/sys/block").glob("nbd*/backend"):
-            if file.read_text(encoding="utf-8").strip() == name:
-                return int(file.parent.name.removeprefix("nbd"))
-        return None
-
     def number(self, index: int) -> tuple[int, int]:
-        """Return the device's major and minor number."""
         major, minor = Path(f"/sys/block/nbd{index}/dev").read_text(encoding="ascii").split(":")
         return int(major), int(minor)
+
+
+class _NbdNetlink(NetlinkSocket):
+    """A generic netlink socket, and the number of the NBD driver's family."""
+
+    def __init__(self) -> None:
+        super().__init__(_NETLINK_GENERIC)
+        try:
+            self.family = self._find_family()
+        except FileNotFoundError:
+            loaded = subprocess.run(["modprobe", "nbd"], capture_output=True, text=True, check=False)
+            if loaded.returncode:
+                self.close()
+                raise HypervisorError(
+                    f"Cannot load the kernel module nbd: {loaded.stderr.strip()}. Disk replication requires it."
+                ) from None
+            self.family = self._find_family()
+
+    def _find_family(self) -> int:
+        body = _MESSAGE.pack(_CTRL_CMD_GETFAMILY, _VERSION) + attribute(_CTRL_ATTR_FAMILY_NAME, b"nbd\0")
+        ((_, found),) = self.query(_GENL_ID_CTRL, 0, body, _MESSAGE.size)
+        return int(struct.unpack("=H", found[_CTRL_ATTR_FAMILY_ID])[0])
+
+
+def _command(command: int, index: int) -> bytes:
+    return _MESSAGE.pack(command, _VERSION) + attribute(_INDEX, struct.pack("=I", index))
 
 
 def _served_at(server: socket.socket, name: str) -> bytes:

@@ -1,337 +1,423 @@
-"""The keeper: a process for each guest that starts the leg, which records what the guest writes to its disks.
+"""Controls a guest's NBD server (csrc/nbd_server.h), the process that records disk writes in the write log.
 
-    python -m checkpointd.block.nbd_server --directory DIR --name NAME --disk DISK=BYTES...
+    guest ─ dm mirror ─┬─ volume
+                       └─ NBD device ─ NBD server ─ write log (shared memory) ─ engine
 
-The leg (csrc/nbd_server.h) is the server of NBD devices, to which the kernel mirrors the guest's disks. If the leg dies
-or stands still, the keeper starts another one and connects the same devices to it. Meanwhile the kernel keeps the
-guest's writes, so that the guest only waits. The program's first process does the same for the keeper: no guest waits
-for its disk because one process was killed, also while it has no engine.
+The server outlives engines and supervisors, so the next engine resyncs only the regions that were written in between.
+While there is no server, the kernel queues the guest's writes for nbd_device.DEAD_TIMEOUT. Then the mirror fails, and
+blocks them until it is detached.
 
-All of them outlive engines and daemons. The directory has the recorder's memory, which outlives them, too. An engine
-connects to the socket there (nbd_client.py). It gets a line of JSON that names the disks' devices, and two descriptors:
-the recorder's memory, and an eventfd that tells when the memory is half full. If it answers END, the keeper frees the
-devices, and ends.
+The processes do not exchange messages. All state is in RUN_DIR/write-log/UUID, so any of them can die at any point:
+
+    disks.json       names and sizes of the disks. While it exists, the supervisor keeps a server running
+    memory           the write log
+    half-full        a FIFO; the server writes to it once in each epoch that fills half of the write log
+    server.lock      locked by the server, so the write log never has two writers
+    server.json      the server's process and NBD devices, once it serves them
+    error            why the last start of a server failed
+    supervisor.json  the process of the newest supervisor
+    control.lock     locked while the write log is created or removed, or a server is started. It names a
+                     supervisor that holds it, so that a stopped one can be killed
+
+The engine creates the write log. Only a supervisor starts a server, because a fork of the engine would keep the guest's
+memory mapped.
 """
 
 from __future__ import annotations
 
-import argparse
 import fcntl
-import json
 import logging
 import os
 import select
-import signal
 import socket
-import sys
 import time
-from contextlib import suppress
-from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 
-from checkpointd.block.mirror_detach import LOCK, MEMORY, free, free_if_held
-from checkpointd.block.nbd_device import MARGIN, TIMEOUT, Nbd
-from checkpointd.daemon import logs
+from checkpointd.block import dm
+from checkpointd.block.mirror_machine import HEALTHY
+from checkpointd.block.nbd_device import MARGIN, TIMEOUT, KernelNbd
+from checkpointd.block.nbd_machine import ServerState
 from checkpointd.native.library import ffi, lib
-from checkpointd.native.write_log import format_memory
-from checkpointd.util.errors import CheckpointdError, HypervisorError, NativeError
-from checkpointd.util.fs import short_socket_path
+from checkpointd.native.write_log import WriteLog, format_memory
+from checkpointd.util import codec, proc
+from checkpointd.util.closing import Closing
+from checkpointd.util.domain import HostIdentity
+from checkpointd.util.errors import HypervisorError, NativeError
+from checkpointd.util.fs import make_private_directory
 from checkpointd.util.spawn import lock_memory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping
+    from pathlib import Path
 
     from checkpointd._native import CData
+    from checkpointd.block.nbd_device import NbdDevices
 
-log = logging.getLogger("checkpointd.block.nbd_server")  # as a program this module is named __main__
+log = logging.getLogger(__name__)
 
-READY: Final = b"ready\n"
-END: Final = b"end"
-SOCKET, DISKS = "socket", "disks.json"  # files in the directory, beside LOCK and MEMORY
+_ROOT: Final = "write-log"  # below the run directory
+_DISKS, _MEMORY, _HALF_FULL, _SERVER_LOCK = "disks.json", "memory", "half-full", "server.lock"
+_SERVER, _ERROR, _SUPERVISOR, _CONTROL_LOCK = "server.json", "error", "supervisor.json", "control.lock"
 
-# Bytes of records. A guest that writes 320 MB/s fills half of them in a tenth of a second.
+# Bytes of records in the write log. A guest that writes 320 MB/s fills half of them in a tenth of a second.
 RING_BYTES: Final = 64 << 20
-# s; a write waits so long for room in the ring. The kernel would take a leg for dead that answers after TIMEOUT.
-PATIENCE: Final = TIMEOUT / 2
-# s; the kernel notices within milliseconds that a socket was shut down, unless it is very busy.
-TAKEN_TIMEOUT: Final = 5.0
-TAKEN_LOOK: Final = 0.01  # s; between two offers of a new socket
-# s; a leg is ready within milliseconds. One that is not still gets its disks, and is replaced if it serves none.
+# s that a write waits for space in the ring. The kernel drops a server that does not reply within TIMEOUT.
+RING_FULL_TIMEOUT: Final = TIMEOUT / 2
+# s; the kernel notices a closed socket within milliseconds, unless it is very busy.
+RECONNECT_TIMEOUT: Final = 5.0
+# s; a server is ready within milliseconds. A slower one is connected anyway, and replaced if it does not serve.
 READY_TIMEOUT: Final = 10.0
-# s; a leg whose connection has ended exits at once. One that does not is stopped, or stuck.
-EXIT_TIMEOUT: Final = 0.1
-QUICK: Final = 1.0  # s; a leg that lives shorter is followed by another one only after this time
-LOCK_TIMEOUT: Final = 10.0  # s; the leg of a keeper that was killed dies with it, as soon as the kernel gets to it
-HELD_LOOK: Final = 5.0  # s; between two looks whether the guest waits for its disks, though the keeper lives
+EXIT_TIMEOUT: Final = 0.1  # s; a server exits as soon as its devices are disconnected, unless it is stopped
+LOCK_TIMEOUT: Final = 30.0  # s; longer than a start can take, and the kernel waits for I/O before it frees a device
+RETRY_INTERVAL: Final = 0.01  # s between two attempts within any of these timeouts
 
 
-class Devices(Protocol):
-    """The kernel's NBD devices, as far as the keeper uses them (block/nbd_device.py)."""
+@codec.serializable
+@dataclass(frozen=True, slots=True)
+class ServerRecord:
+    """The content of server.json."""
 
-    def find(self, name: str) -> int | None: ...
-    def connect(self, server: socket.socket, size: int, name: str) -> int: ...
-    def reconnect(self, index: int, server: socket.socket, name: str) -> None: ...
-    def disconnect(self, index: int) -> None: ...
-    def number(self, index: int) -> tuple[int, int]: ...
+    process: HostIdentity
+    devices: dict[str, tuple[int, int]]  # major and minor number of each disk's NBD device
 
 
-class Keeper:
-    """Keeps the leg of one guest running."""
+class NbdServer:
+    """One guest's NBD server and write log, as any process sees them. Methods raise OSError and HypervisorError."""
 
-    def __init__(self, directory: Path, name: str, disks: Mapping[str, int], devices: Devices) -> None:
-        """Start the leg. `name`: unique on this host. `disks`: their names and sizes. Raises OSError and
-        CheckpointdError.
+    def __init__(self, run_dir: Path, uuid: str, devices: NbdDevices | None = None) -> None:
+        """`devices` replaces the kernel's in tests."""
+        self.uuid = uuid
+        self.directory = run_dir / _ROOT / uuid
+        self._devices = devices or KernelNbd()
+        self._prefix = f"checkpointd {uuid} "  # of the NBD devices' backend identifiers
+        self._mapping: CData | None = None  # of the write log, in a supervisor
+
+    # ------------------------------------------------------------ state
+
+    @property
+    def configured(self) -> bool:
+        """Whether the write log exists."""
+        return (self.directory / _DISKS).exists()
+
+    def record(self) -> ServerRecord | None:
+        """Return the last server that was connected, which may have died since. None: there is none, or a new one is
+        starting.
         """
-        self._directory = directory
-        self._name = name
-        self._disks = disks
-        self._devices = devices
-        self._memory = _memory(directory, disks)
-        self._wanted = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        out = ffi.new("struct ck_write_log **")
-        if status := lib.ck_write_log_map(self._memory, self._wanted, out):
-            raise NativeError(f"the memory of the guest's writes cannot be used: {os.strerror(-status)}")
-        self._recorder: CData = out[0]
-        self._ends: list[socket.socket] = []  # the leg's ends of the connections, to see whether the kernel hangs up
-        self._leg = self._pidfd = -1
-        self._started = 0.0
-        self._indices: dict[str, int] = {}
-        for disk in disks:
-            index = devices.find(f"{name} {disk}")
-            if index is not None:
-                self._indices[disk] = index
-        self._start()
-        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        (directory / SOCKET).unlink(missing_ok=True)
-        with short_socket_path(directory / SOCKET) as path:
-            self._listener.bind(path)
-        self._listener.listen()
+        with suppress(FileNotFoundError, codec.CodecError):
+            return codec.loads(ServerRecord, (self.directory / _SERVER).read_bytes(), lenient=True)
+        return None
 
-    def run(self) -> None:
-        """Serve engines and replace legs, until an engine ends the keeper. Raises OSError if the kernel has given up a
-        device.
+    def state(self) -> ServerState:
+        try:
+            with self.open_file(_SERVER_LOCK) as lock:
+                if not _is_locked(lock):
+                    return ServerState.ABSENT
+        except FileNotFoundError:
+            return ServerState.ABSENT
+        record = self.record()
+        return ServerState.STOPPED if record and proc.is_stopped(record.process.pid) else ServerState.RUNNING
+
+    def mirror_failed(self) -> bool:
+        """Return whether a mirror of the guest's disks has had an error, so that the kernel blocks writes."""
+        return any(status and status.devices != HEALTHY for status in map(dm.mirror, self._disk_devices()))
+
+    # ------------------------------------------------------------ for any process
+
+    def configure(self, disks: Mapping[str, int]) -> None:
+        """Create the write log for these disks (name: bytes), unless it exists. One for other disks is removed first.
+        Also raises NativeError.
         """
-        callers: dict[int, socket.socket] = {}
-        while True:
-            poll = select.poll()
-            for end in self._ends:
-                poll.register(end, 0)  # POLLHUP comes unasked
-            for waiting in (self._pidfd, self._listener.fileno(), *callers):
-                poll.register(waiting, select.POLLIN)
-            ready = {fd for fd, _ in poll.poll()}
-            if self._pidfd in ready or any(end.fileno() in ready for end in self._ends):
-                self._replace()
-            if self._listener.fileno() in ready:
-                caller, _ = self._listener.accept()
-                self._introduce(caller)
-                callers[caller.fileno()] = caller
-            for fd in ready & callers.keys():
-                word = b""
-                with suppress(ConnectionError):
-                    word = callers[fd].recv(64)
-                if word == END:
-                    self._end()
-                    callers[fd].close()  # tells the engine
-                    return
-                callers.pop(fd).close()
+        description = codec.dumps(disks)
+        with self._control_lock():
+            (self.directory / _ERROR).unlink(missing_ok=True)
+            complete = all((self.directory / name).exists() for name in (_DISKS, _MEMORY, _HALF_FULL, _SERVER_LOCK))
+            if complete and (self.directory / _DISKS).read_bytes() == description:
+                return
+            self._remove()
+            with self.open_file(_MEMORY, os.O_CREAT) as memory:
+                format_memory(memory, list(disks.values()), RING_BYTES)
+            os.mkfifo(self.directory / _HALF_FULL, 0o600)
+            (self.directory / _SERVER_LOCK).touch(0o600)
+            self._write(_DISKS, description)  # last: it marks the write log as complete
 
-    def _introduce(self, caller: socket.socket) -> None:
-        """Tell an engine what it needs to use the leg."""
-        found = {disk: (self._disks[disk], *self._devices.number(self._indices[disk])) for disk in self._disks}
-        with suppress(OSError):  # the engine has died meanwhile
-            socket.send_fds(caller, [json.dumps(found).encode()], [self._memory, self._wanted])
+    def kill(self) -> None:
+        """Send SIGKILL to the server, if there is one."""
+        if record := self.record():
+            proc.kill(record.process)
 
-    # ------------------------------------------------------------ the leg
-
-    def _start(self) -> None:
-        """Start a leg, and connect it to each disk's device once it is ready. The kernel waits no longer than TIMEOUT
-        for an answer, and on a machine in trouble a process may need as much to begin.
+    def detach(self) -> list[str]:
+        """Put the guest's disks directly on their volumes, and return the devices that were mirrored. Writes are not
+        recorded afterwards, so a resync follows.
         """
-        ours, legs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with ours:
-            with legs:
-                self._leg = start_leg(self._recorder, legs)
-            self._pidfd = os.pidfd_open(self._leg)
-            self._started = time.monotonic()
-            select.select([ours], [], [], READY_TIMEOUT)  # or until the leg is dead
-            self._ends = [self._connect(disk) for disk in self._disks]
-            with suppress(OSError):  # it is dead, and will be replaced
-                socket.send_fds(ours, [b"\0"], [end.fileno() for end in self._ends])
+        mirrors = [name for name in self._disk_devices() if dm.kind(name) == "mirror"]
+        if not mirrors:
+            return []
+        failure = None
+        self._mark_lost()  # first: a running engine must not trust the write log any more
+        for name in mirrors:
+            try:
+                if table := dm.read(name):
+                    dm.exchange(name, dm.linear(table.sectors * dm.SECTOR, dm.volume_of(table)))
+            except OSError as error:
+                failure = error  # the other disks need not wait
+        self._mark_lost()  # again: an engine may have started a session meanwhile
+        if failure:
+            raise HypervisorError(
+                f"Cannot detach the replication mirror from a disk of guest {self.uuid}: {failure}. The guest's writes "
+                "may be blocked. Check `dmsetup status` and the kernel log."
+            ) from failure
+        return mirrors
 
-    def _connect(self, disk: str) -> socket.socket:
-        """Connect a disk's device to a new socket, and return the leg's end."""
-        name, deadline = f"{self._name} {disk}", time.monotonic() + TAKEN_TIMEOUT
-        while True:
-            ours, kernels = socket.socketpair()
-            with kernels:  # the kernel holds the socket itself
-                if disk not in self._indices:
-                    self._indices[disk] = self._devices.connect(kernels, self._disks[disk] + 2 * MARGIN, name)
-                    return ours
-                self._devices.reconnect(self._indices[disk], kernels, name)
-            if not is_over(ours):
-                return ours
-            ours.close()
-            if time.monotonic() > deadline:
-                raise HypervisorError(f"the kernel does not let go of the dead server of disk {disk}")
-            time.sleep(TAKEN_LOOK)
+    @staticmethod
+    def describe_detach(device: str) -> str:
+        """Return the operator's message for a device that detach() has returned."""
+        return f"Detached the replication mirror from {device}: its NBD server failed. A disk resync follows."
 
-    def _replace(self) -> None:
-        """Start another leg in place of one that has died or whose connections are broken."""
-        self._stop()
-        time.sleep(max(0.0, self._started + QUICK - time.monotonic()))
-        self._start()
+    def remove(self, *, unless_superseded: bool = False) -> None:
+        """Detach the mirror, stop the server, free its devices, and delete the write log. Idempotent."""
+        with self._control_lock():
+            if not (unless_superseded and self.is_superseded()):  # checked again: a new engine may use the log by now
+                self._remove()
 
-    def _stop(self) -> None:
-        """Wait a moment for the leg's end, and kill it if it does not come."""
-        poll = select.poll()
-        poll.register(self._pidfd, select.POLLIN)
-        stuck = not poll.poll(EXIT_TIMEOUT * 1000)
-        if stuck:
-            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
-        _, status = os.waitpid(self._leg, 0)
-        code = os.waitstatus_to_exitcode(status)
-        if code:
-            why = "stood still" if stuck else f"signal {-code}" if code < 0 else os.strerror(code)
-            log.error("the process that records the guest's writes has ended (%s)", why)
-        os.close(self._pidfd)
-        for end in self._ends:
-            with suppress(OSError):  # it is over already
-                end.shutdown(socket.SHUT_RDWR)
-            end.close()
-
-    def _end(self) -> None:
-        """Free the devices, and remove all files."""
-        for index in self._indices.values():
+    def _remove(self) -> None:
+        self.detach()  # first: the guest's writes would wait for devices that are gone
+        (self.directory / _DISKS).unlink(missing_ok=True)
+        for index in self._devices.find(self._prefix).values():
             self._devices.disconnect(index)
-        self._stop()
-        for name in (DISKS, MEMORY, SOCKET):
-            (self._directory / name).unlink(missing_ok=True)
+        if not _retry(lambda: self.state() is ServerState.ABSENT, EXIT_TIMEOUT):
+            self.kill()
+        for name in (_MEMORY, _HALF_FULL, _SERVER_LOCK, _SERVER, _ERROR):
+            (self.directory / name).unlink(missing_ok=True)
 
+    def _mark_lost(self) -> None:
+        """Flag in the write log that writes are missing from it. No engine can be using a missing or invalid one."""
+        with (
+            suppress(FileNotFoundError, NativeError),
+            self.open_file(_MEMORY) as memory,
+            closing(WriteLog(memory)) as write_log,
+        ):
+            write_log.mark_lost()
 
-def start_leg(recorder: CData, parent: socket.socket) -> int:
-    """Start a leg, and return its pid. See ck_nbd_server_start (csrc/nbd_server.h). Raises HypervisorError."""
-    leg: int = lib.ck_nbd_server_start(recorder, parent.fileno(), MARGIN, round(PATIENCE * 1e9))
-    if leg < 0:
-        raise HypervisorError(f"no process to record the guest's writes: {os.strerror(-leg)}")
-    return leg
+    def _disk_devices(self) -> list[str]:
+        return dm.names(dm.device_name(self.uuid, ""))
 
+    # ------------------------------------------------------------ for a supervisor
 
-def is_over(end: socket.socket) -> bool:
-    """Return whether the other end of a connection is closed."""
-    poll = select.poll()
-    poll.register(end, 0)
-    return bool(poll.poll(0))
+    def register_supervisor(self) -> None:
+        """Make this process the guest's supervisor. Also locks an existing write log into memory."""
+        make_private_directory(self.directory)
+        self._write(_SUPERVISOR, codec.dumps(proc.identify()))
+        with suppress(FileNotFoundError, NativeError):
+            self._map(-1)
 
+    def is_superseded(self) -> bool:
+        """Return whether the guest's newest supervisor is another process, and is running."""
+        with suppress(FileNotFoundError, codec.CodecError):
+            newest = codec.loads(HostIdentity, (self.directory / _SUPERVISOR).read_bytes(), lenient=True)
+            return newest.pid != os.getpid() and proc.start_time(newest.pid) == newest.start_time
+        return False
 
-def _memory(directory: Path, disks: Mapping[str, int]) -> int:
-    """Return a descriptor of the recorder's memory. What is there is used again if it is of the same disks."""
-    described = json.dumps(disks)
-    noted = directory / DISKS
-    known = noted.exists() and noted.read_text(encoding="utf-8") == described
-    if not known:
-        noted.unlink(missing_ok=True)  # first: only whole memory may be found again
-        (directory / MEMORY).unlink(missing_ok=True)  # an engine may still have it mapped
-    memory = os.open(directory / MEMORY, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    if not known:
-        format_memory(memory, list(disks.values()), RING_BYTES)
-        noted.write_text(described, encoding="utf-8")
-    return memory
+    def start(self, on_fork: Callable[[int], object]) -> None:
+        """Start a server as a child of this process, unless there is one or the write log was removed. `on_fork` gets
+        its pid, even if the start then fails. Also raises NativeError.
+        """
+        with self._control_lock(killable=True):
+            if not self.configured or self.state() is not ServerState.ABSENT:
+                return
+            if self.record():
+                log.warning("Restarting the NBD server of guest %s. Disk writes wait until it is ready.", self.uuid)
+            for name in (_SERVER, _ERROR):
+                (self.directory / name).unlink(missing_ok=True)
+            try:
+                self._start(on_fork)
+            except Exception as error:
+                with suppress(OSError):
+                    self._write(_ERROR, str(error).encode())
+                raise
 
+    def _start(self, on_fork: Callable[[int], object]) -> None:
+        """Fork the server, and connect the devices once it is ready: on an overloaded host, a process can need longer
+        to start than the kernel waits for a reply. A server that gets no sockets exits.
+        """
+        disks = codec.loads(dict[str, int], (self.directory / _DISKS).read_bytes())
+        parent, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with parent, ExitStack() as stack:
+            with child, self.open_file(_SERVER_LOCK) as lock, self.open_file(_HALF_FULL, os.O_NONBLOCK) as half_full:
+                self._lock(lock, _SERVER_LOCK)
+                pid = fork_server(self._map(half_full), child, [lock, half_full])
+            on_fork(pid)
+            process = proc.identify(pid)
+            poll = select.poll()
+            poll.register(parent, select.POLLIN)
+            if poll.poll(READY_TIMEOUT * 1000):  # also if the server dies
+                parent.recv(1)  # closing a socket with unread data would fail the server's receive with ECONNRESET
+            indices, ends = self._devices.find(self._prefix), []
+            for disk, size in disks.items():
+                indices[disk], end = self._connect(disk, size, indices.get(disk))
+                ends.append(stack.enter_context(end))
+            numbers = {disk: self._devices.number(indices[disk]) for disk in disks}
+            self._write(_SERVER, codec.dumps(ServerRecord(process, numbers)))
+            with suppress(OSError):  # the server has died, and will be replaced
+                socket.send_fds(parent, [b"\0"], [end.fileno() for end in ends])
 
-def _lock(directory: Path) -> bool:
-    """Take the directory's lock. The leg inherits it, and so there is never a second leg. Returns False if another
-    keeper serves engines by now. Raises HypervisorError.
-    """
-    lock = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    deadline = time.monotonic() + LOCK_TIMEOUT
-    while True:
+    def _connect(self, disk: str, size: int, index: int | None) -> tuple[int, socket.socket]:
+        """Connect a disk's device, or a free one if `index` is None. Returns its index and the server's socket."""
+        deadline = time.monotonic() + RECONNECT_TIMEOUT
+        while time.monotonic() < deadline:
+            server_end, kernel_end = socket.socketpair()
+            with ExitStack() as unused:
+                unused.enter_context(server_end)
+                with kernel_end:  # the kernel keeps its own reference
+                    if index is None:
+                        index = self._devices.connect(kernel_end, size + 2 * MARGIN, self._prefix + disk)
+                    else:
+                        self._devices.reconnect(index, kernel_end, self._prefix + disk)
+                poll = select.poll()
+                poll.register(server_end, 0)  # POLLHUP is always reported
+                if not poll.poll(0):
+                    unused.pop_all()
+                    return index, server_end
+            time.sleep(RETRY_INTERVAL)
+        raise HypervisorError(f"/dev/nbd{index} (disk {disk}) is still connected to its previous server.")
+
+    def _map(self, half_full: int) -> CData:
+        """Map the write log for a server that signals `half_full`, and lock it into memory. Raises NativeError."""
+        out = ffi.new("struct ck_write_log **")
+        with self.open_file(_MEMORY) as memory:
+            if status := lib.ck_write_log_map(memory, half_full, out):
+                raise NativeError(f"Cannot map the write log {self.directory / _MEMORY}: {os.strerror(-status)}.")
+        self._mapping = mapping = ffi.gc(out[0], lib.ck_write_log_free)
+        lock_memory()
+        return mapping
+
+    # ------------------------------------------------------------ files
+
+    @contextmanager
+    def open_file(self, name: str, flags: int = 0) -> Iterator[int]:
+        """Open a file in the guest's directory for a `with` block."""
+        fd = os.open(self.directory / name, os.O_RDWR | os.O_CLOEXEC | flags, 0o600)
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            if _is_served(directory):
-                return False
-            if time.monotonic() > deadline:
-                raise HypervisorError(
-                    f"another process records the guest's writes: `fuser {directory / LOCK}` names it"
-                ) from None
-            time.sleep(TAKEN_LOOK)
-        else:
-            return True
+            yield fd
+        finally:
+            os.close(fd)
+
+    def _write(self, name: str, content: bytes) -> None:
+        """Replace a file atomically."""
+        temporary = self.directory / f"{name}.{os.getpid()}"
+        temporary.write_bytes(content)
+        temporary.replace(self.directory / name)
+
+    @contextmanager
+    def _control_lock(self, *, killable: bool = False) -> Iterator[None]:
+        """`killable`: a waiter may kill this process if it is stopped while it holds the lock."""
+        make_private_directory(self.directory)
+        with self.open_file(_CONTROL_LOCK, os.O_CREAT) as lock:
+            self._lock(lock, _CONTROL_LOCK)
+            try:
+                with suppress(OSError):  # the lock also works on a full file system
+                    os.ftruncate(lock, 0)
+                    os.write(lock, codec.dumps(proc.identify()) if killable else b"")
+                yield
+            finally:
+                with suppress(OSError):
+                    os.ftruncate(lock, 0)
+                fcntl.flock(lock, fcntl.LOCK_UN)  # a child may not have closed its copy yet
+
+    def _lock(self, fd: int, name: str) -> None:
+        def attempt() -> bool:
+            if _try_lock(fd, fcntl.LOCK_EX):
+                return True
+            with suppress(codec.CodecError):  # the holder is not killable
+                holder = codec.loads(HostIdentity, os.pread(fd, 4096, 0), lenient=True)
+                if proc.is_stopped(holder.pid):
+                    proc.kill(holder)
+            return False
+
+        if not _retry(attempt, LOCK_TIMEOUT):
+            raise HypervisorError(
+                f"Another process has locked the write log of guest {self.uuid} for {LOCK_TIMEOUT:g} s. "
+                f"Find it with `fuser {self.directory / name}`, and kill it if it hangs."
+            )
 
 
-def _is_served(directory: Path) -> bool:
-    """Return whether a keeper listens in this directory."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as caller, short_socket_path(directory / SOCKET) as path:
-        caller.setblocking(False)
-        return caller.connect_ex(str(path)) == 0
+class WriteLogClient(Closing):
+    """An engine's access to a guest's write log. After close(), the server continues to track the written regions."""
+
+    def __init__(self, server: NbdServer, disks: Mapping[str, int]) -> None:
+        """Open the write log of these disks (name: bytes), and create it if necessary. Raises OSError, HypervisorError
+        and NativeError.
+        """
+        self._server = server
+        server.configure(disks)
+        with ExitStack() as files:
+            self._memory = files.enter_context(server.open_file(_MEMORY))
+            self._server_lock = files.enter_context(server.open_file(_SERVER_LOCK))
+            self.half_full = files.enter_context(server.open_file(_HALF_FULL, os.O_NONBLOCK))  # a descriptor to poll
+            self.write_log = files.enter_context(closing(WriteLog(self._memory)))
+            self._files = files.pop_all()
+
+    def is_orphaned(self) -> bool:
+        """Return whether the write log was deleted and its server has exited, so no write will be recorded in it."""
+        return not os.fstat(self._memory).st_nlink and not _is_locked(self._server_lock)
+
+    def wait_for_server(self, timeout: float) -> ServerRecord | None:
+        """Wait until the supervisor has started a server. None: `timeout` seconds have passed, or the write log is
+        orphaned. Raises HypervisorError if the start fails.
+        """
+        deadline = time.monotonic() + timeout
+        while time.monotonic() < deadline and not self.is_orphaned():
+            if _is_locked(self._server_lock) and (record := self._server.record()):
+                return record
+            with suppress(FileNotFoundError):
+                cause = (self._server.directory / _ERROR).read_text(encoding="utf-8", errors="replace")
+                raise HypervisorError(f"Cannot replicate the guest's disks: the NBD server did not start. {cause}")
+            time.sleep(RETRY_INTERVAL)
+        return None
+
+    def close(self) -> None:
+        """Idempotent."""
+        self._files.close()
 
 
-def _keep(directory: Path, name: str, disks: Mapping[str, int], devices: Devices | None) -> int:
-    """Be the keeper, unless there is one. Returns the exit code."""
-    with logs.started("info", "text"):  # on a thread: nobody may read the engine's stderr, and the guest must not wait
-        ours = False
-        try:
-            ours = _lock(directory)
-            keeper = Keeper(directory, name, disks, devices or Nbd()) if ours else None
-            lock_memory()
-            with suppress(BrokenPipeError):  # the engine has died meanwhile, and the next one may want the leg
-                os.write(sys.stdout.fileno(), READY)
-            if keeper is not None:
-                keeper.run()
-        except Exception as error:  # whatever it is, the guest must not wait
-            known = isinstance(error, CheckpointdError | OSError)
-            log.error("the guest's writes are not recorded any more: %s", error, exc_info=not known)
-            if ours:  # else the disks are another keeper's
-                free(directory)
-            return 1
-    return 0
+def fork_server(write_log: CData, parent: socket.socket, keep: list[int]) -> int:
+    """Fork a server and return its pid. See ck_nbd_server_start (csrc/nbd_server.h). Raises HypervisorError."""
+    timeout_ns = round(RING_FULL_TIMEOUT * 1e9)
+    pid: int = lib.ck_nbd_server_start(write_log, parent.fileno(), keep, len(keep), MARGIN, timeout_ns)
+    if pid < 0:
+        raise HypervisorError(f"Cannot fork the NBD server: {os.strerror(-pid)}.")
+    return pid
 
 
-def _watch_over(keeper: int, directory: Path) -> int:
-    """Wait for the end of the keeper's process, and return its exit code, or a signal's number below 0. If the kernel
-    holds the guest's writes while the keeper lives, and no engine ends that, the keeper is stuck. Then free the disks,
-    and kill it.
+def detach_unserved(run_dir: Path) -> list[str]:
+    """Detach the mirrors of all guests whose NBD server is dead or stopped. Returns a message for each device. Raises
+    HypervisorError.
     """
-    poll = select.poll()
-    pidfd = os.pidfd_open(keeper)
-    poll.register(pidfd, select.POLLIN)
-    while not poll.poll(HELD_LOOK * 1000):
-        with suppress(CheckpointdError, OSError):  # tried again at the next look
-            if free_if_held(directory):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-    os.close(pidfd)
-    return os.waitstatus_to_exitcode(os.waitpid(keeper, 0)[1])
+    servers = [NbdServer(run_dir, directory.name) for directory in sorted((run_dir / _ROOT).glob("*"))]
+    unserved = [server for server in servers if server.state() is not ServerState.RUNNING]
+    return [server.describe_detach(device) for server in unserved for device in server.detach()]
 
 
-def _keep_for_good(directory: Path, keep: Callable[[], int]) -> int:
-    """Run the keeper in a process of its own, and another one whenever that is killed. The memory and the devices stay,
-    so that no write passes unseen. Returns the exit code, in the keeper's process, too.
-    """
-    while True:
-        began = time.monotonic()
-        keeper = os.fork()
-        if not keeper:
-            return keep()
-        code = _watch_over(keeper, directory)
-        if code >= 0:
-            return code
-        time.sleep(max(0.0, began + QUICK - time.monotonic()))
+def _try_lock(fd: int, mode: int) -> bool:
+    try:
+        fcntl.flock(fd, mode | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
-def main(argv: Sequence[str] | None = None, devices: Devices | None = None) -> int:
-    """Run the keeper that the command line asks for. `devices` stands for the kernel's in tests."""
-    parser = argparse.ArgumentParser(prog="checkpointd keeper", allow_abbrev=False)
-    parser.add_argument("--directory", type=Path, required=True)
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--disk", action="append", required=True)
-    args = parser.parse_args(argv)
-    for number in (signal.SIGHUP, signal.SIGINT):  # sent by the terminal that the engine was started from
-        signal.signal(number, signal.SIG_IGN)
-    disks = {disk: int(size) for disk, size in (each.rsplit("=", 1) for each in args.disk)}
-    lock_memory()
-    return _keep_for_good(args.directory, partial(_keep, args.directory, args.name, disks, devices))
+def _is_locked(fd: int) -> bool:
+    """Return whether a server holds the lock. The probe is shared, so concurrent probes do not affect each other."""
+    if not _try_lock(fd, fcntl.LOCK_SH):
+        return True
+    fcntl.flock(fd, fcntl.LOCK_UN)
+    return False
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def _retry(attempt: Callable[[], bool], timeout: float) -> bool:
+    """Call `attempt` until it returns True, for at most `timeout` seconds. Returns its last result."""
+    deadline = time.monotonic() + timeout
+    while not (done := attempt()) and time.monotonic() < deadline:
+        time.sleep(RETRY_INTERVAL)
+    return done

@@ -1,6 +1,6 @@
-"""Tells whether a volume is on the network, and names the storage there, so that two hosts find out that they share it.
+"""Names the networked storage behind a volume, so that two hosts can detect that they share it.
 
-A disk of the host itself has no name: hosts that were copied from one another have the same serial numbers and UUIDs.
+A local disk gets no name, because hosts that were cloned from one another have the same serial numbers and UUIDs.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ import stat
 from pathlib import Path
 from typing import Final
 
-# File systems that several hosts may have mounted at a time.
+# File systems that several hosts can mount at the same time.
 _NETWORKED: Final = ("nfs", "nfs4", "ceph", "cifs", "smb3", "ocfs2", "gfs2", "fuse.glusterfs", "fuse.ceph")
-# What the path of a SCSI disk in sysfs has if the disk is reached by iSCSI or Fibre Channel.
+# Matches the sysfs path of a SCSI disk that is attached by iSCSI or Fibre Channel.
 _REMOTE_DISK: Final = re.compile(r"/(session\d+|rport-[\d:-]+)/")
 
 
 def network_name(path: Path, root: Path = Path("/")) -> str:
-    """Return a name of the networked storage behind `path`, the same on every host that uses it; "": it is on this
-    host. Raises OSError if there is no such volume. `root` has the folders sys and proc.
+    """Return a name of the networked storage behind `path`, the same on every host that uses it; "": it is local.
+    Raises OSError if there is no such volume. `root` contains sys and proc.
     """
     found = path.stat()
     if stat.S_ISBLK(found.st_mode):
@@ -28,7 +28,7 @@ def network_name(path: Path, root: Path = Path("/")) -> str:
 
 
 def _of_device(number: str, root: Path) -> str:
-    """Name a block device by what is below it: a volume of LVM on an iSCSI disk is on the network, too."""
+    """Name a block device by the devices below it: a logical volume on an iSCSI disk is networked too."""
     device = (root / "sys/dev/block" / number).resolve()
     slaves = device / "slaves"
     if slaves.is_dir() and (below := sorted(os.listdir(slaves))):
@@ -50,7 +50,7 @@ def _of_device(number: str, root: Path) -> str:
 
 
 def _of_file(path: Path, number: str, root: Path) -> str:
-    """Name a file by the file system that it is on, if that is on the network."""
+    """Name a file by its file system, if that is networked."""
     for line in (root / "proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines():
         fields, _, rest = line.partition(" - ")
         _, _, device, inner, mounted, *_ = fields.split()
@@ -61,7 +61,7 @@ def _of_file(path: Path, number: str, root: Path) -> str:
 
 
 def _read(path: Path) -> str:
-    """Return a file's content, "" if it cannot be read: devices have different ones."""
+    """Return the content of a sysfs file; "": this kind of device has none."""
     try:
         return path.read_text(encoding="utf-8", errors="replace").strip()
     except OSError:

@@ -22,7 +22,7 @@ class Stall(NamedTuple):
     def __str__(self) -> str:
         return (
             f"I/O to {self.name} has hung for {self.seconds:.0f} s. Check for a full thin pool (`lvs`), a suspended "
-            "volume (`dmsetup info`), a frozen file system or a lost storage path (`dmesg`)"
+            "volume (`dmsetup info`), a frozen file system or a lost storage path (`dmesg`)."
         )
 
 

@@ -1,7 +1,7 @@
-"""The mark: what the secondary has made of a guest's volumes.
+"""The superblock of a guest's disk journal, which records the state of the secondary's volumes.
 
-It is at the beginning of the guest's disk journal, in two slots of 4 KiB that are used in turn. A mark that was half
-written has no valid digest: the other one counts.
+It is stored at the start of the journal, in two slots of 4 KiB that are written alternately. After a torn write, that
+slot has an invalid digest, and the other one is used.
 """
 
 from __future__ import annotations
@@ -18,36 +18,34 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-BLOCK: Final = 4096  # bytes; no disk has larger sectors, so whatever begins and ends at a block can be written directly
+BLOCK: Final = 4096  # bytes; no disk has larger sectors, so block-aligned data can be written with direct I/O
 SLOTS: Final = 2
-AREAS: Final = SLOTS * BLOCK  # bytes; behind the marks the first area of the journal begins
-_MARK: Final = b"checkpointd volumes 5"  # another one for each format: what has an older one, or none, is no mark
+AREAS: Final = SLOTS * BLOCK  # bytes; the offset of the journal's first area, after the slots
+_MAGIC: Final = b"checkpointd volumes 5"  # changes with the format; a slot with another magic is invalid
 
 
 class EpochId(NamedTuple):
-    """An epoch of a guest. Later ones compare as greater, also if the guest has changed sides since."""
+    """An epoch of a guest. Later ones compare as greater, even across a failover."""
 
     term: int
     number: int
 
 
 class DiskState(StrEnum):
-    """The state of the volumes, as the mark has it."""
+    """The state of the secondary's volumes."""
 
-    UNKNOWN = "unknown"  # there is no mark, because they never were a replica; or they were modified or replaced
-    INCONSISTENT = (
-        "inconsistent"  # a copy is in progress or was interrupted: `UndoState` records whether it can be rolled back
-    )
-    CONSISTENT = "consistent"  # one whole epoch, once all batches that count are written to them
-    IN_USE = "in-use"  # a guest may have written to them since: no batch counts
+    UNKNOWN = "unknown"  # no superblock: they were never a replica, or they were modified or replaced
+    INCONSISTENT = "inconsistent"  # a resync is in progress or was interrupted; see UndoState
+    CONSISTENT = "consistent"  # exactly one epoch, once all valid batches of the journal are applied
+    IN_USE = "in-use"  # handed over to a guest, which may have written to them: no batch is valid
 
 
 class UndoState(StrEnum):
-    """Whether a copy to the volumes can be rolled back (secondary/disk/undo.py)."""
+    """Whether a resync of the volumes can be rolled back (secondary/disk/undo.py)."""
 
-    NONE = "none"  # no copy is in progress, or the volumes held no consistent data before it
+    NONE = "none"  # no resync is in progress, or the volumes held no consistent data before it
     ACTIVE = "active"  # the undo log restores the last consistent state
-    OVERFLOWED = "overflowed"  # the undo log was abandoned: the volumes are a mixture until a copy completes
+    OVERFLOWED = "overflowed"  # the undo log was abandoned: the volumes are inconsistent until a resync completes
 
 
 class UndoEnd(NamedTuple):
@@ -59,21 +57,21 @@ class UndoEnd(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Superblock:
-    """Says what the volumes are."""
+    """The content of one slot."""
 
     number: int
     state: DiskState
-    epoch: EpochId  # the last one that was whole on the volumes; (0, 0): none ever was
+    epoch: EpochId  # the last epoch that was complete on the volumes; (0, 0): none
     disks: Mapping[str, int]  # the size of each, in bytes
-    store: str  # names this journal and what it has seen: 32 random hex digits, made with its first mark
-    samples: bytes = b""  # by which the secondary recognizes the volumes (secondary/disk/fingerprint.py)
+    store: str  # identifies this journal: 32 random hex digits, chosen with its first superblock
+    samples: bytes = b""  # the volumes' fingerprint (secondary/disk/fingerprint.py)
     time: float = 0.0  # s since 1970; when the guest's disks were last known to equal `epoch`. 0: never
     undo: UndoState = UndoState.NONE
     undo_end: UndoEnd = UndoEnd()  # noqa: RUF009 - immutable
-    resume: bytes = b""  # the resume point of the copy (wire/resync_state.py); empty: there is none
+    resume: bytes = b""  # the resume point of the resync (wire/resync_state.py); empty: there is none
 
     def render(self) -> bytes:
-        """Return the mark as the block that stands in its slot. Raises ValueError if there are too many disks."""
+        """Return the block to write to a slot. Raises ValueError if there are too many disks."""
         fields = {
             "number": self.number,
             "state": self.state,
@@ -86,17 +84,17 @@ class Superblock:
             "resume": self.resume.hex(),
         }
         body = json.dumps(fields, sort_keys=True).encode()
-        text = b"\n".join((_MARK, body, hashlib.sha256(body).hexdigest().encode(), b""))
+        text = b"\n".join((_MAGIC, body, hashlib.sha256(body).hexdigest().encode(), b""))
         if len(text) > BLOCK:
             raise ValueError(f"{len(self.disks)} disks are too many for one guest")
         return text.ljust(BLOCK, b"\0")
 
     @classmethod
     def parse(cls, block: bytes) -> Superblock | None:
-        """Return the mark in a slot; None: it has none that is whole."""
+        """Return the superblock in a slot; None: the slot is invalid."""
         magic, _, text = block.partition(b"\n")
         body, _, check = text.partition(b"\n")
-        if magic != _MARK or check.rstrip(b"\0") != hashlib.sha256(body).hexdigest().encode() + b"\n":
+        if magic != _MAGIC or check.rstrip(b"\0") != hashlib.sha256(body).hexdigest().encode() + b"\n":
             return None
         fields: dict[str, Any] = json.loads(body)
         undo, length, digest = fields["undo"]
@@ -115,17 +113,17 @@ class Superblock:
 
 
 def journal_of(state_dir: Path, uuid: str) -> Path:
-    """Return where a secondary with this state directory has the disk journal of a guest."""
+    """Return the path of a guest's disk journal in a state directory."""
     return state_dir / "disks" / f"{uuid}.journal"
 
 
 def read_superblock(journal: Path) -> Superblock | None:
-    """Return what the volumes of this journal are, also while the secondary uses it. None: there is no journal, or
-    nothing was copied. Raises OSError.
+    """Return the newest superblock of a journal, even while the secondary uses it. None: there is no journal, or
+    nothing was written to it. Raises OSError.
     """
     try:
         with journal.open("rb") as file:
-            marks = [Superblock.parse(file.read(BLOCK)) for _ in range(SLOTS)]
+            slots = [Superblock.parse(file.read(BLOCK)) for _ in range(SLOTS)]
     except FileNotFoundError:
         return None
-    return max(filter(None, marks), key=lambda mark: mark.number, default=None)
+    return max(filter(None, slots), key=lambda superblock: superblock.number, default=None)

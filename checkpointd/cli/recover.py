@@ -1,4 +1,4 @@
-"""checkpointd recover: let a guest go on that a dead engine has left suspended."""
+"""checkpointd recover: resume a guest that a dead engine left suspended."""
 
 from __future__ import annotations
 
@@ -15,19 +15,18 @@ if TYPE_CHECKING:
     import argparse
 
 DESCRIPTION = """\
-Let a guest go on that a dead engine has left suspended.
+Resume a guest that a dead engine left suspended.
 
-The command undoes what an engine does to a Xen domain: its ioreq server, its request to suspend, the suspend, the
-dirty log. Then it opens the guest's output, if no standby can have a replica of the guest. Otherwise the output stays
-shut, and the command says what lets it go on.
+The command undoes the engine's changes to a Xen domain: the ioreq server, the suspend request, the suspend and the
+dirty log. It then unblocks the guest's network output, unless a secondary may have a replica. In that case it prints
+how to unblock the output. If an NBD server is dead or stopped, the command detaches the replication mirror from the
+guest's disks, so that disk writes continue.
 
-If the process that records writes to the guest's disks is dead as well, the guest goes on without it.
+It is safe to run at any time. It refuses while an engine is running, and does not touch a guest that `xl save` or
+`xl migrate` has suspended.
 
-It is safe to run at any time. It refuses while an engine lives, does nothing where nothing is left, and does not touch
-a guest that `xl save` or `xl migrate` has suspended.
-
-The watcher beside each engine does the same within a second of the engine's death, and the systemd unit does it once
-more. You need the command only if both were killed as well."""
+The guest's supervisor does the same within a second of an engine crash, and the systemd unit repeats it. You need this
+command only if both were killed too."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -35,40 +34,41 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="kill a living engine first, and resume the guest even if nothing shows that an engine suspended it",
+        help="kill a running engine first, and resume the guest even without evidence that an engine suspended it",
     )
-    parser.add_argument("--hypervisor", choices=("auto", "embedded", "xen"), default="auto", help="that of the engine")
+    parser.add_argument(
+        "--hypervisor", choices=("auto", "embedded", "xen"), default="auto", help="the engine's hypervisor"
+    )
     arguments.add_untested_xen(parser)
     arguments.add_run_dir(parser)
 
 
 def run(args: argparse.Namespace) -> int:
     if args.hypervisor == "embedded" or (args.hypervisor == "auto" and not versions.is_dom0()):
-        print("nothing to release: the host of an embedded guest lets it go on by itself")
+        print("Nothing to recover: the host process of an embedded guest resumes it automatically.")
         return 0
-    from checkpointd.block import mirror_detach
-    from checkpointd.hypervisor.xen.recovery import engine_state as states
-    from checkpointd.hypervisor.xen.recovery import unplug
+    from checkpointd.block.nbd_server import detach_unserved
+    from checkpointd.hypervisor.xen.recovery import engine_state, unplug
     from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, recover
 
-    for freed in mirror_detach.free_all(args.run_dir):
-        print(freed)
+    for message in detach_unserved(args.run_dir):
+        print(message)
     allow = UnsafeOptions(disk=False, output=False, untested=True)
     key = locate(arguments.guest_of(args), lambda: choose_hypervisor("xen", args.run_dir, "", allow).domains())
     which = key._asdict()
-    domids = sorted({*states.find(args.run_dir, **which), *unplug.find(args.run_dir, **which)})
+    domids = sorted({*engine_state.find(args.run_dir, **which), *unplug.find(args.run_dir, **which)})
     if args.force and not domids:
         if key.domid is None:
-            raise UsageError("--force needs --domid: no engine has left word where that guest is")
+            raise UsageError("No engine state names this guest, so --force needs --domid. Find it with `xl list`.")
         domids = [key.domid]
     if not domids:
-        print("nothing to release: no engine has left anything behind")
+        print("Nothing to recover: no engine has left any state for this guest.")
         return 0
     for domid in domids:
-        # The engine that worked here was allowed to use this Xen, so undoing its work needs no permission of its own.
+        # The dead engine was allowed to use this Xen version, so cleaning up after it needs no separate permission.
         ops = XenDomainOps(untested=args.unsafe_untested_xen or not args.force)
         done = recover(args.run_dir, domid, ops, force=args.force)
-        with states.DomainLock(args.run_dir, domid):
-            done += filter(None, [unplug.unplug_if_allowed(args.run_dir, domid, ops)])
-        print(f"domain {domid}: {', '.join(done) or 'nothing to release'}")
+        with engine_state.DomainLock(args.run_dir, domid):
+            output = unplug.describe(unplug.unplug_if_allowed(args.run_dir, domid, ops), args.uuid or str(domid))
+        print(f"Domain {domid}: {', '.join(done) or 'nothing to recover'}.", *filter(None, [output]))
     return 0

@@ -259,14 +259,32 @@ static int serve_all(struct ck_write_log *wlog, int parent, uint64_t margin, int
     return rc;                              /* the process exits now, so nothing is freed */
 }
 
-int ck_nbd_server_start(struct ck_write_log *wlog, int parent, uint64_t margin, int64_t timeout_ns)
+static void close_all_except(int parent, const int *keep, uint32_t nr_keep)
 {
-    pid_t starter = getpid(), pid = fork();
+    int highest = parent;
+
+    for (uint32_t i = 0; i < nr_keep; i++)
+        highest = keep[i] > highest ? keep[i] : highest;
+    for (int fd = 0; fd < highest; fd++) {
+        bool kept = fd == parent;
+
+        for (uint32_t i = 0; i < nr_keep; i++)
+            kept |= fd == keep[i];
+        if (!kept)
+            close(fd);
+    }
+    closefrom(highest + 1);
+}
+
+int ck_nbd_server_start(struct ck_write_log *wlog, int parent, const int *keep, uint32_t nr_keep, uint64_t margin,
+                        int64_t timeout_ns)
+{
+    pid_t pid = fork();
 
     if (pid != 0)
         return pid > 0 ? pid : -errno;
-    prctl(PR_SET_PDEATHSIG, SIGKILL);
-    if (getppid() != starter)               /* the parent died before prctl() */
-        _exit(0);
+    close_all_except(parent, keep, nr_keep);
+    signal(SIGTERM, SIG_DFL);               /* the inherited handler needs the Python interpreter */
+    prctl(PR_SET_NAME, "checkpointd-nbd");
     _exit(-serve_all(wlog, parent, margin, timeout_ns));
 }

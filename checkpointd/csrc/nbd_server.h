@@ -15,11 +15,14 @@
 
 #include "write_log.h"
 
-/* Fork a process that serves all disks, as the only writer of the write log. It is killed when this process exits.
+/* Fork a process that serves all disks, as the write log's only writer. It keeps running if the caller dies.
  *
  * `parent`: one end of a Unix socket pair (SOCK_SEQPACKET). The server sends one byte when it is ready. It then
  * receives one message with a stream socket for each disk, in the order of the write log. No request waits for process
  * startup.
+ *
+ * `keep`: `nr_keep` descriptors that the process keeps open, including the one that the write log signals. It closes all
+ * others except `parent`, so that it holds none of the caller's locks, pipes and connections.
  *
  * `margin`: bytes before and after each disk on its NBD device. They read as zeros, so that block device probes find an
  * empty device. A read of the disk itself fails with EIO: the mirror reads here only after losing the guest's volume,
@@ -29,6 +32,7 @@
  *
  * Returns the pid, or a negative errno. The server exits with 0 when the kernel has disconnected all disks, with EPIPE
  * if a connection was closed, with EPROTO after a protocol violation, and with the errno of any other failure. */
-int ck_nbd_server_start(struct ck_write_log *wlog, int parent, uint64_t margin, int64_t timeout_ns);
+int ck_nbd_server_start(struct ck_write_log *wlog, int parent, const int *keep, uint32_t nr_keep, uint64_t margin,
+                        int64_t timeout_ns);
 
 #endif

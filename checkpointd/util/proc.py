@@ -93,6 +93,14 @@ def is_exiting(pid: int) -> bool:
         return True
 
 
+def is_stopped(pid: int) -> bool:
+    """Return whether process `pid` is stopped by a signal or a debugger."""
+    try:
+        return _stat(pid)[0] in (b"T", b"t")
+    except ProcessLookupError:
+        return False
+
+
 def all_threads_exited(pid: int) -> bool:
     """Return whether every thread of process `pid` has exited. With large mappings, its memory and its files may remain
     for seconds. False also for a process that is not visible.

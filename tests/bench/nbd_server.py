@@ -1,7 +1,7 @@
 """Measures the CPU time of the NBD server that logs a guest's writes to its mirrored disk (csrc/nbd_server.h).
 
-One process plays the kernel's NBD driver, which sends the head of a write and its data one after the other. The time of
-both ends counts, and so does that of waking each other. Beside it an echo takes the same bytes, and does nothing else.
+One process acts as the kernel's NBD driver, which sends a write's header and then its data. The CPU time of both ends
+counts, including wakeups. The baseline is an echo server that receives the same bytes and discards them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from checkpointd.bench.results import Goal, Measurement, Spread, compare, interleave
 from checkpointd.bench.runner import Size
 from checkpointd.block.nbd_device import MARGIN
-from checkpointd.block.nbd_server import start_leg
+from checkpointd.block.nbd_server import fork_server
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
 from tests.bench.lib import lib as bench
@@ -51,7 +51,7 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
         yield Measurement(what, "µs", Spread.of(taken["server"]), goal=goal)
         yield compare(f"{what}, to an echo", "µs", taken["server"], "an echo", taken["echo"])
         with _memory() as (writer, recorder), mmap.mmap(-1, RING) as plain:
-            for _ in range(3):  # once round, so that the kernel has mapped all pages
+            for _ in range(3):  # one pass over the ring, so that the kernel has mapped all pages
                 _put(writer, RING // 2 // bytes_each, bytes_each)
                 _settle(recorder)
             plain.write(bytes(RING))
@@ -61,7 +61,7 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
 
 
 def _cost(server: tuple[socket.socket, int], writes: int, size: int) -> float:
-    """Return the microseconds of processor time of both ends for one write."""
+    """Return the microseconds of CPU time of both ends for one write."""
     end, pid = server
     started = _used(pid) + time.process_time_ns()
     assert bench.bench_write(end.fileno(), writes, size, MARGIN, DISK) == 0
@@ -69,7 +69,7 @@ def _cost(server: tuple[socket.socket, int], writes: int, size: int) -> float:
 
 
 def _put(writer: CData, writes: int, size: int) -> float:
-    """Return the microseconds that the recorder takes for one write."""
+    """Return the microseconds that the write log takes for one write."""
     data = random.randbytes(size)
     offsets = [random.randrange(DISK // size) * size for _ in range(writes)]
     started = time.process_time_ns()
@@ -79,7 +79,7 @@ def _put(writer: CData, writes: int, size: int) -> float:
 
 
 def _copy(plain: mmap.mmap, writes: int, size: int) -> float:
-    """Return the microseconds that copying as much takes, into memory as large as the ring."""
+    """Return the microseconds that a plain copy of the same size takes, into memory as large as the ring."""
     data = random.randbytes(size)
     first = random.randrange(RING // size)
     started = time.process_time_ns()
@@ -96,13 +96,13 @@ def _settle(recorder: WriteLog) -> None:
 
 
 def _used(pid: int) -> int:
-    """Return the nanoseconds of processor time that a process has had."""
+    """Return the CPU time of a process in nanoseconds."""
     return time.clock_gettime_ns(~pid << 3 | 2)  # clock_getcpuclockid(3)
 
 
 @contextmanager
 def _memory() -> Iterator[tuple[CData, WriteLog]]:
-    """Make a recorder for one disk. Yields the writer's end and the engine's."""
+    """Create a write log for one disk. Yields the writer's end and the engine's."""
     memory = os.memfd_create("recorder")
     format_memory(memory, [DISK], RING)
     out = ffi.new("struct ck_write_log **")
@@ -123,7 +123,7 @@ def _nbd_server() -> Iterator[tuple[tuple[socket.socket, int], WriteLog]]:
     kernels, servers = socket.socketpair()
     parent, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with kernels, servers, parent, child, _memory() as (writer, recorder):
-        pid = start_leg(writer, child)
+        pid = fork_server(writer, child, [])
         socket.send_fds(parent, [b"\0"], [servers.fileno()])
         try:
             yield (kernels, pid), recorder

@@ -1,7 +1,7 @@
-"""Engines that are killed while their guest sends: nothing leaves early, and the watcher opens what may be opened.
+"""Engines are killed while their guest sends: no frame leaves early, and the supervisor unplugs the output if allowed.
 
-The interfaces are real, the domain is made of files (file_domain.py), and the guest sends numbered frames all the time.
-CHECKPOINTD_CAMPAIGN_EACH says how many engines die at each step (default 2).
+The interfaces are real, the domain is made of files (file_domain.py), and the guest sends numbered frames continuously.
+CHECKPOINTD_CAMPAIGN_EACH is the number of engines killed at each step (default 2).
 """
 
 from __future__ import annotations
@@ -16,26 +16,25 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.hypervisor.xen.recovery import engine_state as states
-from checkpointd.hypervisor.xen.recovery import unplug
-from checkpointd.net import state as notes
+from checkpointd.hypervisor.xen.recovery import engine_state, unplug
+from checkpointd.net import state as output_state
 from checkpointd.net import tc
 from checkpointd.wire.messages import EngineLost, GuestCondition, Invalidate, Invalidated
 from tests.support.fakes.file_domain import DOMID, UUID
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import Network, frame, next_text
 from tests.support.rigs.wire import SESSION, Rig, answer, received, wire_rig
-from tests.support.rigs.xen_primary import Side, side_in
+from tests.support.rigs.xen_primary import PrimaryHost, primary_host
 
 VIF = "vif1.0"
-EVERY = 0.001  # s between two frames
+INTERVAL = 0.001  # s between two frames
 ROUNDS = int(os.environ.get("CHECKPOINTD_CAMPAIGN_EACH", "2"))
 
 pytestmark = pytest.mark.slow
 
 
 class Traffic:
-    """A guest that sends numbered frames without end, and a client that notes which of them arrive."""
+    """A guest that sends numbered frames continuously, and a client that records which of them arrive."""
 
     def __init__(self, net: Network) -> None:
         self.sent = 0  # the last frame that has left the guest
@@ -48,7 +47,7 @@ class Traffic:
             thread.start()
 
     def _send(self) -> None:
-        while not self._stop.wait(EVERY):
+        while not self._stop.wait(INTERVAL):
             self._guest.send(frame(b"%d" % (self.sent + 1)))
             self.sent += 1
 
@@ -58,19 +57,19 @@ class Traffic:
                 self.seen.append(int(next_text(self._client)))
 
     @property
-    def begun(self) -> int:
-        """The last frame that may have left the guest already. Each later one is sent from now on."""
+    def boundary(self) -> int:
+        """The last frame that may already have left the guest. All later ones are sent after this call."""
         return self.sent + 1
 
-    def flows(self) -> None:
-        """Wait until a frame arrives that is sent from now on."""
-        now = self.begun
-        until(lambda: self.seen[-1] > now, "a frame of the guest's")
+    def wait_received(self) -> None:
+        """Wait until a frame arrives that is sent after this call."""
+        boundary = self.boundary
+        until(lambda: self.seen[-1] > boundary, "a frame from the guest")
 
-    def is_alive(self, frames: int = 50) -> int:
-        """Wait until the guest has sent so many more. Returns the number of the last one."""
-        last = self.begun + frames
-        until(lambda: self.sent > last, "the guest sends")
+    def wait_sent(self, frames: int = 50) -> int:
+        """Wait until the guest has sent `frames` more frames. Returns the number of the last one."""
+        last = self.boundary + frames
+        until(lambda: self.sent > last, "the guest to send")
         return last
 
     def close(self) -> None:
@@ -81,40 +80,40 @@ class Traffic:
         self._client.close()
 
 
-class Place:
-    """A host with a guest that sends, and engines that are killed there."""
+class Scenario:
+    """A host with a sending guest, whose engines are killed."""
 
-    def __init__(self, side: Side, traffic: Traffic) -> None:
-        self.side, self.traffic = side, traffic
+    def __init__(self, host: PrimaryHost, traffic: Traffic) -> None:
+        self.host, self.traffic = host, traffic
 
-    def ask(self, engine: subprocess.Popen[str], order: str) -> str:
-        self.side.order(engine, order)
-        return self.side.says(engine)
+    def call(self, engine: subprocess.Popen[str], command: str) -> str:
+        self.host.send(engine, command)
+        return self.host.reply(engine)
 
-    def watcher_ends(self) -> None:
-        until(lambda: self.side.gone(self.side.watchers[-1]), "end of the watcher")
+    def wait_supervisor_exit(self) -> None:
+        self.host.wait_gone(self.host.supervisors[-1])
 
-    def opened(self) -> None:
-        """The guest's frames arrive again, and nothing of the engine is left."""
-        self.traffic.flows()
-        self.watcher_ends()
+    def assert_unplugged(self) -> None:
+        """Check that the guest's frames arrive again, and that no state of the engine is left."""
+        self.traffic.wait_received()
+        self.wait_supervisor_exit()
         index = tc.index_of(VIF)
         assert index is not None
         assert not tc.has_qdisc(index)
-        assert notes.read_all(self.side.run_dir) == []
+        assert output_state.read_all(self.host.run_dir) == []
 
-    def shut_since(self, last: int) -> None:
-        """No frame after `last` has arrived, or arrives until an operator opens the output."""
-        before = self.traffic.is_alive()
-        unplug.force_unplug(self.side.run_dir, DOMID, UUID)
-        self.traffic.flows()
+    def assert_blocked_after(self, last: int) -> None:
+        """Check that no frame after `last` arrives until an operator unplugs the output."""
+        before = self.traffic.wait_sent()
+        unplug.force_unplug(self.host.run_dir, DOMID, UUID)
+        self.traffic.wait_received()
         early = [number for number in self.traffic.seen if last < number <= before]
         assert early == []
 
 
 @pytest.fixture
 def net(net: Network) -> Network:
-    """The guest sends nothing but what the test does."""
+    """The guest sends only the test's frames."""
     net.guest.silence()
     return net
 
@@ -127,103 +126,106 @@ def rig(net: Network, tmp_path: Path) -> Iterator[Rig]:
 
 
 @pytest.fixture
-def place(net: Network, tmp_path: Path) -> Iterator[Place]:
-    with side_in(tmp_path) as side:
+def scenario(net: Network, tmp_path: Path) -> Iterator[Scenario]:
+    with primary_host(tmp_path) as host:
         traffic = Traffic(net)
         try:
-            yield Place(side, traffic)
+            yield Scenario(host, traffic)
         finally:
             traffic.close()
 
 
 @pytest.mark.parametrize("point", ["output.recorded", "output.tap", "output.redirected"])
-def test_an_engine_that_dies_as_it_begins_leaves_the_output_open(place: Place, point: str) -> None:
+def test_engine_killed_during_setup_leaves_output_unplugged(scenario: Scenario, point: str) -> None:
     for _ in range(ROUNDS):
-        engine = place.side.engine(faults=f"{point}=kill")
-        place.side.order(engine, f"output {VIF}")
+        engine = scenario.host.engine(faults=f"{point}=kill")
+        scenario.host.send(engine, f"output {VIF}")
         engine.wait(TIMEOUT)
-        place.opened()
+        scenario.assert_unplugged()
 
 
-def test_an_engine_that_dies_in_its_first_copy_does_too(place: Place) -> None:
+def test_engine_killed_during_first_sync_leaves_output_unplugged(scenario: Scenario) -> None:
     for _ in range(ROUNDS):
-        engine = place.side.engine()
-        place.ask(engine, f"output {VIF}")
-        place.traffic.flows()
+        engine = scenario.host.engine()
+        scenario.call(engine, f"output {VIF}")
+        scenario.traffic.wait_received()
         engine.kill()
-        place.opened()
+        scenario.assert_unplugged()
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_what_no_standby_has_acked_never_leaves_a_guest_whose_engine_dies(place: Place, seed: int) -> None:
+def test_engine_killed_never_releases_unacknowledged_output(scenario: Scenario, seed: int) -> None:
     dice = random.Random(seed)
-    engine = place.side.engine()
-    place.ask(engine, f"output {VIF}")
-    place.ask(engine, "hold")
-    last = place.traffic.begun
+    engine = scenario.host.engine()
+    scenario.call(engine, f"output {VIF}")
+    scenario.call(engine, "plug")
+    last = scenario.traffic.boundary
     closed: list[tuple[str, int]] = []  # epochs that are not released, each with the last frame that may be in it
     for _ in range(dice.randrange(20)):
-        place.traffic.is_alive(dice.randrange(10))
+        scenario.traffic.wait_sent(dice.randrange(10))
         if closed and dice.random() < 0.5:
             epoch, last = closed.pop(0)
-            place.side.order(engine, f"release {epoch}")
+            scenario.host.send(engine, f"release {epoch}")
             if dice.random() < 0.2:
-                break  # it may die before it releases anything, or after a part
-            place.side.says(engine)
+                break  # the engine may die before or during the release
+            scenario.host.reply(engine)
         else:
-            closed.append((place.ask(engine, "close"), place.traffic.begun))
+            closed.append((scenario.call(engine, "close"), scenario.traffic.boundary))
     engine.kill()
-    place.watcher_ends()
-    place.shut_since(last)
+    scenario.wait_supervisor_exit()
+    scenario.assert_blocked_after(last)
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_output_is_shut_until_the_secondary_has_retired_its_replica(rig: Rig, place: Place, seed: int) -> None:
-    """The engine ends while its secondary says nothing, or is killed as it ends, before its watcher hears of that."""
-    engine = place.side.engine()
-    place.side.introduce(engine, rig)
-    place.ask(engine, f"output {VIF}")
-    place.ask(engine, "hold")
-    last = place.traffic.begun
-    place.side.order(engine, "bye retire")
+def test_output_stays_blocked_until_secondary_invalidates_replica(rig: Rig, scenario: Scenario, seed: int) -> None:
+    """The engine exits while the secondary is unresponsive, or is killed before it has notified its supervisor."""
+    engine = scenario.host.engine()
+    scenario.host.set_peer(engine, rig)
+    scenario.call(engine, f"output {VIF}")
+    scenario.call(engine, "plug")
+    last = scenario.traffic.boundary
+    scenario.host.send(engine, "detach invalidate")
     if seed % 2:
-        place.traffic.is_alive(random.Random(seed).randrange(10))
+        scenario.traffic.wait_sent(random.Random(seed).randrange(10))
     else:
-        assert place.side.says(engine) == "bye"
+        assert scenario.host.reply(engine) == "detached"
     engine.kill()
-    until(lambda: received(rig, Invalidate) or released(rig), "a word of the watcher")
-    before = place.traffic.is_alive()
-    assert not [number for number in place.traffic.seen if last < number <= before]
+    until(lambda: received(rig, Invalidate) or released(rig), "a message from the supervisor")
+    before = scenario.traffic.wait_sent()
+    assert not [number for number in scenario.traffic.seen if last < number <= before]
     if received(rig, Invalidate):
         answer(rig, Invalidate, Invalidated(SESSION))
-        place.opened()
+        scenario.assert_unplugged()
     else:
-        place.shut_since(last)
+        scenario.assert_blocked_after(last)
 
 
 def released(rig: Rig) -> bool:
-    """Whether the watcher has said that all is undone. By then it has opened what may be opened."""
-    return any(word.guest is GuestCondition.RELEASED for word in received(rig, EngineLost))
+    """Return whether the supervisor has reported the guest as recovered. By then it has unplugged what it may."""
+    return any(message.guest is GuestCondition.RELEASED for message in received(rig, EngineLost))
 
 
 @pytest.mark.parametrize("point", ["output.unplug-recorded", "output.passing", "output.cleared", "output.closed"])
-def test_an_opening_that_is_interrupted_is_finished(place: Place, point: str) -> None:
-    """The secondary has retired its replica, and the engine opens the output."""
+def test_interrupted_unplug_is_completed_by_supervisor(scenario: Scenario, point: str) -> None:
+    """The secondary has invalidated its replica, and the engine unplugs the output."""
     for _ in range(ROUNDS):
-        engine = place.side.engine(faults=f"{point}=kill")
-        place.ask(engine, f"output {VIF}")
-        place.ask(engine, "hold")
-        place.side.order(engine, "open")
+        engine = scenario.host.engine(faults=f"{point}=kill")
+        scenario.call(engine, f"output {VIF}")
+        scenario.call(engine, "plug")
+        scenario.host.send(engine, "unplug")
         engine.wait(TIMEOUT)
-        place.opened()
+        scenario.assert_unplugged()
 
 
-def test_what_a_watcher_dies_of_is_finished_by_release(place: Place) -> None:
-    engine = place.side.engine(faults="output.orphan-cleared=kill")  # which only the watcher passes
-    place.ask(engine, f"output {VIF}")
+def test_supervisor_killed_during_unplug_is_completed_by_recover(scenario: Scenario) -> None:
+    engine = scenario.host.engine(faults="output.orphan-cleared=kill")  # only the supervisor reaches this failpoint
+    scenario.call(engine, f"output {VIF}")
     engine.kill()
-    place.watcher_ends()
-    assert len(notes.read_all(place.side.run_dir)) == 1
-    with states.DomainLock(place.side.run_dir, DOMID):
-        assert unplug.unplug_if_allowed(place.side.run_dir, DOMID, place.side.domain) == unplug.OPENED
-    place.opened()
+    scenario.wait_supervisor_exit()
+    assert len(output_state.read_all(scenario.host.run_dir)) == 1
+    with engine_state.DomainLock(scenario.host.run_dir, DOMID):
+        assert (
+            unplug.unplug_if_allowed(scenario.host.run_dir, DOMID, scenario.host.domain)
+            is unplug.UnplugResult.UNPLUGGED
+        )
+    scenario.assert_unplugged()

@@ -12,7 +12,6 @@ import pytest
 
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.util import failpoints
-from tests.support.rigs import xen_primary
 from tests.support.rigs.backends import EmbeddedRig
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import PATIENCE
@@ -104,13 +103,6 @@ def lab(tmp_path: Path) -> Iterator[SecondaryLab]:
     """A complete secondary on real sockets."""
     with lab_in(tmp_path) as lab:
         yield lab
-
-
-@pytest.fixture
-def side(tmp_path: Path) -> Iterator[xen_primary.Side]:
-    """The primary's machine, with a Xen domain made of files (test_supervisor.py, test_recover.py)."""
-    with xen_primary.side_in(tmp_path) as side:
-        yield side
 
 
 @pytest.fixture

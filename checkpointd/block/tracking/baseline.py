@@ -1,4 +1,4 @@
-"""Decides in which regions two volumes can differ, from what each host knows about its own. Pure.
+"""Determines in which regions two volumes can differ, from the baseline that each host has of its own. Pure.
 
 A *sync point* is the content of a guest's disk at one epoch of one session. The secondary gives each session a random
 identifier, because terms and epoch numbers repeat after a state directory is lost or a guest is cloned. A *baseline*
@@ -65,7 +65,7 @@ def compress(bitmap: bytes) -> bytes:
 
 
 def decompress(data: bytes) -> bytes:
-    """Return the bitmap that compress() made `data` of. Raises ValueError."""
+    """Reverse compress(). Raises ValueError."""
     stream = zlib.decompressobj()
     try:
         bitmap = stream.decompress(data, REGIONS_MAX)

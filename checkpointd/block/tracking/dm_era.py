@@ -1,4 +1,4 @@
-"""Tracks the writes to a Xen guest's disk with the kernel's dm-era target, from the moment the guest gets the disk.
+"""Tracks the writes to a guest's disk with the kernel's dm-era target, from the moment the guest gets the disk.
 
     guest ─ ckpt-UUID-xvda (linear or mirror) ─ ckpt-era-UUID-xvda ─┬─ volume
                                                                     └─ loop device ─ era map (change_log.py)
@@ -16,10 +16,9 @@ import logging
 import os
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block import dm, dm_log
+from checkpointd.block import dm, loop
 from checkpointd.block.tracking import era_map
 from checkpointd.block.tracking.baseline import REGION_BYTES, region_count
 from checkpointd.block.tracking.change_log import ChangeLog
@@ -28,6 +27,7 @@ from checkpointd.block.tracking.tracker import Tracker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
 
 log = logging.getLogger(__name__)
 
@@ -53,12 +53,12 @@ def create(
     try:
         size = size or dm.size_of(volume)
         with change_log.start(path, size, EraMapFormat.DM_ERA).open("r+b") as file, loops:
-            metadata = dm_log.attach(file.fileno())
+            metadata = loop.attach(file.fileno())
         try:
-            words = "{}:{} {}:{} {}".format(
+            params = "{}:{} {}:{} {}".format(
                 *dm.number_of_open(metadata), *dm.number_of(volume), REGION_BYTES // dm.SECTOR
             )
-            dm.create(name_of(device), dm.Table(size // dm.SECTOR, "era", words))
+            dm.create(name_of(device), dm.Table(size // dm.SECTOR, "era", params))
         finally:
             os.close(metadata)
         return dm.path_of(dm.number(name_of(device)))
@@ -73,8 +73,7 @@ def remove(device: str) -> None:
     Raises OSError: EBUSY while the guest has the device open.
     """
     _remove_if_present(device)
-    table = dm.read(name_of(device))
-    era_file = _era_file(table) if table else None
+    era_file = _era_file(dm.read(name_of(device)))
     _remove_if_present(name_of(device), deferred=True)
     if era_file is not None:
         try:
@@ -97,7 +96,7 @@ def grow(device: str, size: int) -> dm.Device | None:
     """
     name = name_of(device)
     table = dm.read(name)
-    era_file = _era_file(table) if table else None
+    era_file = _era_file(table)
     if table is None or era_file is None:
         return None
     if region_count(size) > era_map.capacity(era_file):
@@ -118,8 +117,7 @@ def tracker(device: str, size: int, drain: Callable[[], None]) -> Tracker | None
     writes that were in flight have completed and are recorded. Raises OSError.
     """
     name = name_of(device)
-    table = dm.read(name)
-    era_file = _era_file(table) if table else None
+    era_file = _era_file(dm.read(name))
     if era_file is None:
         return None
     next_era = partial(_next_era, name, era_file, drain)
@@ -155,13 +153,12 @@ def _exclusive(era_file: Path) -> Iterator[None]:
 
 def _devices(table: dm.Table) -> list[dm.Device]:
     """Return the metadata device and the volume of an era table."""
-    return [(int(major), int(minor)) for major, minor in (word.split(":") for word in table.words.split()[:2])]
+    return [(int(major), int(minor)) for major, minor in (field.split(":") for field in table.params.split()[:2])]
 
 
-def _era_file(table: dm.Table) -> Path | None:
-    """Return the era map of an era table; None: it was deleted."""
-    name = Path("/sys/dev/block/{}:{}/loop/backing_file".format(*_devices(table)[0])).read_text(encoding="utf-8")
-    return path if (path := Path(name.rstrip("\n"))).exists() else None
+def _era_file(table: dm.Table | None) -> Path | None:
+    """Return the era map of an era table; None: there is no table, or the map was deleted."""
+    return loop.backing_file(_devices(table)[0]) if table else None
 
 
 def _remove_if_present(name: str, *, deferred: bool = False) -> None:

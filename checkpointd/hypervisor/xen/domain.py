@@ -111,7 +111,13 @@ class XenDomain:
         self._state = states.EngineState(info.uuid, info.domid, identify())
         self._state_lock = threading.Lock()  # the watcher's thread writes the state, too
         self._watcher = SupervisorHandle(
-            info.domid, info.uuid, run_dir, lock, untested=allow.untested, on_start=self._watched_by
+            info.domid,
+            info.uuid,
+            run_dir,
+            lock,
+            disks=output_limit is not None and bool(info.disks),
+            untested=allow.untested,
+            on_start=self._watched_by,
         )
         self._store = Xenstore(libs)
         self._event = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)  # signals a change of ended() or `problem`
@@ -164,7 +170,7 @@ class XenDomain:
         if self._output_limit is not None:
             self._buffer_output(self._output_limit, unbufferable(self._devices, self._obstacles or {}))
             if self._info.disks:
-                self._disks = MirroredDisks(self._info, self._run_dir, self._fail_disks)
+                self._disks = MirroredDisks(self._info, self._run_dir, self._fail, self._watcher.restart)
         self._monitor.start()
 
     def _refuse_unsavable(self) -> None:
@@ -319,10 +325,10 @@ class XenDomain:
             log.error("Detaching from domain %d: cannot %s", self._info.domid, what)
         if not left:
             # First: a watcher that is just being replaced would write its pid to the state, which is removed next.
-            self._watcher.rest()
+            self._watcher.stop_heartbeats()
             if self._asked is not None:  # else the state is a dead engine's, and the next engine has to know of it
                 states.remove(self._run_dir, self._info.domid)
-            self._watcher.bye()
+            self._watcher.detach()
         lib.xen_domain_free(domain if domain is not None else ffi.NULL)
         if self._asked is not None:
             ffi.release(self._asked_ns)
@@ -441,9 +447,6 @@ class XenDomain:
                 _RESTART,
             )
         return None
-
-    def _fail_disks(self, message: str) -> None:
-        self._fail(Problem("disk-replication-failed", message))
 
     def _fail(self, problem: Problem) -> None:
         """Set `problem`, and make fileno() readable."""

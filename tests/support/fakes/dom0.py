@@ -42,13 +42,15 @@ class FakeSupervisor:
     def hand_over(self, word: object) -> None:
         self.word = word
 
-    def rest(self) -> None:
+    def stop_heartbeats(self) -> None:
         self.rested_with = states.load(self._run_dir, self._domid)
 
     def report_failure(self) -> None:
         self.abandoned = True
 
-    def bye(self) -> None:
+    def restart(self) -> None: ...
+
+    def detach(self) -> None:
         self.gone = True
 
 

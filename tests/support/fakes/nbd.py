@@ -1,9 +1,6 @@
-"""Stands in for the kernel's NBD devices: requests, replies, and what Linux does when a server dies or stands still.
+"""Fakes the kernel's NBD devices: requests, replies, and the behaviour of Linux when a server dies or hangs.
 
-A test makes a Kernel. The process that wants NBD devices connects to it by Remote. As a program, this module is a
-keeper (checkpointd/block/nbd_server.py) with such devices:
-
-    python nbd.py KERNEL --directory DIR --name NAME --disk DISK=BYTES...
+A test creates a FakeKernel. Any process uses its devices through RemoteDevices.
 """
 
 from __future__ import annotations
@@ -12,13 +9,11 @@ import itertools
 import json
 import socket
 import struct
-import sys
 import threading
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.block import nbd_server
 from checkpointd.block.nbd_device import DEAD_TIMEOUT, MARGIN, TIMEOUT
 
 if TYPE_CHECKING:
@@ -27,11 +22,10 @@ if TYPE_CHECKING:
 READ, WRITE, DISCONNECT, FLUSH, TRIM, WRITE_ZEROES = 0, 1, 2, 3, 4, 6
 REQUEST = struct.Struct(">IIQQI")  # struct nbd_request: magic, type, handle, offset, length
 REPLY = struct.Struct(">IIQ")  # struct nbd_reply: magic, error, handle
-LOOK = 0.02  # s; between two looks at a request's age
 
 
 class Device:
-    """One NBD device. Threads may call ask() at once."""
+    """One NBD device. ask() is thread-safe."""
 
     def __init__(self, name: str, size: int, server: socket.socket) -> None:
         self.name = name
@@ -49,7 +43,7 @@ class Device:
         threading.Thread(target=self._receive, args=(server,), daemon=True).start()
 
     def reconnect(self, server: socket.socket) -> None:
-        """Take another server, but only if the one before is gone: as Linux does."""
+        """Accept a new server only if the previous one is gone, as Linux does."""
         with self._changed:
             if self._server is not None:
                 server.close()
@@ -59,8 +53,8 @@ class Device:
             self._changed.notify_all()
 
     def ask(self, command: int, offset: int = 0, data: bytes | int = b"") -> tuple[int, bytes]:
-        """Send a request until it is answered, and return the error and what was read. `data`: a number says how many
-        bytes are meant. `offset` counts from the start of the disk, as the mirror's table does.
+        """Send a request until it is answered, and return the error and the data that was read. `data`: the payload, or
+        a length. `offset` counts from the start of the disk, as in the mirror's table.
         """
         length = data if isinstance(data, int) else len(data)
         until = time.monotonic() + DEAD_TIMEOUT
@@ -90,7 +84,8 @@ class Device:
     def disconnect(self) -> None:
         server = self._server
         if server is not None:
-            server.sendall(REQUEST.pack(0x25609513, DISCONNECT, 0, 0, 0))
+            with suppress(OSError):  # the server is dead
+                server.sendall(REQUEST.pack(0x25609513, DISCONNECT, 0, 0, 0))
             self._drop(server)
 
     def _drop(self, server: socket.socket) -> None:
@@ -98,7 +93,7 @@ class Device:
         with self._changed:
             if self._server is server:
                 self._server = None
-        with suppress(OSError):  # it has gone already
+        with suppress(OSError):  # it is already closed
             server.shutdown(socket.SHUT_RDWR)
 
     def _receive(self, server: socket.socket) -> None:
@@ -119,7 +114,7 @@ class Device:
             self._drop(server)
 
 
-class Kernel:
+class FakeKernel:
     """The devices of one host, which outlive their servers."""
 
     def __init__(self, path: Path) -> None:
@@ -144,15 +139,21 @@ class Kernel:
     def _serve(self, caller: socket.socket) -> None:
         with caller:
             while True:
-                data, descriptors, _, _ = socket.recv_fds(caller, 4096, 1)
+                try:
+                    data, descriptors, _, _ = socket.recv_fds(caller, 4096, 1)
+                except ConnectionResetError:
+                    return
                 if not data:
                     return
                 name, *arguments = json.loads(data)
                 server = [socket.socket(fileno=each) for each in descriptors]
-                caller.send(json.dumps(getattr(self, f"_{name}")(*arguments, *server)).encode())
+                reply = json.dumps(getattr(self, f"_{name}")(*arguments, *server)).encode()
+                with suppress(OSError):  # the caller was killed
+                    caller.send(reply)
 
-    def _find(self, name: str) -> int | None:
-        return next((index for index, device in self.devices.items() if device.name == name), None)
+    def _find(self, prefix: str) -> dict[str, int]:
+        devices = list(self.devices.items())
+        return {device.name.removeprefix(prefix): index for index, device in devices if device.name.startswith(prefix)}
 
     def _connect(self, name: str, size: int, server: socket.socket) -> int:
         index = next(number for number in itertools.count() if number not in self.devices)
@@ -167,20 +168,20 @@ class Kernel:
         self.devices.pop(index).disconnect()
 
 
-class Remote:
-    """The devices of a Kernel, as the keeper uses them."""
+class RemoteDevices:
+    """Implements NbdDevices with the FakeKernel that listens at `path`."""
 
-    def __init__(self, path: str) -> None:
-        self._kernel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._kernel.connect(path)
+    def __init__(self, path: Path) -> None:
+        self._path = path
 
-    def _ask(self, *words: str | int, server: socket.socket | None = None) -> Any:
-        socket.send_fds(self._kernel, [json.dumps(words).encode()], [server.fileno()] if server else [])
-        return json.loads(self._kernel.recv(4096))
+    def _ask(self, *request: str | int, server: socket.socket | None = None) -> Any:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as kernel:
+            kernel.connect(str(self._path))
+            socket.send_fds(kernel, [json.dumps(request).encode()], [server.fileno()] if server else [])
+            return json.loads(kernel.recv(4096))
 
-    def find(self, name: str) -> int | None:
-        found = self._ask("find", name)
-        return None if found is None else int(found)
+    def find(self, prefix: str) -> dict[str, int]:
+        return dict(self._ask("find", prefix))
 
     def connect(self, server: socket.socket, size: int, name: str) -> int:
         return int(self._ask("connect", name, size, server=server))
@@ -193,7 +194,3 @@ class Remote:
 
     def number(self, index: int) -> tuple[int, int]:
         return 43, index
-
-
-if __name__ == "__main__":
-    sys.exit(nbd_server.main(sys.argv[2:], Remote(sys.argv[1])))

@@ -1,4 +1,4 @@
-"""A xenstore that is a folder: `xenstore-read` and `xenstore-write`, as programs for PATH."""
+"""A fake xenstore in a directory, with the programs `xenstore-read` and `xenstore-write` for PATH."""
 
 from __future__ import annotations
 

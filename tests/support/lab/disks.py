@@ -48,28 +48,25 @@ def disk_scan(console: Console, after: float) -> DiskScan:
     return DiskScan(int(matches[-1][1]), int(matches[-1][2]))
 
 
-class Recorders(NamedTuple):
-    """The processes that record what the guest writes (block/nbd_server.py)."""
+class DiskProcesses(NamedTuple):
+    """The pids of the processes that the guest's disk writes depend on (checkpointd/block/nbd_server.py)."""
 
-    parent: int
-    keeper: int
-    leg: int
-
-    @classmethod
-    def on(cls, host: Machine) -> Recorders:
-        """Find them; LabError if one is missing for long."""
-        found: list[Recorders] = []
-
-        def are_there() -> bool:
-            found.extend(cls._look(host))
-            return bool(found)
-
-        until(are_there, "the processes that record the guest's writes", REPLACED)
-        return found[0]
+    supervisor: int
+    server: int
 
     @classmethod
-    def _look(cls, host: Machine) -> list[Recorders]:
-        # Each is the only child of the one before. The brackets keep this shell from being found.
-        pids = f"p=$(pgrep -o -f '[c]heckpointd {STORE_UUID}') && k=$(pgrep -P $p) && echo $p $k $(pgrep -P $k)"
-        said = host.ssh(pids, check=False).out.split()
-        return [cls(*map(int, said))] if len(said) == len(cls._fields) else []
+    def on(cls, host: Machine) -> DiskProcesses:
+        """Wait until both processes exist."""
+        script = (
+            f"cd /run/checkpointd/write-log/{STORE_UUID} && "
+            """set -- $(grep -ho '"pid":[0-9]*' supervisor.json server.json | cut -d: -f2) && """
+            "test -e /proc/$1/exe && test -e /proc/$2/exe && echo $*"  # a zombie has no exe
+        )
+        pids: list[str] = []
+
+        def exist() -> bool:
+            pids[:] = host.ssh(script, check=False).out.split()
+            return len(pids) == len(cls._fields)
+
+        until(exist, "the supervisor and the NBD server", REPLACED)
+        return cls(*map(int, pids))

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import sys
 import threading
-from contextlib import suppress
-from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING
 
 from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.util.errors import NativeError
 from tests.support.fakes.disks import records
-from tests.support.processes import POLL_INTERVAL, command_line
+from tests.support.processes import POLL_INTERVAL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -21,17 +19,6 @@ if TYPE_CHECKING:
 
 BLOCK = 4096  # bytes
 MOST = 40  # blocks of one write: more than a socket buffer takes
-
-
-def leg_of(word: str) -> tuple[int, int] | None:
-    """Return the pids of the keeper with this word in its command line, and of its leg. None: one is not there."""
-    parents = {}
-    for path in Path("/proc").glob("[0-9]*/task/[0-9]*/children"):
-        with suppress(OSError):  # it has ended
-            if word in command_line(int(path.parts[2])):
-                parents.update(dict.fromkeys(map(int, path.read_text(encoding="ascii").split()), int(path.parts[2])))
-    # The keeper has a parent of the same program, and the leg has no child.
-    return next(((keeper, leg) for leg, keeper in parents.items() if keeper in parents), None)
 
 
 class Load:

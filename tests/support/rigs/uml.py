@@ -1,9 +1,9 @@
-"""Boots a Linux kernel of its own in seconds, as a process of this machine, and runs a command in it.
+"""Boots a separate Linux kernel as a process in a few seconds, and runs a command in it.
 
 The kernel is Debian's user-mode Linux. It has the modules that disks need, such as device-mapper and nbd, and neither
 root nor Xen is needed.
 
-The command finds this machine's own files, read-only, and room for new ones in $TMPDIR. By hand:
+The command sees this machine's files read-only, and can write to $TMPDIR. To run one manually:
 
     python tests/support/rigs/uml.py dmsetup targets
 """
@@ -34,13 +34,13 @@ class Result(NamedTuple):
     kernel: str  # the kernel's messages
 
 
-def missing() -> str:
-    """Say why this machine cannot run one; "": it can."""
+def missing() -> str | None:
+    """Return why this machine cannot run user-mode Linux; None: it can."""
     if not (shutil.which(KERNEL) and MODULES.is_dir()):
         return "no user-mode Linux here: apt install user-mode-linux"
     if not shutil.which("modprobe", path=os.environ.get("PATH", "") + ":/usr/sbin:/sbin"):
         return "user-mode Linux finds no modprobe here: apt install kmod"
-    return ""
+    return None
 
 
 def run(*command: str, memory: int = MEMORY, limit: float = LIMIT) -> Result:
@@ -72,11 +72,11 @@ def run(*command: str, memory: int = MEMORY, limit: float = LIMIT) -> Result:
                     process.wait(limit)
             finally:
                 with suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)  # the kernel, and the processes that stand for its own
+                    os.killpg(process.pid, signal.SIGKILL)  # the kernel, and the host processes behind its own
                 process.wait()
-            said = [(directory / name).read_text(errors="replace") for name in ("output", "kernel.log")]
+            texts = [(directory / name).read_text(errors="replace") for name in ("output", "kernel.log")]
         code = here / "code"
-        return Result(int(code.read_text()) if code.exists() else None, *said)
+        return Result(int(code.read_text()) if code.exists() else None, *texts)
 
 
 if __name__ == "__main__":

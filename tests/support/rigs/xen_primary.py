@@ -1,5 +1,5 @@
-"""The primary's machine in tests of the watcher and of release: a domain of files, engines that are real processes, and
-their watchers (file_domain.py).
+"""The primary's host in tests of the supervisor: a domain made of files (fakes/file_domain.py), and real engine,
+supervisor and NBD server processes.
 """
 
 from __future__ import annotations
@@ -8,36 +8,42 @@ import os
 import select
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.fakes import file_domain
-from tests.support.fakes.file_domain import SERVER, FileDomain
+from checkpointd.block.nbd_machine import ServerState
+from checkpointd.block.nbd_server import NbdServer
+from checkpointd.hypervisor.xen.recovery.engine_state import DomainLock
+from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
+from tests.support.fakes.file_domain import DOMID, KERNEL, PROGRAM, SERVER, UUID, FileDomain
+from tests.support.fakes.nbd import RemoteDevices
 from tests.support.processes import TIMEOUT, state_of, until
 from tests.support.rigs.wire import SESSION, Rig
 
-LONG = 600.0  # s; a limit of silence that no test comes near
-PROGRAM = [sys.executable, file_domain.__file__]
+NO_TIMEOUT = 600.0  # s; a heartbeat timeout that no test reaches
 
 
-class Side:
-    def __init__(self, directory: Path) -> None:
+class PrimaryHost:
+    def __init__(self, directory: Path, uuid: str = UUID) -> None:
         self.run_dir = directory / "run"
         self.domain = FileDomain(directory / "domain")
-        self.domain.place.mkdir()
+        self.domain.directory.mkdir()
         self.engines: list[subprocess.Popen[str]] = []
-        self.watchers: list[int] = []
+        self.supervisors: list[int] = []  # pids, oldest first
+        self._uuid = uuid
+        self._attached: tuple[SupervisorHandle, DomainLock] | None = None
+
+    # ------------------------------------------------------------ engines as separate processes
 
     def engine(
-        self, limit: float = LONG, stderr: int | None = None, faults: str = "", *, known_to: Rig | None = None
+        self, timeout: float = NO_TIMEOUT, stderr: int | None = None, faults: str = "", *, peer: Rig | None = None
     ) -> subprocess.Popen[str]:
-        """An engine that has suspended the domain, with its watcher. The watcher can reach the secondary `known_to`.
-        `faults`: see checkpointd/util/failpoints.py.
+        """Start an engine that suspends the domain, and its supervisor. `peer`: the secondary to notify. `faults`: see
+        checkpointd/util/failpoints.py.
         """
         engine = subprocess.Popen(
-            [*PROGRAM, "engine", str(self.domain.place), str(self.run_dir), str(limit)],
+            [*PROGRAM, "engine", str(self.domain.directory), str(self.run_dir), str(timeout)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=stderr,
@@ -47,51 +53,111 @@ class Side:
             env={**os.environ, "CHECKPOINTD_FAULTS": faults} if faults else None,
         )
         self.engines.append(engine)
-        self.watchers.append(int(self.says(engine)))
-        if known_to:
-            self.introduce(engine, known_to)
+        self.supervisors.append(int(self.reply(engine)))
+        if peer:
+            self.set_peer(engine, peer)
         return engine
 
-    def says(self, engine: subprocess.Popen[str]) -> str:
+    def reply(self, engine: subprocess.Popen[str]) -> str:
         assert engine.stdout is not None
-        assert select.select([engine.stdout], [], [], TIMEOUT)[0], "the engine says nothing"
+        assert select.select([engine.stdout], [], [], TIMEOUT)[0], "the engine does not reply"
         return engine.stdout.readline().strip()
 
-    def order(self, engine: subprocess.Popen[str], line: str) -> None:
+    def send(self, engine: subprocess.Popen[str], command: str) -> None:
         assert engine.stdin is not None
-        engine.stdin.write(line + "\n")
+        engine.stdin.write(command + "\n")
 
-    def introduce(self, engine: subprocess.Popen[str], rig: Rig, session: int = SESSION) -> None:
+    def set_peer(self, engine: subprocess.Popen[str], rig: Rig, session: int = SESSION) -> None:
         pair, end = rig.primary_keys.own(), rig.endpoint
         keys = f"{end.key.decode()} {pair.public.decode()} {pair.secret.decode()}"
-        self.order(engine, f"contact {end.host} {end.control_port} {keys} {session}")
-        assert self.says(engine) == "told"
+        self.send(engine, f"peer {end.host} {end.control_port} {keys} {session}")
+        assert self.reply(engine) == "ok"
 
-    def released(self) -> bool:
+    def recovered(self) -> bool:
         return not any(map(self.domain.has, ("suspended", "log", f"ioreq-{SERVER}")))
+
+    # ------------------------------------------------------------ this process as the engine of a guest with disks
+
+    def attach(self) -> SupervisorHandle:
+        """Start a supervisor for this process, unless it has one."""
+        if self._attached is None:
+            lock, command = DomainLock(self.run_dir, DOMID), (*PROGRAM, str(self.domain.directory))
+            handle = SupervisorHandle(
+                DOMID,
+                self._uuid,
+                self.run_dir,
+                lock,
+                disks=True,
+                timeout=NO_TIMEOUT,
+                command=command,
+                on_start=self.supervisors.append,
+            )
+            self._attached = handle, lock
+            handle.start()
+        return self._attached[0]
+
+    def detach(self) -> None:
+        """Detach cleanly, which leaves the guest without an engine. Idempotent."""
+        if self._attached is not None:
+            (handle, lock), self._attached = self._attached, None
+            handle.detach()
+            lock.close()
+
+    @property
+    def nbd(self) -> NbdServer:
+        devices = RemoteDevices(self.domain.directory / KERNEL) if self.domain.has(KERNEL) else None
+        return NbdServer(self.run_dir, self._uuid, devices)
+
+    def nbd_pid(self) -> int | None:
+        """Return the pid of the NBD server; None: none is running."""
+        record = self.nbd.record()
+        return record.process.pid if record and self.nbd.state() is ServerState.RUNNING else None
+
+    def wait_nbd_pid(self, other_than: int | None = None) -> int:
+        found: list[int | None] = []
+
+        def is_running() -> bool:
+            found.append(self.nbd_pid())
+            return found[-1] not in (None, other_than)
+
+        until(is_running, "a running NBD server")
+        assert found[-1] is not None
+        return found[-1]
+
+    # ------------------------------------------------------------ processes
 
     def gone(self, pid: int) -> bool:
         return state_of(pid) in ("", "Z")
 
+    def wait_gone(self, pid: int) -> None:
+        until(lambda: self.gone(pid), f"the exit of process {pid}")
+
+    def kill(self, *pids: int) -> None:
+        """Kill processes, and wait until they have exited."""
+        for pid in pids:
+            if not self.gone(pid):
+                os.kill(pid, signal.SIGKILL)
+        for pid in pids:
+            self.wait_gone(pid)
+
     def close(self) -> None:
+        self.detach()
         for engine in self.engines:
             engine.kill()
             engine.wait(TIMEOUT)
             for pipe in (engine.stdin, engine.stdout):
                 assert pipe is not None
                 pipe.close()
-        for pid in self.watchers:
-            if not self.gone(pid):
-                os.kill(pid, signal.SIGKILL)
-            until(lambda pid=pid: self.gone(pid), "end of the watcher")  # type: ignore[misc] # mypy has no type for a default
+        self.kill(*self.supervisors)
+        self.nbd.kill()
 
 
 @contextmanager
-def side_in(directory: Path) -> Iterator[Side]:
-    """Closed at the end, which must leave nothing behind."""
+def primary_host(directory: Path) -> Iterator[PrimaryHost]:
+    """Provide a PrimaryHost, and check afterwards that no descriptor has leaked."""
     before = len(os.listdir("/proc/self/fd"))
-    side = Side(directory)
-    yield side
-    side.close()
-    # A rig beside it has seen connections end, which takes it a moment.
-    until(lambda: len(os.listdir("/proc/self/fd")) <= before, "end of all descriptors")
+    host = PrimaryHost(directory)
+    yield host
+    host.close()
+    # A wire rig in the same test needs a moment to close its ends of the connections.
+    until(lambda: len(os.listdir("/proc/self/fd")) <= before, "all descriptors to be closed")

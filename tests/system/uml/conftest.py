@@ -1,6 +1,6 @@
-"""Tests that need a Linux kernel of their own, for its devices. `deploy/test --uml` runs them.
+"""Tests that need a separate Linux kernel for its devices. `deploy/test --uml` runs them.
 
-What lies in inside/ is run in that kernel, by test_inside.py.
+test_inside.py runs the files of inside/ in that kernel.
 """
 
 from __future__ import annotations

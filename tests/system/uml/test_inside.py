@@ -1,4 +1,4 @@
-"""Runs each file of inside/ in a kernel of its own (tests/support/rigs/uml.py)."""
+"""Runs each file of inside/ in a separate kernel (tests/support/rigs/uml.py)."""
 
 from __future__ import annotations
 

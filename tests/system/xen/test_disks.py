@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.lab import daemons, machine
 from tests.support.lab.console import CONSOLES
-from tests.support.lab.disks import STORED, Recorders, disk_scan, wait_disk_io
+from tests.support.lab.disks import STORED, DiskProcesses, disk_scan, wait_disk_io
 from tests.support.lab.guests import STORE, STORE_UUID, STORED_TO, Guest
 from tests.support.lab.paths import SUITES
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, REBOOT_LIMIT, Rig, RunningGuest
@@ -125,30 +125,30 @@ def test_reboot_disk_hotplug_and_save_allow_protection_to_restart(rig: Rig) -> N
 
 
 @pytest.mark.loses_host
-def test_a_guest_never_feels_who_records_its_writes(rig: Rig) -> None:
-    """The leg and its keeper are killed and stopped while the guest writes. Protection goes on, or begins anew, and
-    nobody has to help. If they die together with engine and watcher, nobody is left to speak for the guest: the standby
-    has the host switched off, and goes on.
+def test_supervisor_and_nbd_server_killed_or_stopped_do_not_disturb_guest(rig: Rig) -> None:
+    """The NBD server and the supervisor are killed and stopped while the guest writes. Protection continues or resyncs
+    without an operator. If both die together with the engine, no process can notify the secondary, so it fences the
+    host and fails over.
     """
     running, primary = protect(rig)
 
     def protected_again() -> None:
-        """Protected by epochs that began after now."""
+        """Wait for epochs that start after this call."""
         acked = rig.protected(running, primary)["acked_epoch"]
         rig.protected(running, primary, epochs=acked + 3)
 
-    for who, signal in (("leg", "KILL"), ("leg", "STOP"), ("keeper", "KILL"), ("keeper", "STOP")):
-        there = Recorders.on(rig.a)
-        rig.a.ssh(f"kill -{signal} {getattr(there, who)}")
+    for process, signal in (("server", "KILL"), ("server", "STOP"), ("supervisor", "KILL"), ("supervisor", "STOP")):
+        pids = DiskProcesses.on(rig.a)
+        rig.a.ssh(f"kill -{signal} {getattr(pids, process)}")
         wait_disk_io(running.console, time.monotonic(), FAILOVER_LIMIT)
         protected_again()
-    rig.a.ssh(f"kill -KILL {there.leg}")  # the keeper stands still, and replaces nobody
+    rig.a.ssh(f"kill -KILL {pids.server}")  # the supervisor is stopped, and cannot replace it
     wait_disk_io(running.console, time.monotonic(), FAILOVER_LIMIT)
     protected_again()
 
-    everybody = (primary.pid, rig.watcher(running), *Recorders.on(rig.a))
+    everything = (primary.pid, *DiskProcesses.on(rig.a))
     on_b, killed = rig.console(rig.b, running.guest.name), time.monotonic()
-    rig.a.ssh(f"kill -KILL {' '.join(map(str, everybody))}")
+    rig.a.ssh(f"kill -KILL {' '.join(map(str, everything))}")
     wait_disk_io(on_b, killed, FAILOVER_LIMIT)
 
 

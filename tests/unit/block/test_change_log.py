@@ -89,7 +89,7 @@ def host(tmp_path: Path) -> Host:
     return Host(tmp_path)
 
 
-def test_region_size_of_baselines_equals_the_recorders() -> None:
+def test_region_size_of_baselines_equals_that_of_the_write_log() -> None:
     assert REGION_BYTES == write_log.REGION_BYTES
 
 

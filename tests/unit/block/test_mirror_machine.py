@@ -1,7 +1,7 @@
-"""The table of a protected disk under every order of events: a world plays kernel, guest, leg, engine and standby.
+"""MirrorMachine under random event sequences, in a model of the kernel, the guest, the NBD server and both roles.
 
-The world keeps what the volume has and what the standby has, region by region, from what the kernel does with each
-table. It knows nothing of the plan's states.
+The model derives the content of the volume and of the secondary, region by region, from the kernel's behaviour with
+each table. It is independent of the machine's states.
 """
 
 from __future__ import annotations
@@ -15,58 +15,60 @@ from checkpointd.block.dm import MirrorStatus
 from checkpointd.block.mirror_machine import MirrorMachine, MirrorState, MirrorStep
 
 REGIONS = 3
-FIRST = 2  # the recorder's first epoch; regions begin as written in the one before
-STORIES, STEPS = 3000, 30  # a mistake in the plan breaks one story of a hundred or more
+FIRST = 2  # the write log's first epoch; all regions start as written in the one before
+RUNS, STEPS = 3000, 30  # a bug in the machine breaks at least one run in a hundred
 
 
 @dataclass
 class Table:
-    """The table that the kernel has behind the device."""
+    """The device's table in the kernel."""
 
     mirror: bool = False
-    differing: set[int] = field(default_factory=set)  # regions that the kernel has still to copy to the leg
+    differing: set[int] = field(default_factory=set)  # regions that the kernel still has to copy to the NBD server
     devices: str = "AA"
     held: list[int] = field(default_factory=list)  # regions of writes that wait for another table
 
 
-class World:
-    """One disk, which is mirrored and whole on the standby at first, so that most steps go into what comes after it."""
+class Model:
+    """One disk. It starts mirrored and in sync, so that most steps test what follows."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
         self.table = Table()
         self.volume = [0] * REGIONS  # the version of each region
-        self.standby = [-1] * REGIONS
+        self.secondary = [-1] * REGIONS
         self.version = 0
-        self.leg_lives = self.volume_works = True
-        # The recorder, which outlives engines.
+        self.server_running = self.volume_works = True
+        # The write log, which outlives engines.
         self.written = [FIRST - 1] * REGIONS
         self.epoch = FIRST
         self.lost = True
-        self.recorded: dict[int, int] = {}  # what the engine has still to take: the version of each region
-        self.synced = self.since = 0  # the standby's last whole epoch · the last one of which this engine has taken all
-        # Regions of which the kernel is still to be told, and those of which it was told last.
-        self.lacking: set[int] = set()
-        self.given: set[int] = set()
-        self.plan: MirrorMachine | None = MirrorMachine(MirrorState.LINEAR)  # None: no engine is there
-        self.copied = False  # this engine has begun a session
-        self.session_begins(refused=None)
-        while self.lacking or self.table.differing:
-            self.engine_looks(refused=None)
+        self.recorded: dict[int, int] = {}  # records that the engine has not read yet: the version of each region
+        self.synced = self.since = (
+            0  # the secondary's last complete epoch; the last one that this engine has read fully
+        )
+        # Regions not yet passed to the kernel, and those of the last copy step.
+        self.pending: set[int] = set()
+        self.submitted: set[int] = set()
+        self.machine: MirrorMachine | None = MirrorMachine(MirrorState.LINEAR)  # None: no engine is there
+        self.copied = False  # this engine has started a session
+        self.session_starts(refused=None)
+        while self.pending or self.table.differing:
+            self.engine_polls(refused=None)
             self.kernel_copies()
         self.epoch_is_synced()
 
     def step(self) -> str:
-        """Let something happen, and return what."""
+        """Perform a random event, and return its name."""
         events = [
             self.guest_writes,
             self.kernel_copies,
-            self.leg_dies,
+            self.server_dies,
             self.volume_fails_or_works,
-            self.disk_is_rescued,
+            self.mirror_is_detached,
             self.engine_dies_or_attaches,
-            self.session_begins,
-            self.engine_looks,
+            self.session_starts,
+            self.engine_polls,
             self.part_is_taken,
             self.epoch_is_synced,
         ]
@@ -78,13 +80,13 @@ class World:
     # ------------------------------------------------------------ kernel and guest
 
     def record(self, region: int) -> None:
-        """The leg gets a write."""
+        """The NBD server receives a write."""
         self.written[region] = self.epoch
         if not self.lost:
             self.recorded[region] = self.volume[region]
 
     def put(self, region: int) -> None:
-        """A write of the guest comes to the table, anew if it was held."""
+        """A guest write reaches the table, possibly after it was blocked."""
         table = self.table
         if table.mirror and table.devices != "AA":
             table.held.append(region)
@@ -96,7 +98,7 @@ class World:
             table.held.append(region)
         else:
             self.volume[region] = self.version
-            if self.leg_lives:
+            if self.server_running:
                 self.record(region)
             else:
                 table.devices = "AD"
@@ -112,31 +114,31 @@ class World:
             return
         if not self.volume_works:
             table.devices = "SA"
-        elif not self.leg_lives:
+        elif not self.server_running:
             table.devices = "AS"
         else:
             self.record(table.differing.pop())
 
-    def leg_dies(self) -> None:
-        self.leg_lives = False
+    def server_dies(self) -> None:
+        self.server_running = False
 
     def volume_fails_or_works(self) -> None:
         self.volume_works = self.random.random() < 0.8
 
-    def disk_is_rescued(self) -> None:
-        """Somebody finds the leg dead, and does not know whether an engine lives."""
-        if not self.leg_lives:
+    def mirror_is_detached(self) -> None:
+        """Another process finds the server dead and detaches the mirror, whether or not an engine runs."""
+        if not self.server_running:
             self.lost = True
             self.exchange(MirrorStep.TO_LINEAR)
 
     # ------------------------------------------------------------ the engine
 
     def perform(self, steps: list[MirrorStep], refused: int | None) -> bool:
-        """Do as disks.py does. `refused`: the kernel refuses an exchange at this step. Returns whether all was done."""
-        assert self.plan is not None
+        """Act like mirror.py. `refused`: the step at which a table swap fails. Returns whether all steps succeeded."""
+        assert self.machine is not None
         for number, step in enumerate(steps):
             match step:
-                case MirrorStep.GIVE_UP:
+                case MirrorStep.MARK_LOST:
                     self.lost = True
                 case MirrorStep.MARK_ALL:
                     self.written = [self.epoch] * REGIONS
@@ -144,15 +146,15 @@ class World:
                     return False
                 case _:
                     self.exchange(step)
-            self.plan.done(step)
+            self.machine.done(step)
         return bool(steps)
 
     def exchange(self, step: MirrorStep) -> None:
         held = self.table.held
-        assert step is not MirrorStep.TO_LINEAR or self.lost, "the record has a gap that the engine does not know of"
-        some = set(sorted(self.lacking)[:2]) if step is MirrorStep.COPY_SOME else set()
+        assert step is not MirrorStep.TO_LINEAR or self.lost, "the write log has a gap, but is not marked as lost"
+        some = set(sorted(self.pending)[:2]) if step is MirrorStep.COPY_SOME else set()
         if some:
-            self.given, self.lacking = set(some), self.lacking - some
+            self.submitted, self.pending = set(some), self.pending - some
             for region in some:
                 self.written[region] = self.epoch
         self.table = Table(step is not MirrorStep.TO_LINEAR, some)
@@ -163,7 +165,7 @@ class World:
         return self.random.choice([None, None, None, 0, 1])
 
     def seen(self) -> MirrorStatus | None:
-        """Return what the kernel says of the mirror."""
+        """Return the mirror's status in the kernel."""
         return (
             MirrorStatus(REGIONS, REGIONS - len(self.table.differing), self.table.devices)
             if self.table.mirror
@@ -171,7 +173,7 @@ class World:
         )
 
     def engine_dies_or_attaches(self) -> None:
-        """The plan begins with the kernel's table, as disks.py reads it."""
+        """A new machine starts from the kernel's table, as in mirror.py."""
         found = (
             MirrorState.LINEAR
             if not self.table.mirror
@@ -179,61 +181,61 @@ class World:
             if self.table.differing
             else MirrorState.MIRRORED
         )
-        self.plan = None if self.plan else MirrorMachine(found)
-        self.copied, self.lacking, self.given = False, set(), set()
+        self.machine = None if self.machine else MirrorMachine(found)
+        self.copied, self.pending, self.submitted = False, set(), set()
         self.since = self.synced
 
-    def session_begins(self, **known: int | None) -> None:
-        if self.plan is None:
+    def session_starts(self, **known: int | None) -> None:
+        if self.machine is None:
             return
-        self.leg_lives = True  # the engine starts one if there is none
+        self.server_running = True  # the supervisor starts one if there is none
         self.lost = False
         self.recorded = {}
         self.epoch += 1
         mirror = self.seen()
         if mirror is None:
-            self.lacking = set()
-        elif self.plan.state is MirrorState.COPYING:
-            self.lacking |= self.given
-        self.given = set()
-        self.copied = self.perform(self.plan.watch(mirror), known.get("refused", self.refusal()))
+            self.pending = set()
+        elif self.machine.state is MirrorState.COPYING:
+            self.pending |= self.submitted
+        self.submitted = set()
+        self.copied = self.perform(self.machine.watch(mirror), known.get("refused", self.refusal()))
         if self.copied:
-            self.lacking |= {region for region in range(REGIONS) if self.written[region] > self.since}
+            self.pending |= {region for region in range(REGIONS) if self.written[region] > self.since}
 
-    def engine_looks(self, **known: int | None) -> None:
-        if self.plan is None:
+    def engine_polls(self, **known: int | None) -> None:
+        if self.machine is None:
             return
         refused = known.get("refused", self.refusal())
-        before, copy_allowance = self.table, self.random.random() < 0.7
-        self.perform(self.plan.look(self.seen(), lacking=bool(self.lacking), copy_allowance=copy_allowance), refused)
+        before, may_copy = self.table, self.random.random() < 0.7
+        self.perform(self.machine.poll(self.seen(), pending=bool(self.pending), may_copy=may_copy), refused)
         if refused is None and before.mirror and before.devices != "AA":
             assert not self.table.mirror, "the guest's writes wait for a table that does not come"
-            assert (self.plan.state is MirrorState.FAILED) == (before.devices[0] != "A")
+            assert (self.machine.state is MirrorState.FAILED) == (before.devices[0] != "A")
 
     def part_is_taken(self) -> None:
-        """The engine ships all that was recorded up to now, also in the midst of a copy."""
-        if self.plan is None or not self.copied or self.lost:
+        """The engine sends all records so far, even during a copy."""
+        if self.machine is None or not self.copied or self.lost:
             return
         for region, version in self.recorded.items():
-            self.standby[region] = version
+            self.secondary[region] = version
         self.recorded = {}
         self.since, self.epoch = self.epoch, self.epoch + 1
 
     def epoch_is_synced(self) -> None:
-        """An epoch after the end of the copy, which the standby applies."""
-        if self.plan is None or not self.copied or self.lost or self.lacking or self.table.differing:
+        """An epoch after the end of the copy, which the secondary applies."""
+        if self.machine is None or not self.copied or self.lost or self.pending or self.table.differing:
             return
         self.part_is_taken()
-        for region in set(range(REGIONS)) - set(self.table.held):  # a write that has not ended may be there or not
-            assert self.standby[region] == self.volume[region], "a write is missing that nobody knows of"
+        for region in set(range(REGIONS)) - set(self.table.held):  # an incomplete write may or may not be there
+            assert self.secondary[region] == self.volume[region], "a write is missing undetected"
         self.synced = self.since
 
 
-def test_no_write_is_missing_unknown_and_none_waits_for_ever() -> None:
-    for seed in range(STORIES):
-        world, story = World(Random(seed)), ""
+def test_random_events_never_lose_a_write_undetected_or_block_one_permanently() -> None:
+    for seed in range(RUNS):
+        model, events = Model(Random(seed)), ""
         try:
             for _ in range(STEPS):
-                story += f" {world.step()}"
+                events += f" {model.step()}"
         except AssertionError as error:
-            pytest.fail(f"{error}, after{story} (seed {seed})")
+            pytest.fail(f"{error}, after{events} (seed {seed})")

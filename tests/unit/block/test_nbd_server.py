@@ -1,4 +1,4 @@
-"""The leg of a mirrored disk. A test plays the kernel at the other end of its sockets (tests/support/fakes/nbd.py)."""
+"""The NBD server and its supervisor as real processes. The test fakes the kernel (tests/support/fakes/nbd.py)."""
 
 from __future__ import annotations
 
@@ -6,88 +6,111 @@ import errno
 import os
 import signal
 import sys
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
 from checkpointd.block import nbd_server
 from checkpointd.block.nbd_device import MARGIN
-from checkpointd.block.nbd_server import RING_BYTES, start_leg
-from checkpointd.hypervisor.xen.disks.nbd_client import Leg
+from checkpointd.block.nbd_server import RING_BYTES, NbdServer, WriteLogClient, fork_server
 from checkpointd.native.library import lib
 from checkpointd.native.write_log import REGION_BYTES
-from tests.support.fakes import nbd
+from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.disks import records
-from tests.support.fakes.nbd import FLUSH, READ, TRIM, WRITE, WRITE_ZEROES, Kernel
-from tests.support.processes import until
-from tests.support.rigs.disk_load import BLOCK, MOST, Load, Replica, leg_of
+from tests.support.fakes.file_domain import KERNEL, UUID
+from tests.support.fakes.nbd import FLUSH, READ, TRIM, WRITE, WRITE_ZEROES, FakeKernel
+from tests.support.processes import TIMEOUT, until
+from tests.support.rigs.disk_load import BLOCK, MOST, Load, Replica
+from tests.support.rigs.xen_primary import PrimaryHost
 
 if TYPE_CHECKING:
     import socket
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
+    from collections.abc import Iterator
 
     from checkpointd._native import CData
 
 DISKS = {"xvda": 8 << 20, "xvdb": 3 << 20}  # bytes
-UUID = "6d1b8a4e-0000-4000-8000-000000000001"
-AHEAD = RING_BYTES // (MOST * BLOCK) // 2  # writes that fill half of the record at most
+AHEAD = RING_BYTES // (MOST * BLOCK) // 2  # writes that fill at most half of the write log
+
+
+class HostWithDisks(PrimaryHost):
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.kernel = FakeKernel(self.domain.directory / KERNEL)
+        self._clients: list[WriteLogClient] = []
+
+    def open_log(self, **disks: int) -> WriteLogClient:
+        """Open the write log, and wait for the server that the current supervisor starts."""
+        self._clients.append(WriteLogClient(self.nbd, disks or DISKS))
+        assert self._clients[-1].wait_for_server(TIMEOUT)
+        return self._clients[-1]
+
+    def start_engine(self, **disks: int) -> WriteLogClient:
+        """Act as a new engine, with a new supervisor."""
+        self.detach()
+        self.attach()
+        return self.open_log(**disks)
+
+    def load(self, disks: dict[str, int] = DISKS, limit: int = sys.maxsize) -> Load:
+        def write(disk: int, offset: int, data: bytes) -> None:
+            error, _ = self.kernel.devices[disk].ask(WRITE, offset, data)
+            if error:
+                raise OSError(error, os.strerror(error))
+
+        return Load(list(disks.values()), write, limit)
+
+    def close(self) -> None:
+        self.nbd.remove()
+        super().close()
+        for client in self._clients:
+            client.close()
+        self.kernel.close()
 
 
 @pytest.fixture
-def kernel(tmp_path: Path) -> Iterator[Kernel]:
-    made = Kernel(tmp_path / "kernel")
-    yield made
-    made.close()
+def host(tmp_path: Path) -> Iterator[HostWithDisks]:
+    host = HostWithDisks(tmp_path)
+    yield host
+    host.close()
 
 
-@pytest.fixture
-def attach(kernel: Kernel, tmp_path: Path) -> Iterator[Callable[..., Leg]]:
-    """Makes what an engine has of the leg. A second engine finds the same leg."""
-    made: list[Leg] = []
-
-    def leg(**disks: int) -> Leg:
-        command = (sys.executable, "-P", nbd.__file__, str(tmp_path / "kernel"))
-        made.append(Leg(tmp_path / "run", UUID, disks or DISKS, command=command))
-        return made[-1]
-
-    yield leg
-    for each in made[-1:]:
-        each.end()
-    for each in made:
-        each.close()
+def wait_for_writes(load: Load) -> None:
+    before = load.writes
+    until(lambda: load.writes > before + 50, "writes")
 
 
-def running(tmp_path: Path) -> tuple[int, int] | None:
-    return leg_of(str(tmp_path / "kernel"))
+def assert_tracked(client: WriteLogClient, closed: int, load: Load) -> None:
+    """Check that a resync of the regions written after epoch `closed` reproduces the disks."""
+    copied = [bytearray(size) for size in DISKS.values()]
+    for disk, content in enumerate(load.content):
+        for region in client.write_log.written_after(disk, closed):
+            at = slice(region * REGION_BYTES, (region + 1) * REGION_BYTES)
+            copied[disk][at] = content[at]
+    assert copied == load.content
 
 
-def wait_for_leg(tmp_path: Path) -> tuple[int, int]:
-    """Return the pids of keeper and leg, as soon as there is a leg."""
-    until(lambda: running(tmp_path), "a leg")
-    found = running(tmp_path)
-    assert found is not None
-    return found
-
-
-def test_a_write_is_recorded_before_it_is_answered(attach: Callable[..., Leg], kernel: Kernel) -> None:
-    leg = attach()
-    assert leg.devices == {"xvda": (43, 0), "xvdb": (43, 1)}
-    leg.recorder.start()
+def test_write_is_recorded_before_its_reply(host: HostWithDisks) -> None:
+    client = host.start_engine()
+    record, write_log = client.wait_for_server(TIMEOUT), client.write_log
+    assert record
+    assert record.devices == {"xvda": (43, 0), "xvdb": (43, 1)}
+    write_log.start()
     for disk, offset, size in ((0, 0, 512), (1, 512, 4096), (0, 1 << 20, 3 << 19), (0, 4096, 0), (1, 2 << 20, 1 << 20)):
         data = os.urandom(size)
-        assert kernel.devices[disk].ask(WRITE, offset, data) == (0, b"")
-        pieces, mark = leg.recorder.take(leg.recorder.close_epoch())
+        assert host.kernel.devices[disk].ask(WRITE, offset, data) == (0, b"")
+        pieces, mark = write_log.take(write_log.close_epoch())
         found = records(pieces)
         assert b"".join(piece for _, _, piece in found if isinstance(piece, bytes)) == data
         assert {(number, at - offset) for number, at, _ in found} == {(disk, at) for at in range(0, size, 512 << 10)}
-        leg.recorder.reclaim(mark)
+        write_log.reclaim(mark)
 
 
-def test_requests_that_are_no_writes(attach: Callable[..., Leg], kernel: Kernel) -> None:
-    leg = attach()
-    leg.recorder.start()
-    device = kernel.devices[1]
+def test_other_requests_get_correct_replies(host: HostWithDisks) -> None:
+    write_log = host.start_engine().write_log
+    write_log.start()
+    device = host.kernel.devices[1]
     assert device.ask(FLUSH) == (0, b"")
     assert device.ask(READ, 0, 4096) == (errno.EIO, b"")
     for offset in (-MARGIN, -4096, DISKS["xvdb"], DISKS["xvdb"] + MARGIN - 4096):
@@ -99,42 +122,30 @@ def test_requests_that_are_no_writes(attach: Callable[..., Leg], kernel: Kernel)
     assert device.ask(WRITE_ZEROES, 1 << 20, 2 << 20) == (0, b"")
     assert device.ask(WRITE_ZEROES, 1 << 20, (2 << 20) + 1) == (errno.EINVAL, b"")
     assert device.ask(99) == (errno.EINVAL, b"")
-    assert records(leg.recorder.take(leg.recorder.close_epoch())[0]) == [(1, 0, 1 << 20), (1, 1 << 20, 2 << 20)]
+    assert records(write_log.take(write_log.close_epoch())[0]) == [(1, 0, 1 << 20), (1, 1 << 20, 2 << 20)]
 
 
-def test_a_full_record_asks_for_an_epoch_and_then_does_not_stop_the_guest(
-    attach: Callable[..., Leg], kernel: Kernel
-) -> None:
-    leg = attach()
-    leg.recorder.start()
-    written, device = 0, kernel.devices[0]
-    while not leg.recorder.lost:
-        leg.recorder.close_epoch()  # else the same records would be written over
+def test_full_write_log_requests_an_epoch_and_does_not_block_the_guest(host: HostWithDisks) -> None:
+    client = host.start_engine()
+    client.write_log.start()
+    written, device = 0, host.kernel.devices[0]
+    while not client.write_log.lost:
+        client.write_log.close_epoch()  # otherwise the same records would be overwritten
         assert device.ask(WRITE, 0, bytes(DISKS["xvda"])) == (0, b"")
         written += DISKS["xvda"]
         assert written <= 2 * RING_BYTES
     assert written > RING_BYTES - DISKS["xvda"]
-    assert os.eventfd_read(leg.wanted) > 0
+    assert os.eventfd_read(client.half_full) > 0
     assert device.reconnects == 0
 
 
-def load_on(kernel: Kernel, disks: dict[str, int], limit: int = sys.maxsize) -> Load:
-    def write(disk: int, offset: int, data: bytes) -> None:
-        error, _ = kernel.devices[disk].ask(WRITE, offset, data)
-        if error:
-            raise OSError(error, os.strerror(error))
-
-    return Load(list(disks.values()), write, limit)
-
-
 @pytest.mark.parametrize("disks", [DISKS, {"xvda": 8 << 20}], ids=["two disks", "one disk"])
-def test_a_leg_that_dies_or_stands_still_is_replaced_and_no_write_is_lost(
-    attach: Callable[..., Leg], kernel: Kernel, tmp_path: Path, disks: dict[str, int]
-) -> None:
-    replica, load = Replica(list(disks.values()), attach(**disks).recorder), load_on(kernel, disks, AHEAD)
+def test_server_killed_or_stopped_is_replaced_without_losing_writes(host: HostWithDisks, disks: dict[str, int]) -> None:
+    replica, load = Replica(list(disks.values()), host.start_engine(**disks).write_log), host.load(disks, AHEAD)
+    device = host.kernel.devices[0]
 
     def take() -> bool:
-        """Take an epoch, and let the guest write on. On a busy machine it would outrun this thread otherwise."""
+        """Take an epoch, and raise the guest's limit. Without a limit, it would outrun this thread on a busy host."""
         written = load.writes
         if taken := replica.take():
             load.limit = written + AHEAD
@@ -142,87 +153,188 @@ def test_a_leg_that_dies_or_stands_still_is_replaced_and_no_write_is_lost(
 
     try:
         for number in (signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL):
-            before, reconnects = load.writes, kernel.devices[0].reconnects
+            before, reconnects = load.writes, device.reconnects
             until(lambda: take() and load.writes > before + 100, "writes")  # noqa: B023
-            os.kill(wait_for_leg(tmp_path)[1], number)
-            until(lambda: take() and kernel.devices[0].reconnects > reconnects, "another leg")  # noqa: B023
+            os.kill(host.wait_nbd_pid(), number)
+            until(lambda: take() and device.reconnects > reconnects, "a new server")  # noqa: B023
     finally:
         load.end()
     assert replica.take()
     assert replica.content == load.content
 
 
-def test_keeper_and_leg_are_killed_and_no_engine_has_to_start_others(
-    attach: Callable[..., Leg], kernel: Kernel, tmp_path: Path
-) -> None:
-    first = attach()
-    closed = first.recorder.close_epoch()
-    load = load_on(kernel, DISKS)
+def test_supervisor_and_server_killed_with_engine_running_are_replaced(host: HostWithDisks) -> None:
+    client = host.start_engine()
+    closed, load = client.write_log.close_epoch(), host.load()
     try:
-        until(lambda: load.writes > 50, "writes")
-        assert not first.is_over()
         for _ in range(2):
-            before = load.writes
-            os.kill(wait_for_leg(tmp_path)[0], signal.SIGKILL)
-            until(first.is_over, "the end of both processes")
-            until(lambda: load.writes > before + 50, "writes")  # noqa: B023
-        recorder = attach().recorder
+            wait_for_writes(load)
+            count, server = len(host.supervisors), host.wait_nbd_pid()
+            host.kill(host.supervisors[-1], server)
+            until(lambda: len(host.supervisors) > count, "a new supervisor")  # noqa: B023
+            host.wait_nbd_pid(other_than=server)
+        wait_for_writes(load)
     finally:
         load.end()
-    copied = [bytearray(size) for size in DISKS.values()]
-    for disk, content in enumerate(load.content):
-        for region in recorder.written_after(disk, closed):
-            at = slice(region * REGION_BYTES, (region + 1) * REGION_BYTES)
-            copied[disk][at] = content[at]
-    assert copied == load.content
+    assert_tracked(client, closed, load)
 
 
-def test_the_kernel_gets_no_leg_that_is_not_ready(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The kernel's second for an answer is not spent on the start of a process. A leg is ready once it has taken over
-    the recorder, which here seems to have been left in the midst of a write.
+def test_supervisor_killed_without_engine_does_not_interrupt_writes(host: HostWithDisks) -> None:
+    closed, load = host.start_engine().write_log.close_epoch(), host.load()
+    try:
+        host.detach()
+        server = host.wait_nbd_pid()
+        host.kill(host.supervisors[0])
+        wait_for_writes(load)
+        client = host.start_engine()
+        assert host.nbd_pid() == server
+        host.kill(server)  # the new supervisor has adopted it
+        wait_for_writes(load)
+    finally:
+        load.end()
+    assert_tracked(client, closed, load)
+
+
+@pytest.mark.parametrize("engine_end", ["detach", "crash"])
+def test_server_killed_or_stopped_without_engine_is_replaced(host: HostWithDisks, engine_end: str) -> None:
+    engine = host.engine()
+    client = host.open_log()
+    closed, load = client.write_log.close_epoch(), host.load()
+    try:
+        if engine_end == "crash":
+            engine.kill()
+            until(host.recovered, "recovery of the guest")
+        else:
+            host.send(engine, "detach")
+        engine.wait(TIMEOUT)
+        for number in (signal.SIGKILL, signal.SIGSTOP):
+            os.kill(server := host.wait_nbd_pid(), number)
+            host.wait_nbd_pid(other_than=server)
+            wait_for_writes(load)
+        client = host.start_engine()
+    finally:
+        load.end()
+    assert_tracked(client, closed, load)
+    host.wait_gone(host.supervisors[0])
+
+
+@pytest.mark.parametrize("old_supervisor", ["running", "stopped"])
+def test_next_engine_keeps_server_and_write_log(host: HostWithDisks, old_supervisor: str) -> None:
+    first = host.start_engine()
+    closed = first.write_log.close_epoch()
+    first.close()
+    host.detach()
+    host.kernel.devices[0].ask(WRITE, 5 * REGION_BYTES, bytes(BLOCK))
+    server = host.wait_nbd_pid()
+    if old_supervisor == "stopped":
+        os.kill(host.supervisors[0], signal.SIGSTOP)
+    assert host.start_engine().write_log.written_after(0, closed) == [5]
+    with suppress(ProcessLookupError):  # it has already exited
+        os.kill(host.supervisors[0], signal.SIGCONT)
+    host.wait_gone(host.supervisors[0])
+    assert host.nbd_pid() == server
+    assert host.kernel.devices[0].reconnects == 0
+
+
+def test_supervisor_stopped_while_starting_server_is_killed_by_next_engine(
+    host: HostWithDisks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def stop_supervisor(name: str, size: int, server: socket.socket) -> int:
+        monkeypatch.undo()
+        os.kill(host.supervisors[0], signal.SIGSTOP)
+        return host.kernel._connect(name, size, server)
+
+    monkeypatch.setattr(host.kernel, "_connect", stop_supervisor)
+    host.attach()
+    host.nbd.configure(DISKS)
+    until(lambda: host.kernel.devices, "the first device")
+    host.start_engine()
+    host.wait_gone(host.supervisors[0])
+    assert host.kernel.devices[0].ask(FLUSH) == (0, b"")
+
+
+def test_next_engine_with_other_disks_gets_a_new_server(host: HostWithDisks) -> None:
+    first, server = host.start_engine(), host.wait_nbd_pid()
+    record = host.start_engine(xvda=8 << 20).wait_for_server(TIMEOUT)
+    assert record
+    assert record.devices == {"xvda": (43, 0)}
+    assert host.kernel.devices[0].ask(READ, 0, 4096) == (errno.EIO, b"")
+    assert record.process.pid != server
+    until(first.is_orphaned, "the exit of the first server")
+
+
+def test_server_inherits_no_descriptor_of_the_supervisor(host: HostWithDisks) -> None:
+    """An inherited domain lock would keep every later engine out once the supervisor is killed."""
+    host.start_engine()
+    host.kernel.devices[0].ask(FLUSH)
+    targets = map(os.readlink, Path(f"/proc/{host.wait_nbd_pid()}/fd").iterdir())
+    names = sorted("socket" if target.startswith("socket") else Path(target).name for target in targets)
+    assert names == ["half-full", "server.lock", *["socket"] * (len(DISKS) + 1)]
+
+
+def test_devices_are_connected_only_after_server_is_ready(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The start of a process must not use up the kernel's reply timeout. A server is ready once it has taken over the
+    write log, which here appears to have been left in the middle of a write.
     """
-    recorders: list[CData] = []
+    states: list[CData] = []
+    children: list[int] = []
 
-    def start(recorder: CData, parent: socket.socket) -> int:
-        recorders.append(lib.ck_write_log_state(recorder))
-        recorders[-1].busy = 1
-        return start_leg(recorder, parent)
+    def fork(write_log: CData, parent: socket.socket, keep: list[int]) -> int:
+        states.append(lib.ck_write_log_state(write_log))
+        states[-1].busy = 1
+        return fork_server(write_log, parent, keep)
 
     class Devices:
-        def find(self, _: str) -> int | None:
-            return None
+        def find(self, _: str) -> dict[str, int]:
+            return {}
 
-        def connect(self, _server: socket.socket, _size: int, _name: str) -> int:
-            assert recorders[-1].busy == 2
+        def connect(self, server: socket.socket, _size: int, _name: str) -> int:
+            assert states[-1].busy == 2
+            request_ends.append(server.dup())
             return 0
 
-        def disconnect(self, _: int) -> None:
-            pass
+        def number(self, _: int) -> tuple[int, int]:
+            return 43, 0
 
-    monkeypatch.setattr(nbd_server, "start_leg", start)
-    made = nbd_server.Keeper(tmp_path, UUID, DISKS, Devices())  # type: ignore[arg-type]
-    made._end()
-    made._listener.close()
-    assert recorders
-
-
-def test_the_next_engine_finds_the_leg_and_what_it_knows(
-    attach: Callable[..., Leg], kernel: Kernel, tmp_path: Path
-) -> None:
-    first = attach()
-    closed = first.recorder.close_epoch()
-    first.close()
-    kernel.devices[0].ask(WRITE, 5 * REGION_BYTES, bytes(BLOCK))
-    leg = wait_for_leg(tmp_path)
-    assert attach().recorder.written_after(0, closed) == [5]
-    assert wait_for_leg(tmp_path) == leg
-    assert attach(xvda=8 << 20).devices == {"xvda": (43, 0)}
-    assert kernel.devices[0].ask(READ, 0, 4096) == (errno.EIO, b"")
-    assert wait_for_leg(tmp_path) != leg
+    request_ends: list[socket.socket] = []
+    monkeypatch.setattr(nbd_server, "fork_server", fork)
+    monkeypatch.setattr(nbd_server, "lock_memory", lambda: None)
+    server = NbdServer(tmp_path, UUID, Devices())  # type: ignore[arg-type]
+    server.configure(DISKS)
+    server.start(children.append)
+    server.remove()
+    os.waitpid(children[0], 0)
+    assert len(request_ends) == len(DISKS)
+    for end in request_ends:
+        end.close()
 
 
-def test_an_end_leaves_nothing(attach: Callable[..., Leg], kernel: Kernel, tmp_path: Path) -> None:
-    attach().end()
-    assert kernel.devices == {}
-    until(lambda: running(tmp_path) is None, "the end of both processes")
-    assert [path.name for path in (tmp_path / "run" / "xen" / "legs" / UUID).iterdir()] == ["lock"]
+def test_failed_start_is_reported_to_the_engine_and_ends_the_supervisor_after_it(host: HostWithDisks) -> None:
+    with WriteLogClient(host.nbd, DISKS) as client:
+        (host.nbd.directory / "half-full").unlink()
+        host.attach()
+        with pytest.raises(HypervisorError, match=r"NBD server did not start.*half-full"):
+            client.wait_for_server(TIMEOUT)
+    host.detach()
+    host.wait_gone(host.supervisors[0])
+    assert not host.nbd.configured
+
+
+@pytest.mark.parametrize("how", ["remove", "SIGTERM"])
+def test_end_of_replication_leaves_no_process_device_or_write_log(host: HostWithDisks, how: str) -> None:
+    host.start_engine()
+    server, supervisor = host.wait_nbd_pid(), host.supervisors[0]
+
+    def terminate() -> bool:
+        os.kill(supervisor, signal.SIGTERM)
+        return host.gone(supervisor)
+
+    host.detach()
+    if how == "remove":
+        host.nbd.remove()
+    else:  # repeated, because SIGTERM is ignored until the supervisor has read that its engine is gone
+        until(terminate, "the supervisor's exit")
+    host.wait_gone(supervisor)
+    host.wait_gone(server)
+    assert host.kernel.devices == {}
+    assert sorted(os.listdir(host.nbd.directory)) == ["control.lock", "supervisor.json"]

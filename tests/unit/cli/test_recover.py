@@ -1,4 +1,4 @@
-"""`checkpointd recover`: what it says where there is nothing to do, and what it does on a domain made of files."""
+"""`checkpointd recover`: its output when there is nothing to do, and its effect on a domain made of files."""
 
 from __future__ import annotations
 
@@ -8,26 +8,25 @@ import pytest
 
 from checkpointd.cli import main
 from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.recovery import cleanup as releases
-from checkpointd.hypervisor.xen.recovery import engine_state as states
-from checkpointd.net import state as notes
+from checkpointd.hypervisor.xen.recovery import cleanup, engine_state
+from checkpointd.net import state as output_state
 from checkpointd.net import tc
 from checkpointd.net.state import OutputState, PluggedInterface
 from checkpointd.util.proc import HostIdentity, machine_boot
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID, FileDomain
 
 OTHER = "22345678-1234-4234-8234-123456789abc"
-# Of another boot of this machine: as dead as can be.
-DEAD = states.EngineState(UUID, DOMID, HostIdentity("an earlier boot", 4711, 1), SERVER)
+# An engine of an earlier boot is certainly dead.
+DEAD = engine_state.EngineState(UUID, DOMID, HostIdentity("an earlier boot", 4711, 1), SERVER)
 
 
 @pytest.fixture
 def domain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FileDomain:
     """The one domain of a dom0."""
     ops = FileDomain(tmp_path / "domain")
-    ops.place.mkdir()
+    ops.directory.mkdir()
     monkeypatch.setattr(versions, "is_dom0", lambda: True)
-    monkeypatch.setattr(releases, "XenDomainOps", lambda **_: ops)
+    monkeypatch.setattr(cleanup, "XenDomainOps", lambda **_: ops)
     return ops
 
 
@@ -35,73 +34,73 @@ def run(tmp_path: Path, *words: str) -> int:
     return main.main(["recover", "--run-dir", str(tmp_path), *words])
 
 
-def test_an_embedded_guest_needs_none(
+def test_recover_embedded_guest_does_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(versions, "is_dom0", lambda: False)
     assert run(tmp_path, "--domid", "4") == 0
-    assert "the host of an embedded guest lets it go on by itself" in capsys.readouterr().out
+    assert "the host process of an embedded guest resumes it automatically" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("which", [("--domid", str(DOMID)), ("--uuid", UUID)])
-def test_what_a_dead_engine_has_left_is_undone_once(
+def test_recover_dead_engine_cleans_up_once(
     tmp_path: Path, domain: FileDomain, which: tuple[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     domain.set("suspended")
     domain.set(f"ioreq-{SERVER}")
-    states.store(tmp_path, DEAD)
+    engine_state.store(tmp_path, DEAD)
     assert run(tmp_path, *which) == 0
-    assert "domain 4: destroyed ioreq server 3, resumed the guest" in capsys.readouterr().out
+    assert "Domain 4: destroyed ioreq server 3, resumed the guest" in capsys.readouterr().out
     assert run(tmp_path, *which) == 0
-    assert "no engine has left anything behind" in capsys.readouterr().out
+    assert "no engine has left any state" in capsys.readouterr().out
 
 
-def test_what_an_engine_has_left_is_undone_on_an_untested_xen_too(
+def test_recover_on_untested_xen_is_allowed_unless_forced(
     tmp_path: Path, domain: FileDomain, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The systemd unit says no more than the guest's UUID, whatever its engine was allowed."""
-    told = []
+    """The systemd unit passes only the guest's UUID, whatever options its engine had."""
+    calls = []
 
     def ops(*, untested: bool) -> FileDomain:
-        told.append(untested)
+        calls.append(untested)
         return domain
 
-    monkeypatch.setattr(releases, "XenDomainOps", ops)
-    states.store(tmp_path, DEAD)
+    monkeypatch.setattr(cleanup, "XenDomainOps", ops)
+    engine_state.store(tmp_path, DEAD)
     run(tmp_path, "--uuid", UUID)
     run(tmp_path, "--domid", str(DOMID), "--force")
-    assert told == [True, False]
+    assert calls == [True, False]
 
 
-@pytest.mark.parametrize(("may_unplug", "says"), [(True, "opened the guest's output"), (False, "output shut, because")])
-def test_it_opens_the_output_if_it_may_and_else_says_what_lets_it_go_on(
+@pytest.mark.parametrize(("may_unplug", "text"), [(True, "Unblocked the guest's"), (False, "output stays blocked")])
+def test_recover_unplugs_output_only_if_allowed(
     tmp_path: Path,
     domain: FileDomain,
     may_unplug: bool,
-    says: str,
+    text: str,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The engine has ended in order, and has left nothing else behind."""
+    """The engine has detached cleanly, and has left no other state."""
     dead = HostIdentity(machine_boot(), 2**22 + 1, 1)  # no pid is as high
     gone = {"vif4.0": PluggedInterface(2**31 - 1, owns_clsact=True)}
-    notes.store(
-        notes.path_of(tmp_path, DOMID), OutputState(dead, UUID, "shop", DOMID, may_unplug=may_unplug, links=gone)
+    output_state.store(
+        output_state.path_of(tmp_path, DOMID), OutputState(dead, UUID, "shop", DOMID, may_unplug=may_unplug, links=gone)
     )
     monkeypatch.setattr(tc, "is_redirected", lambda index: True)
     assert run(tmp_path, "--uuid", UUID) == 0
-    assert says in capsys.readouterr().out
+    assert text in capsys.readouterr().out
 
 
-def test_another_guest_is_left_alone(tmp_path: Path, domain: FileDomain) -> None:
+def test_recover_other_guest_changes_nothing(tmp_path: Path, domain: FileDomain) -> None:
     domain.set("suspended")
-    states.store(tmp_path, DEAD)
+    engine_state.store(tmp_path, DEAD)
     assert run(tmp_path, "--uuid", OTHER) == 0
     assert run(tmp_path, "--domid", str(DOMID + 1)) == 0
     assert domain.has("suspended")
 
 
-def test_force_resumes_what_no_engine_has_left_and_needs_a_domid(tmp_path: Path, domain: FileDomain) -> None:
+def test_recover_force_without_state_resumes_and_needs_domid(tmp_path: Path, domain: FileDomain) -> None:
     domain.set("suspended")
     assert run(tmp_path, "--uuid", UUID, "--force") == 2
     assert domain.has("suspended")
@@ -110,6 +109,6 @@ def test_force_resumes_what_no_engine_has_left_and_needs_a_domid(tmp_path: Path,
 
 
 @pytest.mark.parametrize("words", [(), ("--domid", "4", "--uuid", UUID), ("--uuid", "me")])
-def test_exactly_one_guest_is_named(tmp_path: Path, words: tuple[str, ...]) -> None:
+def test_recover_requires_exactly_one_guest(tmp_path: Path, words: tuple[str, ...]) -> None:
     with pytest.raises(SystemExit, match="2"):
         run(tmp_path, *words)

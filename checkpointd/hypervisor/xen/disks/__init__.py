@@ -1,1 +1,1 @@
-"""The disks of Xen guests as a part of their epochs (docs/guide/disks.md)."""
+"""Configuration and hotplug of a Xen guest's replicated guide/disks. The replication itself is in checkpointd.block."""

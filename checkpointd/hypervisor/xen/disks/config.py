@@ -1,7 +1,6 @@
-"""Finds the disks that are part of a Xen guest's epochs, and compares the volumes that both hosts have for them.
+"""Finds a Xen guest's replicated disks in its configuration, and compares the two hosts' volumes for them.
 
-An administrator gives such a disk to a guest by the script `block-checkpointd` (docs/guide/disks.md). Both hosts have a
-volume for it by the same name, each its own.
+A disk is replicated if it has `script=block-checkpointd`. Each host has its own volume for it, at the same path.
 """
 
 from __future__ import annotations
@@ -25,17 +24,17 @@ class VolumeInfo(NamedTuple):
     """The volume that one host has for a disk of a guest."""
 
     size: int  # bytes
-    sector: int  # bytes; the smallest piece that can be written
-    storage: str  # names the storage on the network that it is on; "": it is on this host
+    sector: int  # bytes; the logical sector size
+    storage: str  # the name of the networked storage behind it; "": it is local
 
 
 def is_replicated(script: str | None) -> bool:
-    """Return whether a disk is served by us, by the script that its configuration or its backend names."""
+    """Return whether a disk with this hotplug script is replicated."""
     return os.path.basename(script or "") == SCRIPT
 
 
 def paths_of(config: str) -> dict[str, Path]:
-    """Return the path of the volume behind each disk that is part of the epochs. `config`: the guest's configuration
+    """Return the path of the volume behind each replicated disk. `config`: the guest's configuration
     (JSON, as `xl list -l` has it).
     """
     disks = json.loads(config).get("disks", ())
@@ -43,7 +42,7 @@ def paths_of(config: str) -> dict[str, Path]:
 
 
 def measure(path: Path, root: Path = Path("/")) -> VolumeInfo:
-    """Look at a volume. Raises OSError. `root` has the folders sys and proc."""
+    """Return the geometry and the storage of a volume. Raises OSError. `root` contains sys and proc."""
     return VolumeInfo(*geometry.measure(path, root), network_name(path, root))
 
 
@@ -58,17 +57,17 @@ def measure_all(config: str) -> dict[str, VolumeInfo]:
             seen = geometry.of_device(*dm.number(device)) if device else geometry.measure(path)
             found[disk] = VolumeInfo(*seen, network_name(path, geometry.ROOT))
         except OSError as error:
-            raise HypervisorError(f"{path}, the guest's disk {disk}, cannot be looked at: {error.strerror}") from error
+            raise HypervisorError(f"Cannot access {path}, the guest's disk {disk}: {error.strerror}.") from error
     return found
 
 
 def render(volumes: Mapping[str, VolumeInfo]) -> str:
-    """Return a text by which the other host can compare(): it travels in DomainInfo.config."""
+    """Encode the volumes for DomainInfo.config, in which the secondary receives them."""
     return json.dumps({disk: tuple(volume) for disk, volume in volumes.items()}, separators=(",", ":"))
 
 
 def parse(text: str) -> dict[str, VolumeInfo]:
-    """Read what render() has written on the other host. Raises HypervisorError."""
+    """Reverse render(). Raises HypervisorError."""
     try:
         return {
             str(disk): VolumeInfo(int(size), int(sector), str(on))
@@ -76,43 +75,46 @@ def parse(text: str) -> dict[str, VolumeInfo]:
         }
     except (ValueError, TypeError, AttributeError) as error:
         raise HypervisorError(
-            f"the other host describes its disks in an unknown way ({error}): run the same version on both hosts"
+            f"Cannot parse the primary's description of its disks: {error}. Run the same version on both hosts."
         ) from error
 
 
-def find_replica_volumes(config: str, theirs: Mapping[str, VolumeInfo], root: Path = Path("/")) -> dict[str, Path]:
-    """Return this host's volume for each disk of a guest that runs on another host. Raises HypervisorError, with every
-    fault, if one is missing or does not fit; VolumeSizeError if growing them is enough. A volume may be larger.
+def find_replica_volumes(config: str, remote: Mapping[str, VolumeInfo], root: Path = Path("/")) -> dict[str, Path]:
+    """Return this host's volume for each disk of a guest that runs on another host. A volume may be larger than its
+    disk. Raises HypervisorError with all problems; VolumeSizeError if growing volumes would fix them all.
     """
-    paths = paths_of(config)
-    faults = [fault for disk, volume in theirs.items() if (fault := _fault(disk, volume, paths.get(disk), root))]
-    if faults:
-        kind = VolumeSizeError if all(isinstance(fault, VolumeSizeError) for fault in faults) else HypervisorError
-        raise kind(f"this host cannot keep the guest's disks: {'; and '.join(map(str, faults))}")
-    return {disk: paths[disk] for disk in theirs}
+    paths, errors = paths_of(config), []
+    for disk, volume in remote.items():
+        try:
+            _require_compatible(disk, volume, paths.get(disk), root)
+        except (HypervisorError, VolumeSizeError) as error:
+            errors.append(error)
+    if errors:
+        kind = VolumeSizeError if all(isinstance(error, VolumeSizeError) for error in errors) else HypervisorError
+        raise kind(f"This host cannot store the guest's disks. {' '.join(map(str, errors))}")
+    return {disk: paths[disk] for disk in remote}
 
 
-def _fault(disk: str, theirs: VolumeInfo, path: Path | None, root: Path) -> str | VolumeSizeError:
-    """Say why `path` cannot hold a replica of a disk, and what to do; "": it can."""
+def _require_compatible(disk: str, remote: VolumeInfo, path: Path | None, root: Path) -> None:
+    """Raise HypervisorError or VolumeSizeError unless `path` can hold the replica of a disk."""
     if path is None:
-        return f"the configuration that came has no disk {disk}"
+        raise HypervisorError(f"The configuration from the primary has no disk {disk}.")
     try:
-        ours = measure(path, root)
+        local = measure(path, root)
     except OSError as error:
-        return (
-            f"{path} for {disk} cannot be used ({error.strerror}): make a volume or file of this name with "
-            f"{theirs.size} bytes"
+        raise HypervisorError(
+            f"{path} for {disk} cannot be used: {error.strerror}. Create a volume or file at this path with "
+            f"{remote.size} bytes."
+        ) from error
+    if local.storage and local.storage == remote.storage:
+        raise HypervisorError(
+            f"{path} is the same storage on both hosts ({local.storage}). The old primary could write to it after a "
+            "failover. Give each host its own volume."
         )
-    if ours.storage and ours.storage == theirs.storage:
-        return (
-            f"{path} is the same storage on both hosts ({ours.storage}), where the old host may write on after a "
-            "failover: give each host a volume of its own"
+    if local.sector != remote.sector:  # the guest would misread its partition table after a failover
+        raise HypervisorError(
+            f"{path} has sectors of {local.sector} bytes, and {disk} has sectors of {remote.sector}. Use the same "
+            "sector size, or a raw file on both hosts."
         )
-    if ours.sector != theirs.sector:  # the guest would misread its partition table after a failover
-        return (
-            f"{path} has sectors of {ours.sector} bytes, and {disk} has sectors of {theirs.sector}: use a disk with "
-            "the same, or a raw file on both hosts"
-        )
-    if ours.size < theirs.size:
-        return VolumeSizeError.of(str(path), ours.size, disk, theirs.size)
-    return ""
+    if local.size < remote.size:
+        raise VolumeSizeError.of(str(path), local.size, disk, remote.size)

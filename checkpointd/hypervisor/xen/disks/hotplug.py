@@ -1,8 +1,8 @@
-"""Gives a disk to a guest and takes it back, when libxl's hotplug calls deploy/xen/block-checkpointd.
+"""Attaches and detaches a guest's replicated disks, when libxl calls the hotplug script deploy/xen/block-checkpointd.
 
-What the guest gets is a device-mapper device over the administrator's volume, so that protection can begin and end
-while the guest uses it. Libxl gives a script 40 s, and a failover waits for it: so this module imports little, and
-starts few processes.
+The guest gets a device-mapper device over the operator's volume, so that protection can start and stop while the disk
+is in use. libxl allows a script 40 s, and a failover waits for it, so this module imports little and starts few
+processes.
 """
 
 from __future__ import annotations
@@ -29,70 +29,72 @@ from checkpointd.util.proc import machine_boot
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-TIMEOUT: Final = 20.0  # s, for a program of dom0 that takes milliseconds; libxl kills the script after 40 s
-# What xl adds to the name of a domain that it receives from another host, until the guest runs (xl_migrate.c).
+TIMEOUT: Final = 20.0  # s for a dom0 program that normally takes milliseconds; libxl kills the script after 40 s
+# The suffix that xl adds to the name of an incoming domain until the guest runs (xl_migrate.c).
 _INCOMING: Final = "--incoming"
-# While a backend keeps pages of its guest mapped, the dirty log misses what it reads into them. The kernel looks at
-# this switch when a guest connects to its disk.
+# While a backend keeps guest pages mapped, the dirty log misses its reads into them. The kernel reads this parameter
+# when a guest connects to its disk.
 _PERSISTENT_GRANTS: Final = "sys/module/xen_blkback/parameters/feature_persistent"
 _BOOT: Final = "boot"  # replaces the UUID in the name of a device for a boot loader
 _BLOCK_LOCK: Final = "var/run/xen-hotplug/block"  # of Xen's own script for disks (tools/hotplug/Linux/locking.sh)
 
 
 def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) -> None:
-    """Give a guest its disk. `backend` is the disk's node in xenstore, as libxl names it: "backend/vbd/4/51712". Raises
+    """Attach a disk. `backend` is the disk's node in xenstore, as libxl names it: "backend/vbd/4/51712". Raises
     OwnershipError if the start gate refuses the guest, VolumeError and HypervisorError.
     """
     domid = int(backend.split("/")[2])
     domain = f"/local/domain/{domid}"
-    wanted = [f"{backend}/{key}" for key in ("params", "mode", "dev")]
+    paths = [f"{backend}/{key}" for key in ("params", "mode", "dev")]
     # A boot loader such as pygrub reads the disk in dom0, before there is a guest.
-    target, mode, disk, *guest = _ask("xenstore-read", *wanted, *([f"{domain}/vm", f"{domain}/name"] if domid else []))
+    target, mode, disk, *guest = _run("xenstore-read", *paths, *([f"{domain}/vm", f"{domain}/name"] if domid else []))
     if mode == "r":
-        raise VolumeError(f"{target} is read-only, and needs no `script=block-checkpointd`: take that out of its line")
+        raise VolumeError(
+            f"{target} is read-only, and needs no replication. Remove `script=block-checkpointd` from it."
+        )
     if not stat.S_ISBLK(_mode_of(target)) and not stat.S_ISREG(_mode_of(target)):
-        raise VolumeError(f"{target} is neither a block device nor a raw file")
+        raise VolumeError(f"Cannot replicate {target}: it is neither a block device nor a raw file.")
     records = OwnershipStore(state_dir)
     if guest:
         uuid, name = guest[0].removeprefix("/vm/"), guest[1]
         device = dm.device_name(uuid, disk)
-        stays = _is_protected(device, state_dir, run_dir)  # the guest reboots, and gets it again
+        stays = _is_protected(device, state_dir, run_dir)  # the guest is rebooting, and keeps its device
         if stays and ((known := records.load(uuid).volume(target)) is None or known.disk != disk):
             raise VolumeError(
-                f"{name} is protected with another volume than {target} as {disk}, so it is not started. End its "
-                "protection, and start it again"
+                f"Cannot start {name}: it is protected with another volume than {target} as {disk}. Stop its primary, "
+                "then start the guest again."
             )
-        # A device of the guest's last domain is no other user of the volume: _make() frees it.
+        # A device left by the guest's previous domain does not count as a user of the volume: it is removed below.
         _admit(records, domid, uuid, name, {disk: Path(target)}, exclusive=not _exists(device))
         change_log = ChangeLog(state_dir, uuid, disk)
         if stays:
             _grow(uuid, run_dir)
         elif name.endswith(_INCOMING):  # keep the size that the guest had: this host's volume may be larger
-            mark = read_superblock(journal_of(state_dir, uuid))
-            _make(device, target, root, change_log, mark.disks.get(disk) if mark else None)
+            superblock = read_superblock(journal_of(state_dir, uuid))
+            _create(device, target, root, change_log, superblock.disks.get(disk) if superblock else None)
         else:
-            _make(device, target, root, change_log)
+            _create(device, target, root, change_log)
     else:
         start_gate.admit_boot_loader(records, Path(target))
         device = _boot_device(disk, target, root)
-    with suppress(FileNotFoundError):  # this kernel has no such switch, so it keeps no pages
+    with suppress(FileNotFoundError):  # this kernel has no persistent grants
         (root / _PERSISTENT_GRANTS).write_text("N\n", encoding="ascii")
     major, minor = dm.number(device)
     nodes = {
-        "discard-enable": "0",  # what a discarded block reads as may differ between the hosts
+        "discard-enable": "0",  # the content of a discarded block may differ between the hosts
         "physical-device-path": f"/dev/mapper/{device}",
         "physical-device": f"{major:x}:{minor:x}",  # from here on the backend may connect
         "hotplug-status": "connected",
     }
-    _ask("xenstore-write", *(word for key, value in nodes.items() for word in (f"{backend}/{key}", value)))
+    _run("xenstore-write", *(arg for key, value in nodes.items() for arg in (f"{backend}/{key}", value)))
 
 
 def admit_vif(backend: str, state_dir: Path) -> None:
-    """Take a guest through the start gate as it gets a network interface, which covers guests without disks. `backend`
+    """Run the start gate when a guest gets a network interface, which covers guests without disks. `backend`
     is the interface's node in xenstore: "backend/vif/4/0". Raises OwnershipError and HypervisorError.
     """
     domid = int(backend.split("/")[2])
-    vm, name = _ask("xenstore-read", f"/local/domain/{domid}/vm", f"/local/domain/{domid}/name")
+    vm, name = _run("xenstore-read", f"/local/domain/{domid}/vm", f"/local/domain/{domid}/name")
     _admit(OwnershipStore(state_dir), domid, vm.removeprefix("/vm/"), name, {})
 
 
@@ -108,22 +110,22 @@ def _admit(
         disks,
         incoming=name.endswith(_INCOMING),
         exclusive=exclusive,
-        # xl may recreate a guest that reboots while its primary is still having the old replica dropped.
+        # xl may recreate a rebooting guest before its primary has invalidated the old replica.
         patience=start_gate.REBOOT_TIMEOUT if has_primary(records.state_dir, uuid) else 0.0,
     )
 
 
 def remove(backend: str, state_dir: Path, run_dir: Path) -> None:
-    """Take a disk back from a guest that has let go of it. While an engine protects the guest, the disk stays: either
-    the guest reboots, and gets it again, or its engine removes it. Raises HypervisorError.
+    """Detach a disk that the guest has closed. While an engine protects the guest, the device stays: either the guest
+    reboots and reuses it, or the engine removes it. Raises HypervisorError.
     """
     try:
-        (path,) = _ask("xenstore-read", f"{backend}/physical-device-path")
+        (path,) = _run("xenstore-read", f"{backend}/physical-device-path")
     except HypervisorError:
-        return  # the guest never got it
+        return  # the disk was never attached
     device = os.path.basename(path)
     if backend.split("/")[2] == "0" and dm.guest_of(device) != _BOOT:
-        return  # the boot loader has only borrowed the guest's device
+        return  # the boot loader used the guest's own device
     if not _is_protected(device, state_dir, run_dir) and _exists(device):
         dm_era.remove(device)
 
@@ -135,7 +137,7 @@ def _boot_device(disk: str, target: str, root: Path) -> str:
     device = dm.device_over(Path(target), root)
     if device is None:
         device = dm.device_name(_BOOT, disk)
-        _make(device, target, root)
+        _create(device, target, root)
     return device
 
 
@@ -146,31 +148,29 @@ def _grow(uuid: str, run_dir: Path) -> None:
 
 
 def _is_protected(device: str, state_dir: Path, run_dir: Path) -> bool:
-    """Return whether a guest's disk is under protection. If the engine is gone, end what it has left for the next one:
-    the guest is off, and the disk would be in use until this host is booted.
+    """Return whether a guest's disk is under protection. If the engine is gone, stop the NBD server and delete the
+    write log: the guest is off, and the volume would otherwise stay in use until the host reboots.
     """
     if _kind(device) != "mirror":
         return False
     uuid = dm.guest_of(device)
     if has_primary(state_dir, uuid):
         return True
-    from checkpointd.block import mirror_detach  # only now: they load the compiled half
-    from checkpointd.hypervisor.xen.disks import nbd_client  # only now: they load the compiled half
+    from checkpointd.block.nbd_server import NbdServer  # imported late: it loads compiled code
 
-    mirror_detach.free(run_dir / "xen" / "legs" / uuid)
-    nbd_client.end_unused(run_dir, uuid)
+    NbdServer(run_dir, uuid).remove()
     return False
 
 
 def _kind(device: str) -> str | None:
-    """Return tables.kind() of a device. Load device-mapper, if nothing has used it since this host was booted."""
+    """Return dm.kind() of a device. Loads device-mapper if nothing has used it since boot."""
     try:
         return dm.kind(device)
     except OSError as error:
-        if error.errno not in (errno.ENOENT, errno.ENODEV):  # the file to speak to it may be there before it is loaded
+        if error.errno not in (errno.ENOENT, errno.ENODEV):  # the control node can exist before the module is loaded
             raise
-        with suppress(HypervisorError):  # _make() says what is wrong
-            _ask("modprobe", "dm-mod")
+        with suppress(HypervisorError):  # _create() reports the failure
+            _run("modprobe", "dm-mod")
         return None
 
 
@@ -179,8 +179,8 @@ def _exists(device: str) -> bool:
     return _kind(device) is not None or _kind(dm_era.name_of(device)) is not None
 
 
-def _make(device: str, target: str, root: Path, change_log: ChangeLog | None = None, size: int | None = None) -> None:
-    """Make the device-mapper device over an unused volume. `change_log` tracks the writes; None: there are no writes.
+def _create(device: str, target: str, root: Path, change_log: ChangeLog | None = None, size: int | None = None) -> None:
+    """Create the device-mapper device over an unused volume. `change_log` tracks the writes; None: there are no writes.
     `size`: of the device, in bytes; None: that of the volume.
     """
     try:
@@ -197,15 +197,15 @@ def _make(device: str, target: str, root: Path, change_log: ChangeLog | None = N
                 raise
     except OSError as error:
         raise HypervisorError(
-            f"the kernel gives no device for {target} ({error.strerror}): `modprobe dm-mod`, and see what "
-            f"`dmsetup ls --tree` says of {device}"
+            f"Cannot create a device-mapper device for {target}: {error.strerror}. Run `modprobe dm-mod`, and check "
+            f"{device} in `dmsetup ls --tree`."
         ) from error
 
 
 @contextmanager
 def _as_device(target: str, root: Path) -> Iterator[str]:
-    """Give a volume as a block device, for a `with` block. A raw file gets a loop device, which the kernel takes away
-    once nothing uses it any more. Raises VolumeError if somebody else uses the volume.
+    """Provide a volume as a block device in a `with` block. A raw file gets a loop device, which the kernel detaches
+    after its last use. Raises VolumeError if the volume is in use.
     """
     start_gate.require_unused(Path(target), root)
     if stat.S_ISBLK(_mode_of(target)):
@@ -216,19 +216,19 @@ def _as_device(target: str, root: Path) -> Iterator[str]:
     direct = ["--direct-io=on"] * geometry.allows_direct_io(Path(file))
     with _loop_devices_locked(root):
         try:
-            (loop_device,) = _ask("losetup", "--find", "--show", *direct, file)
-        except HypervisorError:  # a file system without direct access
-            (loop_device,) = _ask("losetup", "--find", "--show", file)
+            (loop_device,) = _run("losetup", "--find", "--show", *direct, file)
+        except HypervisorError:  # the file system does not support direct I/O
+            (loop_device,) = _run("losetup", "--find", "--show", file)
     try:
         yield loop_device
     finally:
-        _ask("losetup", "--detach", loop_device)  # takes effect once the last user has closed it
+        _run("losetup", "--detach", loop_device)  # takes effect once the last user has closed it
 
 
 @contextmanager
 def _loop_devices_locked(root: Path) -> Iterator[None]:
-    """Keep Xen's own script for disks from choosing a loop device, for a `with` block. That script looks for a free
-    device, and takes it some processes later. If we took it in between, the guest would not start.
+    """Prevent Xen's own block script from choosing a loop device, during a `with` block. That script finds a free
+    device and attaches it several commands later. If this process took it in between, that guest would not start.
     """
     path = root / _BLOCK_LOCK
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -245,19 +245,19 @@ def _mode_of(target: str) -> int:
     try:
         return os.stat(target).st_mode
     except OSError as error:
-        raise VolumeError(f"{target}: {error.strerror}") from error
+        raise VolumeError(f"Cannot use the volume {target}: {error.strerror}.") from error
 
 
-def _ask(*command: str) -> list[str]:
-    """Run a program of dom0, and return the lines that it prints. Raises HypervisorError."""
+def _run(*command: str) -> list[str]:
+    """Run a program, and return its output lines. Raises HypervisorError."""
     try:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT, text=True, errors="replace"
         )
     except OSError as error:
-        raise HypervisorError(f"cannot run {command[0]} ({error.strerror}): install it") from error
+        raise HypervisorError(f"Cannot run {command[0]}: {error.strerror}. Install it.") from error
     except subprocess.TimeoutExpired:
-        raise HypervisorError(f"`{' '.join(command)}` has not ended within {TIMEOUT:g} s") from None
+        raise HypervisorError(f"`{' '.join(command)}` timed out after {TIMEOUT:g} s.") from None
     if done.returncode:
         raise HypervisorError(f"`{' '.join(command)}` failed: {done.stderr.strip() or done.returncode}")
     return done.stdout.splitlines()

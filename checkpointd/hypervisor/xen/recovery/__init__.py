@@ -1,1 +1,1 @@
-"""Undoes what a dead engine has left of its work on a Xen guest, and tells the secondary that the engine is lost."""
+"""Recovers a Xen guest after its engine has died, and notifies the secondary."""

@@ -1,8 +1,8 @@
-"""Undoes what a dead engine has left of its work on a Xen domain, so that the guest runs on (invariant 5).
+"""Undoes a dead engine's changes to a Xen domain, so that the guest continues to run (invariant 5).
 
-Xen does not notice that an engine has died. A guest that the engine had suspended stays suspended; one that it has
-asked to suspend will do so; and one whose ioreq server nobody answers stops at its next change of the p2m. Nothing here
-opens the guest's output.
+Xen does not notice that an engine has died. A guest that the engine had suspended stays suspended. One with a pending
+suspend request will suspend later. One whose ioreq server is orphaned stalls at its next p2m change. This module does
+not unplug the guest's output; see unplug.py.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ import time
 import uuid
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from checkpointd.hypervisor.xen.recovery import engine_state as states
+from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack import migration_detect
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, ProcessWatch, identify, kill
@@ -29,21 +30,20 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# s; a guest that has taken a request to suspend is watched for so long at least. It obeys within a moment, or as soon
-# as it is less busy. If the engine was prepared to wait for longer, that time counts.
+# s; the minimum time for which a guest that has accepted a suspend request is polled. It suspends almost immediately,
+# or as soon as it is less busy. If the engine's own timeout was longer, that applies.
 LATE_SUSPEND: Final = 5.0
-LATE_LOOK: Final = 0.1  # s; between two looks at such a guest
+LATE_POLL: Final = 0.1  # s between two polls of such a guest
 # s; a device model answers within a millisecond, and on an overloaded host within seconds. 8 s were seen in the lab.
 EMULATOR_TIMEOUT: Final = 30.0
-# s; a killed process is gone by then, with a large guest unmapped, unless the kernel is in trouble.
-KILL_TIMEOUT: Final = 60.0
-# Attempts at one xenstore transaction. A write to control/shutdown makes it fail, and the guest can write without end.
+KILL_TIMEOUT: Final = 60.0  # s; a killed process has exited and unmapped a large guest by then, unless the kernel hangs
+# Attempts at one xenstore transaction. A write to control/shutdown aborts it, and the guest can write indefinitely.
 MAX_ATTEMPTS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
 class DomainState:
-    """What DomainOps.query() has found out about a domain."""
+    """The result of DomainOps.query()."""
 
     uuid: str
     suspended: bool
@@ -51,8 +51,8 @@ class DomainState:
 
 
 class IoreqServerError(HypervisorError):
-    """The dead engine's ioreq server could not be destroyed: the guest stands still, or will at its next change of the
-    p2m.
+    """The dead engine's ioreq server could not be destroyed. The guest is stalled, or will be at its next p2m
+    change.
     """
 
 
@@ -60,50 +60,50 @@ class DomainOps(Protocol):
     """Acts on a domain without being attached to it. Each call raises HypervisorError if it fails."""
 
     def query(self, domid: int) -> DomainState | None:
-        """Look at a domain. None: there is no such domain."""
+        """Return the state of a domain. None: it does not exist."""
         ...
 
     def destroy_ioreq_server(self, domid: int, server: int) -> bool:
-        """Destroy an ioreq server that nobody answers for any more. Returns False if it was gone already."""
+        """Destroy an orphaned ioreq server. Returns False if it was already gone."""
         ...
 
     def withdraw_suspend(self, domid: int) -> bool:
-        """Take back a request to suspend, if the guest has not accepted it yet. Returns False if there was none."""
+        """Withdraw a suspend request that the guest has not accepted yet. Returns False if there was none."""
         ...
 
     def resume(self, domid: int) -> None:
-        """Let a suspended domain run on, and its device model before it."""
+        """Resume a suspended domain, and its device model first."""
         ...
 
     def notify_xenstored(self, domid: int) -> None:
-        """Tell xenstored that the domain runs. Otherwise xenstored takes it for shut down, and reports no further
+        """Report to xenstored that the domain runs. Otherwise it treats it as shut down, and misses the next
         suspend.
         """
         ...
 
     def stop_log(self, domid: int) -> bool:
-        """End the dirty log. Returns False if there was none."""
+        """Disable the dirty log. Returns False if it was off."""
         ...
 
     def pause(self, domid: int) -> None: ...
 
-    def foreign_saver(self, domid: int) -> str:
-        """Say who else saves or migrates the domain, whose suspend and dirty log are then theirs. "": nobody is seen
-        to.
+    def foreign_saver(self, domid: int) -> str | None:
+        """Return the name of another tool that is saving or migrating the domain, and so owns its suspend and its dirty
+        log. None: there is none.
         """
         ...
 
     def foreign_suspend_requested(self, domid: int) -> bool:
-        """Tell whether somebody else has asked the domain to suspend since withdraw_suspend(), or since the first call
-        of this method.
+        """Return whether another tool has requested a suspend since withdraw_suspend(), or since the first call of this
+        method.
         """
         ...
 
 
 class XenDomainOps:
-    """Acts on domains of this Xen host, by Xen's libraries and a connection to xenstored of its own.
+    """Implements DomainOps with Xen's libraries and a separate connection to xenstored.
 
-    `emulator_timeout`: s for which resume() waits for a device model. Its next call goes on with the same question.
+    `emulator_timeout`: seconds that resume() waits for a device model. The next call continues the same request.
     """
 
     def __init__(self, *, untested: bool = False, emulator_timeout: float = EMULATOR_TIMEOUT) -> None:
@@ -114,19 +114,19 @@ class XenDomainOps:
         self._end_of = xen.end_reason
         self._watched: int | None = None  # the domain whose control/shutdown is watched
         self._writes = 0  # watch events that query() has read and _written() has not counted yet
-        self._others = False  # foreign_suspend_requested() has seen somebody else ask that domain to suspend
-        self._monitor = xen.ffi.new("struct xen_qmp *", {"fd": -1})  # of a device model that has to run on
+        self._foreign_request = False  # another tool has requested a suspend of that domain
+        self._monitor = xen.ffi.new("struct xen_qmp *", {"fd": -1})  # of a device model that is being resumed
         self._libs: Any = xen.open_libs(untested=untested)
         self._store = xen.Xenstore(self._libs)
 
     def query(self, domid: int) -> DomainState | None:
-        # libxenstore queues watch events until they are read, and the guest can write the watched node without end.
+        # libxenstore queues watch events until they are read, and the guest can write the watched node indefinitely.
         self._writes += len(self._store.fired())
         lib, info = self._xen.lib, self._xen.ffi.new("struct xen_dominfo *")
         rc = lib.xen_domain_state(self._libs, domid, info)
         if rc == -errno.ESRCH:
             return None
-        self._xen.check(rc, f"Xen does not describe domain {domid}")
+        self._xen.check(rc, f"Cannot query domain {domid}")
         return DomainState(
             str(uuid.UUID(bytes=bytes(info.handle))), bool(lib.xen_is_suspended(info)), self._end_of(info.flags)
         )
@@ -135,7 +135,7 @@ class XenDomainOps:
         rc = self._xen.lib.xen_ioreq_destroy(self._libs, domid, server)
         if rc == -errno.ENOENT:
             return False
-        self._xen.check(rc, f"ioreq server {server} of domain {domid} cannot be destroyed")
+        self._xen.check(rc, f"Cannot destroy ioreq server {server} of domain {domid}")
         return True
 
     def withdraw_suspend(self, domid: int) -> bool:
@@ -143,63 +143,63 @@ class XenDomainOps:
         path = _node(domid)
         for _ in range(MAX_ATTEMPTS):
             with self._store.transaction() as transaction:
-                asked = self._store.read(path, transaction.number) == "suspend"
-                if asked:
+                pending = self._store.read(path, transaction.number) == "suspend"
+                if pending:
                     self._store.write(path, "", transaction.number)
             if transaction.done:
                 break
         else:
-            asked = False
-        self._written(domid)  # drops the event of our own write
-        self._others = False
-        return asked
+            pending = False
+        self._written(domid)  # discards the event of this process's own write
+        self._foreign_request = False
+        return pending
 
     def resume(self, domid: int) -> None:
         timeout_ns = int(self._emulator_timeout * 1e9)
         rc = self._xen.lib.xen_emulator_release(self._libs, domid, self._xen.EMULATORS, self._monitor, timeout_ns)
-        self._xen.check(rc, f"the device model of domain {domid} does not run on, and the guest has to wait for it")
+        self._xen.check(rc, f"Cannot resume the device model of domain {domid}")
         rc = self._xen.lib.xen_resume(self._libs, self._store.handle, domid)
-        seen = self.query(domid) if rc else None
-        if seen is not None and not seen.suspended:
-            raise HypervisorError(f"domain {domid} runs again, and xenstored does not hear of it")
-        self._xen.check(rc, f"domain {domid} cannot be resumed")
+        domain = self.query(domid) if rc else None
+        if domain is not None and not domain.suspended:
+            raise HypervisorError(f"Domain {domid} was resumed, but xenstored could not be notified.")
+        self._xen.check(rc, f"Cannot resume domain {domid}")
 
     def notify_xenstored(self, domid: int) -> None:
         if not self._libs.xs_resume_domain(self._store.handle, domid):
-            raise HypervisorError(f"xenstored does not hear that domain {domid} runs")
+            raise HypervisorError(f"Cannot notify xenstored that domain {domid} is running.")
 
     def stop_log(self, domid: int) -> bool:
         rc = self._xen.lib.xen_log_off(self._libs, domid)
         if rc in (-errno.EINVAL, -errno.ENOSYS):
             return False
-        self._xen.check(rc, f"the dirty log of domain {domid} cannot be ended")
+        self._xen.check(rc, f"Cannot disable the dirty log of domain {domid}")
         return True
 
     def pause(self, domid: int) -> None:
         rc = self._xen.lib.xen_pause(self._libs, domid)
-        self._xen.check(rc, f"domain {domid} cannot be paused")
+        self._xen.check(rc, f"Cannot pause domain {domid}")
 
-    def foreign_saver(self, domid: int) -> str:
+    def foreign_saver(self, domid: int) -> str | None:
         helper = migration_detect.helper_of(domid)
         if helper is not None:
-            return f"a save or a migration by others (process {helper})"
+            return f"a save or migration (process {helper})"
         try:
             name = self._store.read(f"/local/domain/{domid}/name") or ""
         except HypervisorError:
-            return ""  # without xenstored nobody migrates anything, and a suspended guest has to run
-        return "`xl migrate`, whose copy may run" if name.endswith(migration_detect.AWAY) else ""
+            return None  # no migration can run without xenstored, and a suspended guest must be resumed
+        return "`xl migrate`, whose copy may be running" if name.endswith(migration_detect.AWAY) else None
 
     def foreign_suspend_requested(self, domid: int) -> bool:
         if self._watch(domid):
             self._written(domid)
-        word, writes = self._written(domid)
-        # Two writes are a request and the guest's answer. Nobody has seen what was asked: it may have been a suspend.
-        self._others |= word == "suspend" or writes >= 2
-        return self._others
+        value, writes = self._written(domid)
+        # Two writes are a request and the guest's acknowledgement. The request was missed, and may have been a suspend.
+        self._foreign_request |= value == "suspend" or writes >= 2
+        return self._foreign_request
 
     def _watch(self, domid: int) -> bool:
-        """Watch control/shutdown of the domain, the node of xenstore that asks a guest to suspend. Returns False if it
-        is watched already.
+        """Watch the domain's control/shutdown, the node for suspend requests. Returns False if it is already
+        watched.
         """
         if self._watched == domid:
             return False
@@ -207,16 +207,16 @@ class XenDomainOps:
             self._store.unwatch(_node(self._watched), "asked")
         self._store.watch(_node(domid), "asked")
         self._watched = domid
-        self._others = False
+        self._foreign_request = False
         return True
 
     def _written(self, domid: int) -> tuple[str, int]:
-        """Return what control/shutdown says, and how often it was written to since the last call. Xenstored reports in
-        order, so every write before its answer is counted.
+        """Return the value of control/shutdown, and the number of writes to it since the last call. xenstored sends
+        events in order, so every write before its reply is counted.
         """
-        word = self._store.read(_node(domid)) or ""
+        value = self._store.read(_node(domid)) or ""
         writes, self._writes = self._writes + len(self._store.fired()), 0
-        return word, writes
+        return value, writes
 
     def close(self) -> None:
         self._store.close()
@@ -228,27 +228,27 @@ def _node(domid: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CleanupResult:
-    """What clean_up() has done, and whether the guest may still suspend."""
+    """The result of clean_up()."""
 
-    done: list[str]  # for a person
-    late: float = 0.0  # s; the guest may still suspend for the dead engine within this time. 0: it will not
+    done: list[str]  # the steps that were performed, for logs
+    late: float = 0.0  # s within which the guest may still suspend for the dead engine; 0: it will not
 
 
-def clean_up(run_dir: Path, state: states.EngineState, ops: DomainOps, *, force: bool = False) -> CleanupResult:
-    """Undo what the engine that left `state` has done to its domain, and then remove the state. Idempotent.
+def clean_up(run_dir: Path, state: engine_state.EngineState, ops: DomainOps, *, force: bool = False) -> CleanupResult:
+    """Undo the changes of the engine that left `state`, and then remove the state file. Idempotent.
 
-    The caller holds the domain's lock. Each step is tried even if one before it fails. If any fails, the state stays
-    and a HypervisorError tells of all failures (a IoreqServerError if the ioreq server is among them): call again. A
-    suspend or a log of somebody else is left alone. `force`: let the guest run even if nobody can tell whose its
-    suspend is.
+    The caller holds the domain's lock. Every step is tried even if an earlier one fails. After a failure the state file
+    stays, and a HypervisorError lists all failures; it is an IoreqServerError if the ioreq server is among them.
+    Another tool's suspend and dirty log are left alone. `force`: resume the guest even if the owner of its suspend is
+    unknown.
     """
     domid = state.domid
-    seen = ops.query(domid)
-    if seen is None or seen.uuid != state.uuid or seen.ended:
-        states.remove(run_dir, domid)
+    domain = ops.query(domid)
+    if domain is None or domain.uuid != state.uuid or domain.ended:
+        engine_state.remove(run_dir, domid)
         return CleanupResult([])
     done: list[str] = []
-    faults: list[HypervisorError] = []
+    errors: list[HypervisorError] = []
     late = 0.0
 
     def step(what: str, do: Callable[[], bool]) -> bool:
@@ -256,35 +256,35 @@ def clean_up(run_dir: Path, state: states.EngineState, ops: DomainOps, *, force:
         try:
             did = do()
         except HypervisorError as error:
-            faults.append(error)
+            errors.append(error)
         if did:
             done.append(what)
         return did
 
-    # The first step keeps a running guest from being blocked, the later ones let a suspended guest run.
+    # The first step keeps a running guest from stalling. The later ones resume a suspended guest.
     server = state.ioreq_server
     if server is not None:
         step(f"destroyed ioreq server {server}", lambda: _destroy(server, domid, ops))
-    asked = states.pending_suspend(run_dir, domid)
+    pending = engine_state.pending_suspend(run_dir, domid)
     saver = ops.foreign_saver(domid)
     if saver:
-        step(f"left the rest to {saver}", lambda: _leave_to(saver, run_dir, state, asked, ops))
+        step(f"left the rest to {saver}", lambda: _leave_to(saver, run_dir, state, pending, ops))
     else:
-        if asked != 0.0 and state.contested and not force and _is_suspended(domid, ops):
+        if pending != 0.0 and state.contested and not force and _is_suspended(domid, ops):
             done.append(
-                "left it suspended, for nobody can tell whether somebody else's save is over: if it is, "
-                f"`checkpointd recover --domid {domid} --force` lets it run on"
+                "left the guest suspended, because another tool may still be saving it (if not, run "
+                f"`checkpointd recover --domid {domid} --force`)"
             )
-        elif asked != 0.0 or force:  # else a suspend is somebody else's
+        elif pending != 0.0 or force:  # otherwise a suspend belongs to another tool
             step("withdrew the request to suspend", lambda: ops.withdraw_suspend(domid))
             obeyed = step("resumed the guest", lambda: resume_if_suspended(domid, ops))
-            late = 0.0 if obeyed else late_suspend_window(asked)  # also for a guest that took an earlier request
-        # Somebody may have begun to save the guest since the first look.
+            late = 0.0 if obeyed else late_suspend_window(pending)  # also for a guest that took an earlier request
+        # Another tool may have started a save since the first check.
         step("ended the dirty log", lambda: not ops.foreign_saver(domid) and ops.stop_log(domid))
-    if faults:
-        raise type(faults[0])("; ".join(map(str, faults)))  # the ioreq server's comes first
-    if not late:  # else a new engine has to know, until remove_stale_state() removes the state
-        states.remove(run_dir, domid)
+    if errors:
+        raise type(errors[0])(" ".join(map(str, errors)))  # the ioreq server's error comes first
+    if not late:  # otherwise a new engine needs it, until remove_stale_state()
+        engine_state.remove(run_dir, domid)
     return CleanupResult(done, late)
 
 
@@ -296,55 +296,55 @@ def _destroy(server: int, domid: int, ops: DomainOps) -> bool:
         raise IoreqServerError(str(error)) from error
 
 
-def remove_stale_state(run_dir: Path, state: states.EngineState) -> None:
-    """Remove the state of a dead engine, because no late suspend is expected any more. The state of a new engine
-    stays.
-    """
-    with suppress(DomainBusyError), states.DomainLock(run_dir, state.domid, timeout=0):
-        left = states.load(run_dir, state.domid)
+def remove_stale_state(run_dir: Path, state: engine_state.EngineState) -> None:
+    """Remove a dead engine's state file, once no late suspend is expected. A new engine's state file stays."""
+    with suppress(DomainBusyError), engine_state.DomainLock(run_dir, state.domid, timeout=0):
+        left = engine_state.load(run_dir, state.domid)
         if left is not None and left.engine == state.engine:
-            states.remove(run_dir, state.domid)
+            engine_state.remove(run_dir, state.domid)
 
 
-def late_suspend_window(asked: float | None) -> float:
-    """Return for how many seconds a guest may still suspend for its dead engine. `asked`: what states.pending_suspend()
-    said once that engine was dead.
+def late_suspend_window(pending: float | None) -> float:
+    """Return within how many seconds a guest may still suspend for its dead engine. `pending`: the result of
+    pending_suspend() after that engine died.
     """
-    return 0.0 if asked == 0.0 else max(asked or 0.0, LATE_SUSPEND)
+    return 0.0 if pending == 0.0 else max(pending or 0.0, LATE_SUSPEND)
 
 
-def _leave_to(saver: str, run_dir: Path, state: states.EngineState, asked: float | None, ops: DomainOps) -> bool:
-    """Leave the guest to somebody else who saves it.
+def _leave_to(
+    saver: str, run_dir: Path, state: engine_state.EngineState, pending: float | None, ops: DomainOps
+) -> bool:
+    """Leave the guest to another tool that is saving it.
 
-    They ask the guest to suspend, and wait for its answer. A guest that is suspended for the dead engine already cannot
-    answer, so this function does so in its name. Raises HypervisorError as long as they have not asked.
+    That tool requests a suspend and waits for the acknowledgement. A guest that is already suspended for the dead
+    engine cannot acknowledge, so this function does so on its behalf. Raises HypervisorError until the tool has made
+    its request.
     """
     suspended = _is_suspended(state.domid, ops)
-    if asked == 0.0 or (suspended and ops.withdraw_suspend(state.domid)):
+    if pending == 0.0 or (suspended and ops.withdraw_suspend(state.domid)):
         return True
     if not state.contested:
-        states.store(run_dir, replace(state, contested=True))
+        engine_state.store(run_dir, replace(state, contested=True))
     raise HypervisorError(
-        f"there is {saver}, while a suspend for the dead engine may be under way, too: it has to go on first"
+        f"Domain {state.domid} has a suspend request of the dead engine, and is also in use by {saver}. Recovery "
+        "waits for that operation."
     )
 
 
 def _is_suspended(domid: int, ops: DomainOps) -> bool:
-    seen = ops.query(domid)
-    return seen is not None and seen.suspended
+    domain = ops.query(domid)
+    return domain is not None and domain.suspended
 
 
 def resume_if_suspended(domid: int, ops: DomainOps) -> bool:
-    """Resume a suspended guest, unless somebody else has asked for its suspend meanwhile. Also completes a resume that
-    was interrupted before xenstored knew of it. Returns whether the guest was resumed.
+    """Resume a suspended guest, unless another tool has requested the suspend. Also completes a resume that was
+    interrupted before xenstored was notified. Returns whether the guest was resumed.
     """
     if not _is_suspended(domid, ops):
         ops.notify_xenstored(domid)
         return False
-    with suppress(HypervisorError):  # without xenstored nobody saves anything, and a suspended guest has to run
-        if ops.foreign_suspend_requested(
-            domid
-        ):  # in this order: whoever the guest has obeyed had asked before the look
+    with suppress(HypervisorError):  # no save can run without xenstored, and a suspended guest must be resumed
+        if ops.foreign_suspend_requested(domid):  # after the query: any request that the guest has obeyed is older
             return False
     ops.resume(domid)
     return True
@@ -356,117 +356,111 @@ def recover(
     ops: DomainOps,
     *,
     force: bool = False,
-    patience: float = math.inf,
+    timeout: float = math.inf,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[str]:
-    """Let a guest go on whose engine is dead. Returns what was done; empty: nothing was left to do.
+    """Recover a guest whose engine is dead, and return the steps that were performed.
 
-    `force`: kill a living engine first, and resume the guest even if nothing says that an engine has suspended it.
-    `patience`: wait so many s at most for a guest that may suspend late, if no watcher does. Raises DomainBusyError,
+    `force`: kill a running engine first, and resume the guest even without evidence that an engine suspended it.
+    `timeout`: the most seconds to wait for a late suspend, if no supervisor does. Raises DomainBusyError and
     HypervisorError.
     """
     done = []
-    state = states.load(run_dir, domid)
+    state = engine_state.load(run_dir, domid)
     if state is not None and state.engine_running:
         pid = state.engine.pid
         if not force:
             raise DomainBusyError(
-                f"engine {pid} protects domain {domid}, and nothing is left to release: stop it, or give --force, "
-                "which kills it first"
+                f"Engine {pid} protects domain {domid}, so there is nothing to recover. Stop the engine, or add "
+                "--force to kill it."
             )
         _kill(state.engine)
         done.append(f"killed engine {pid}")
     with _lock(run_dir, domid, force=force):
-        state = states.load(run_dir, domid)  # the engine's watcher may have been faster
+        state = engine_state.load(run_dir, domid)  # the supervisor may have cleaned up meanwhile
         if state is None and force:
-            state = _as_if(domid, ops)
+            state = _synthetic_state(domid, ops)
         if state is None:
             return done
-        undone = clean_up(run_dir, state, ops, force=force)
-    done += undone.done
-    late = min(undone.late, 0 if state.supervisor_running else patience)
+        result = clean_up(run_dir, state, ops, force=force)
+    done += result.done
+    late = min(result.late, 0 if state.supervisor_running else timeout)
     if late > LATE_SUSPEND:
-        log.warning("waiting for %g s at most: the guest has taken a request to suspend", late)
-
-    def query() -> list[str] | None:
-        return poll_late_suspend(run_dir, state, ops)
-
-    done += await_late_suspend(query, late, clock, sleep)
-    if late == undone.late:
+        log.warning("The guest has accepted a suspend request. Waiting up to %g s to resume it.", late)
+    done += await_late_suspend(partial(poll_late_suspend, run_dir, state, ops), late, clock, sleep)
+    if late == result.late:
         remove_stale_state(run_dir, state)
     return done
 
 
-def _lock(run_dir: Path, domid: int, *, force: bool) -> states.DomainLock:
-    """Take the domain's lock. `force`: kill a watcher that hangs, and so keeps the lock of its dead engine."""
+def _lock(run_dir: Path, domid: int, *, force: bool) -> engine_state.DomainLock:
+    """Take the domain's lock. `force`: kill a hung supervisor that holds the lock of its dead engine."""
     try:
-        return states.DomainLock(run_dir, domid)
+        return engine_state.DomainLock(run_dir, domid)
     except DomainBusyError:
-        state = states.load(run_dir, domid)
-        if not force or state is None or state.engine_running or state.watcher is None:
+        state = engine_state.load(run_dir, domid)
+        if not force or state is None or state.engine_running or state.supervisor is None:
             raise
-        _kill(state.watcher)
-        return states.DomainLock(run_dir, domid)
+        _kill(state.supervisor)
+        return engine_state.DomainLock(run_dir, domid)
 
 
-def _as_if(domid: int, ops: DomainOps) -> states.EngineState | None:
-    """Make the state that an engine would have left of this domain, for a release by force. None: there is no such
-    domain.
-    """
-    seen = ops.query(domid)
-    return None if seen is None else states.EngineState(seen.uuid, domid, identify())
+def _synthetic_state(domid: int, ops: DomainOps) -> engine_state.EngineState | None:
+    """Return the state that an engine would have left, for a forced recovery. None: the domain does not exist."""
+    domain = ops.query(domid)
+    return None if domain is None else engine_state.EngineState(domain.uuid, domid, identify())
 
 
 def await_late_suspend(
-    query: Callable[[], list[str] | None],
+    poll: Callable[[], list[str] | None],
     seconds: float,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[str]:
-    """Call `query` again and again until it returns what it has done, or `seconds` have passed."""
+    """Call `poll` until it returns the steps that it has performed, for at most `seconds`."""
     deadline = clock() + seconds
     while clock() < deadline:
-        done = query()
+        done = poll()
         if done is not None:
             return done
-        sleep(LATE_LOOK)
+        sleep(LATE_POLL)
     return []
 
 
-def poll_late_suspend(run_dir: Path, state: states.EngineState, ops: DomainOps) -> list[str] | None:
-    """Look once at a guest that may still suspend for a dead engine, and resume it if it has. Returns what was done, or
-    None if the guest may still suspend.
+def poll_late_suspend(run_dir: Path, state: engine_state.EngineState, ops: DomainOps) -> list[str] | None:
+    """Resume a guest if it has suspended late for a dead engine. Returns the steps that were performed, or None if the
+    guest may still suspend.
     """
     try:
-        with states.DomainLock(run_dir, state.domid, timeout=0):
+        with engine_state.DomainLock(run_dir, state.domid, timeout=0):
             return resume_late_suspend(state, ops)
     except DomainBusyError:
-        return None  # a new engine has the lock and resumes the guest itself, unless it fails before it begins
+        return None  # a new engine holds the lock and resumes the guest itself, unless its attach fails
 
 
-def resume_late_suspend(state: states.EngineState, ops: DomainOps) -> list[str] | None:
-    """Do what poll_late_suspend() does, for a caller that holds the domain's lock."""
-    seen = ops.query(state.domid)
-    if seen is None or seen.uuid != state.uuid or seen.ended:
+def resume_late_suspend(state: engine_state.EngineState, ops: DomainOps) -> list[str] | None:
+    """Like poll_late_suspend(), for a caller that holds the domain's lock."""
+    domain = ops.query(state.domid)
+    if domain is None or domain.uuid != state.uuid or domain.ended:
         return []
-    # In this order: whoever the guest has obeyed had asked before the look.
+    # After the query: any request that the guest has obeyed is older.
     if ops.foreign_suspend_requested(state.domid):
-        return ["left its next suspend to somebody else, who has asked for it"]
-    if not seen.suspended:
+        return ["left the next suspend to another tool, which has requested it"]
+    if not domain.suspended:
         return None
     saver = ops.foreign_saver(state.domid)
     if saver:
-        return [f"left it suspended to {saver}"]
+        return [f"left the guest suspended for {saver}"]
     ops.resume(state.domid)
     return ["resumed the guest, which had suspended late"]
 
 
-def _kill(engine: HostIdentity) -> None:
-    """Kill a process, an engine or a watcher, and wait until it has ended."""
-    with closing(ProcessWatch(engine)) as watch:
-        kill(engine)
+def _kill(process: HostIdentity) -> None:
+    """Kill an engine or a supervisor, and wait until it has exited."""
+    with closing(ProcessWatch(process)) as watch:
+        kill(process)
         if watch.gone(KILL_TIMEOUT) is False:
             raise CheckpointdError(
-                f"process {engine.pid} was killed and has not ended within {KILL_TIMEOUT:g} s: look at the kernel log"
+                f"Process {process.pid} has not exited {KILL_TIMEOUT:g} s after SIGKILL. Check the kernel log."
             )

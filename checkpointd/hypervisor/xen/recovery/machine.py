@@ -1,21 +1,23 @@
-"""Decides when a watcher kills a stuck engine or undoes a dead one's work, and what it tells the secondary. (Pure.)
+"""Decides when a supervisor kills a hung engine or cleans up after a dead one, and what it sends to the secondary.
+Pure.
 
-The driver, supervisor.py, reports events and carries out the instructions that each of them gives, in order. Some
-instructions have a result, which comes back as an event before the next instruction is carried out.
+The driver, supervisor.py, reports events and performs the returned instructions in order. Some instructions have a
+result, which is reported as an event before the next instruction is performed.
 
-    WATCHING ──Bye────────────────────────────► LAST_WORD ──► OVER
-       │ │                                        │            ▲
-       │ │                                        └─Retired─► OPENING
-       │ └─PipeClosed, or silent for too long─► ENDING
-       │                                          │
-       └─EngineOver───────────────────────────────┴─────────► RELEASING ──► OVER
+    MONITORING ──CleanExit──────────────────────► FINAL_MESSAGE ────────────────────► DONE
+       │ │                                           │                                 ▲
+       │ │                                           └─Invalidated─► UNPLUGGING ───────┤
+       │ └─PipeClosed, heartbeat timeout─► AWAITING_EXIT                               │
+       │                                        │                                      │
+       └─EngineDied─────────────────────────────┴─────────────────► RECOVERING ────────┘
 
-What the engine has left of the guest's output held stays held (invariant 1), except in two states:
+Output that the engine has buffered stays blocked (invariant 1), except in two states:
 
-- RELEASING, if the engine's own note permits it: no secondary had a replica when the engine died.
-- OPENING: the secondary has answered the engine's INVALIDATE or END, so it has dropped its replica. A guest that has
-ended
-  may go on all the same, such as after `xl save -c`.
+- RECOVERING, if the output state file permits it: no secondary had a replica when the engine died.
+- UNPLUGGING: the secondary has answered the engine's INVALIDATE or END, so it has invalidated its replica. A guest can
+  continue to run even after END, for example after `xl save -c`.
+
+The decisions about the guest's NBD server are in block/nbd_machine.py.
 """
 
 from __future__ import annotations
@@ -31,424 +33,422 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import EndReason
     from checkpointd.wire.messages import Message
 
-# Share of a tick; an engine that takes more of a processor works, however slowly, and only the thread that beats has
-# to wait. One that is stopped or stuck takes next to none. So a working engine gets PATIENCE times the limit.
-WORKS: Final = 0.1
-PATIENCE: Final = 6
-# s; an engine that closed its pipe, or was killed, has ended by then. Unmapping a large guest takes the kernel a while.
-GONE: Final = 5.0
-TELL_EVERY: Final = 0.2  # s; by default a secondary takes the host for lost after a silence of 1 s
-# s; after so long without an answer none will come: a new engine's HELLO has ended the session that the watcher speaks
-# for.
-UNANSWERED: Final = 2.0
-END_FOR: Final = 5.0  # s; how long to say that the guest has ended, which an engine does for as long
-# s; for a secondary that was not there to hear the engine's last word. One that is away for longer has acted, or needs
-# a person.
-LAST_WORD_FOR: Final = 600.0
-LAST_WORD_EVERY: Final = 1.0  # s
+# An engine that uses more than this share of a CPU is busy, and only its heartbeat thread is delayed. A stopped or hung
+# one uses almost none. A busy engine gets BUSY_FACTOR times the heartbeat timeout.
+BUSY_SHARE: Final = 0.1
+BUSY_FACTOR: Final = 6
+# s; an engine that closed its pipe or was killed has exited by then. Unmapping a large guest takes the kernel a while.
+EXIT_TIMEOUT: Final = 5.0
+NOTIFY_INTERVAL: Final = 0.2  # s; by default a secondary starts failover after 1 s without a message
+REPLY_TIMEOUT: Final = 2.0  # s without a reply, after which a new engine's HELLO has ended the dead engine's session
+END_TIMEOUT: Final = 5.0  # s for which END is repeated; an engine does the same
+# s for which the engine's final message is repeated. A secondary that is unreachable for longer has failed over, or
+# needs an operator.
+FINAL_MESSAGE_TIMEOUT: Final = 600.0
+FINAL_MESSAGE_INTERVAL: Final = 1.0  # s
 SELF_SUSPENDED: Final = "the guest is suspended, but not by the engine (`checkpointd recover --force` resumes it)"
 
 
 class SupervisorState(Enum):
-    WATCHING = "the engine lives, as far as can be seen"
-    ENDING = "the engine has fallen silent and may still do something, so nothing is undone"
-    RELEASING = "the engine is dead: its work is undone, and the secondary hears of it"
-    LAST_WORD = "the engine has left in order, and the secondary has not answered its last word"
-    OPENING = "the secondary has retired its replica, so the guest's output may open"
-    OVER = "nothing is left to do"
+    MONITORING = "the engine is running"
+    AWAITING_EXIT = "the engine is unresponsive but may still act, so nothing is cleaned up yet"
+    RECOVERING = "the engine is dead: its changes are undone, and the secondary is notified"
+    FINAL_MESSAGE = "the engine has detached cleanly, and the secondary has not answered its final message"
+    UNPLUGGING = "the secondary has invalidated its replica, so the guest's output may be unplugged"
+    DONE = "nothing is left to do for this engine"
 
 
 # ---------------------------------------------------------------- events
 
 
 @dataclass(frozen=True, slots=True)
-class Beat:
-    """The engine has written to its pipe, so it lives."""
+class EngineHeartbeat:
+    """The engine has written to its pipe."""
 
 
 @dataclass(frozen=True, slots=True)
-class Met:
-    """The engine has a session with a secondary, to which the watcher can speak from now on."""
+class SessionStarted:
+    """The engine has a session with a secondary, which the supervisor can notify from now on."""
 
 
 @dataclass(frozen=True, slots=True)
-class Bye:
-    """The engine has left the guest in order. `word`: its last word, if the secondary has not answered that."""
+class CleanExit:
+    """The engine has detached cleanly. `message`: its final message, if the secondary has not answered that."""
 
-    word: End | Invalidate | None = None
+    message: End | Invalidate | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Silent:
-    """A tick has passed without a beat. `worked`: s of processor time that the engine has had since it began."""
+class HeartbeatMissed:
+    """A tick has passed without a heartbeat. `cpu_time`: seconds that the engine has used since it started."""
 
-    worked: float
+    cpu_time: float
 
 
 @dataclass(frozen=True, slots=True)
 class PipeClosed:
-    """The engine has ended, or is about to, without "bye"."""
+    """The engine has exited, or is about to, without detaching cleanly."""
 
 
 @dataclass(frozen=True, slots=True)
-class EngineOver:
-    """The engine is dead: none of its threads does anything any more."""
+class EngineDied:
+    """All threads of the engine have exited."""
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
-    """It is time to act again: Machine.every has passed, or the state has changed. `replaced`: another engine protects
-    the guest by now.
+class RetryTick:
+    """SupervisorMachine.interval has passed, or the state has changed. `replaced`: another engine protects the
+    guest.
     """
 
     replaced: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Released:
-    """Result of Release: the engine's work is undone. `late`: for so many s the guest may still suspend for the dead
-    engine.
-    """
+class CleanupDone:
+    """Result of CleanUp. `late`: seconds within which the guest may still obey the dead engine's suspend request."""
 
-    done: list[str]  # for a person
+    done: list[str]  # the steps that were performed, for logs
     late: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class NotReleased:
-    """Result of Release: something could not be undone. `frozen`: the guest stands still, or will."""
+class CleanupFailed:
+    """Result of CleanUp. `frozen`: the ioreq server remains, so the guest is stalled or soon will be."""
 
     frozen: bool
 
 
 @dataclass(frozen=True, slots=True)
-class LateOver:
-    """Result of LookForLate: the guest will not suspend for the dead engine any more."""
+class LateSuspendResolved:
+    """Result of PollLateSuspend: the guest will no longer suspend for the dead engine."""
 
     done: list[str]
 
 
 @dataclass(frozen=True, slots=True)
-class Looked:
-    """Result of Look. `ended`: why the guest has ended, if it has. `stands`: the guest is suspended, and not because
-    somebody else saves it.
-    """
+class DomainPolled:
+    """Result of PollDomain."""
 
     ended: EndReason | None
-    stands: bool
+    suspended: bool  # and not for a save or migration by another tool
 
 
 @dataclass(frozen=True, slots=True)
-class OutputSettled:
-    """Result of SettleOutput: the output is open, or has to stay shut, and there is nothing to try again."""
+class UnplugDone:
+    """Result of Unplug: the output is unplugged or must stay blocked. No retry is needed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class PeerReply:
     """The secondary has sent this message."""
 
     message: Message
 
 
 @dataclass(frozen=True, slots=True)
-class Yielded:
-    """Result of PauseGuest: the guest is paused, or is not here any more."""
+class DomainPaused:
+    """Result of PauseDomain: the domain is paused or no longer exists."""
 
 
 @dataclass(frozen=True, slots=True)
-class Stopped:
-    """The watcher was sent a SIGTERM, because its host goes down."""
+class Terminated:
+    """The supervisor has received SIGTERM, because its host is shutting down."""
 
 
-Event = (
-    Beat | Met | Bye | Silent | PipeClosed | EngineOver | Round | Released | NotReleased | LateOver | Looked
-    | OutputSettled | Answer | Yielded | Stopped
+SupervisorEvent = (
+    EngineHeartbeat | SessionStarted | CleanExit | HeartbeatMissed | PipeClosed | EngineDied | RetryTick | CleanupDone
+    | CleanupFailed | LateSuspendResolved | DomainPolled | UnplugDone | PeerReply | DomainPaused | Terminated
 )  # fmt: skip
 
 # ---------------------------------------------------------------- instructions
 
 
 @dataclass(frozen=True, slots=True)
-class Kill:
-    """Send SIGKILL to the engine's process, because it is stuck or does not end."""
+class KillEngine:
+    """Send SIGKILL to the engine, because it hangs or does not exit."""
 
 
 @dataclass(frozen=True, slots=True)
-class Release:
-    """Undo the engine's work. Result: Released or NotReleased; none if the domain's lock is taken: try again."""
+class CleanUp:
+    """Undo the engine's changes to the domain. Result: CleanupDone or CleanupFailed; none if the domain is locked."""
 
 
 @dataclass(frozen=True, slots=True)
-class LookForLate:
-    """Resume the guest if it has suspended for the dead engine. Result: LateOver, or none: look again."""
+class PollLateSuspend:
+    """Resume the guest if it has suspended for the dead engine. Result: LateSuspendResolved; none if it still may."""
 
 
 @dataclass(frozen=True, slots=True)
-class Forget:
-    """Remove the files that say what the dead engine has done to the guest."""
+class RemoveState:
+    """Remove the dead engine's state files."""
 
 
 @dataclass(frozen=True, slots=True)
-class SettleOutput:
-    """Open the guest's output if the dead engine's note permits it. If the guest has ended, remove that note. Result:
-    OutputSettled; none if this failed, or if the domain's lock is taken: try again.
-
-    `retired`: the secondary has dropped its replica for this engine's last word. So write into the note first that the
-    output may open.
+class Unplug:
+    """Unplug the guest's output if the output state file permits it. If the guest has ended, remove that file. Result:
+    UnplugDone; none if this failed or the domain is locked.
     """
 
-    retired: bool = False
+    invalidated: bool = False  # the secondary has confirmed this engine's final message, which also permits it
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
-    """Look whether the guest has ended, or stands still. Result: Looked."""
+class PollDomain:
+    """Check whether the guest has ended or is suspended. Result: DomainPolled."""
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class SendToPeer:
     """Send this message to the secondary."""
 
     message: EngineLost | End | Invalidate
 
 
 @dataclass(frozen=True, slots=True)
-class PauseGuest:
-    """Pause the guest for good, because the secondary's host runs it now. Result: Yielded, or none: try again."""
+class PauseDomain:
+    """Pause the guest permanently, because the secondary has failed over. Result: DomainPaused; none if this failed."""
 
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class Log:
-    """Write a line to the watcher's log."""
+class LogLine:
+    """Write a line to the supervisor's log."""
 
-    level: int  # of logging
+    level: int  # of the logging module
     text: str
 
 
-Instruction = Kill | Release | LookForLate | Forget | SettleOutput | Look | Say | PauseGuest | Log
+SupervisorInstruction = (
+    KillEngine | CleanUp | PollLateSuspend | RemoveState | Unplug | PollDomain | SendToPeer | PauseDomain | LogLine
+)
 
 
 class SupervisorMachine:
-    """The watcher's state machine. It is told events, and answers with instructions.
+    """Supervises one engine.
 
-    Once an engine is dead, the secondary hears of it first, and then the guest is released. The secondary comes first
-    because that takes no time, and because a secondary that hears nothing for a second takes the host for lost. Once
-    another engine protects the guest, no instruction touches the guest any more.
+    When the engine dies, the secondary is notified before the guest is recovered: that takes no time, and a secondary
+    that receives nothing for a second starts failover. Once another engine protects the guest, no instruction touches
+    the guest any more.
     """
 
-    def __init__(self, pid: int, uuid: str, *, ticks: int, tick: float, worked: float) -> None:
-        """Watch engine `pid`, which is killed if it neither beats nor works for `ticks` ticks. A tick takes `tick` s.
-        `worked`: s of processor time that the engine has had until now.
+    def __init__(self, pid: int, uuid: str, *, ticks: int, tick: float, cpu_time: float) -> None:
+        """Engine `pid` is killed if it is idle and sends no heartbeat for `ticks` ticks of `tick` seconds. `cpu_time`:
+        seconds that it has used so far.
         """
-        self.state = SupervisorState.WATCHING
+        self.state = SupervisorState.MONITORING
         self._pid = pid
         self._uuid = uuid
         self._ticks = ticks
         self._tick = tick
-        self._worked = worked
-        self._silent = self._idle = 0  # ticks without a beat; those of them in which the engine did nothing
-        self._met = False  # there is a secondary to tell
-        self._why = ""  # why the engine is lost, in words
-        self._kill_at = 0.0  # ENDING: when to kill the engine, or to do so again
-        self._answered = 0.0  # RELEASING: when the secondary last said anything
-        self._replaced = False  # as the last Round said
-        self._released = self._frozen = False  # as the last result of Release said
-        self._settled = False  # RELEASING: SettleOutput had a result
-        self._done: list[str] = []  # for the secondary's log: what was undone
-        self._late_until: float | None = None  # the guest may suspend until then for the dead engine
-        # Why the guest has ended, and until when the secondary is told so.
-        self._ended: tuple[EndReason, float] | None = None
-        self._word: End | Invalidate | None = None  # LAST_WORD: what to say
-        self._until = 0.0  # LAST_WORD: until when to say it
+        self._cpu_time = cpu_time
+        self._missed = self._idle = 0  # ticks without a heartbeat; those of them in which the engine was not busy
+        self._has_peer = False
+        self._cause = f"engine {pid} died"  # for logs
+        self._kill_at = 0.0  # AWAITING_EXIT: when to send the next SIGKILL
+        self._last_reply = 0.0  # RECOVERING: when the secondary last replied
+        self._replaced = False  # from the last RetryTick
+        self._cleaned = self._frozen = False  # from the last result of CleanUp
+        self._unplug_done = False
+        self._done: list[str] = []  # the cleanup steps, for the secondary's log
+        self._late_until: float | None = None  # the guest may suspend for the dead engine until then
+        self._ended: tuple[EndReason, float] | None = None  # why the guest has ended, and until when END is sent
+        self._final: End | Invalidate | None = None  # FINAL_MESSAGE: what to send
+        self._final_until = 0.0
 
     @property
-    def every(self) -> float:
-        """Seconds from one Round to the next."""
-        return LAST_WORD_EVERY if self.state in (SupervisorState.LAST_WORD, SupervisorState.OPENING) else TELL_EVERY
+    def interval(self) -> float:
+        """Seconds from one RetryTick to the next."""
+        slow = self.state in (SupervisorState.FINAL_MESSAGE, SupervisorState.UNPLUGGING)
+        return FINAL_MESSAGE_INTERVAL if slow else NOTIFY_INTERVAL
 
-    def handle(self, event: Event, now: float) -> list[Instruction]:
-        """Return what to do now that this event has come, in order. `now`: s of a monotonic clock."""
+    def handle(self, event: SupervisorEvent, now: float) -> list[SupervisorInstruction]:
+        """Return the instructions for an event, in order. `now`: seconds of a monotonic clock."""
         match self.state:
-            case SupervisorState.WATCHING:
-                return self._watching(event, now)
-            case SupervisorState.ENDING:
-                return self._ending(event, now)
-            case SupervisorState.RELEASING:
-                return self._releasing(event, now)
-            case SupervisorState.LAST_WORD:
-                return self._saying(event, now)
-            case SupervisorState.OPENING:
-                return self._opening(event)
+            case SupervisorState.MONITORING:
+                return self._monitoring(event, now)
+            case SupervisorState.AWAITING_EXIT:
+                return self._awaiting_exit(event, now)
+            case SupervisorState.RECOVERING:
+                return self._recovering(event, now)
+            case SupervisorState.FINAL_MESSAGE:
+                return self._final_message(event, now)
+            case SupervisorState.UNPLUGGING:
+                return self._unplugging(event)
         return []
 
-    # ------------------------------------------------------------ while the engine lives
+    # ------------------------------------------------------------ while the engine runs
 
-    def _watching(self, event: Event, now: float) -> list[Instruction]:
+    def _monitoring(self, event: SupervisorEvent, now: float) -> list[SupervisorInstruction]:
         match event:
-            case Beat():
-                self._silent = self._idle = 0
-            case Met():
-                self._met = True
-            case Bye(word):
-                self.state = SupervisorState.LAST_WORD if word else SupervisorState.OVER
-                self._word, self._until = word, now + LAST_WORD_FOR
+            case EngineHeartbeat():
+                self._missed = self._idle = 0
+            case SessionStarted():
+                self._has_peer = True
+            case CleanExit(message):
+                self.state = SupervisorState.FINAL_MESSAGE if message else SupervisorState.DONE
+                self._final, self._final_until = message, now + FINAL_MESSAGE_TIMEOUT
             case PipeClosed():
-                self.state = SupervisorState.ENDING
-                self._why = f"engine {self._pid} died"
-                self._kill_at = now + GONE
-            case EngineOver():
-                self._why = f"engine {self._pid} died"
-                return self._begin_release(now)
-            case Silent(worked):
-                self._silent += 1
-                self._idle += worked - self._worked <= WORKS * self._tick
-                self._worked = worked
-                if self._idle >= self._ticks or self._silent >= self._ticks * PATIENCE:
-                    self.state = SupervisorState.ENDING
-                    self._why = f"engine {self._pid} was silent for {self._silent * self._tick:g} s and was killed"
-                    self._kill_at = now + GONE
-                    return [self._stranded(), Kill()]
+                self.state = SupervisorState.AWAITING_EXIT
+                self._kill_at = now + EXIT_TIMEOUT
+            case EngineDied():
+                return self._start_recovery(now)
+            case HeartbeatMissed(cpu_time):
+                self._missed += 1
+                self._idle += cpu_time - self._cpu_time <= BUSY_SHARE * self._tick
+                self._cpu_time = cpu_time
+                if self._idle >= self._ticks or self._missed >= self._ticks * BUSY_FACTOR:
+                    self.state = SupervisorState.AWAITING_EXIT
+                    self._cause = (
+                        f"engine {self._pid} was killed after {self._missed * self._tick:g} s without a heartbeat"
+                    )
+                    self._kill_at = now + EXIT_TIMEOUT
+                    return [self._stranded(), KillEngine()]
         return []
 
-    def _ending(self, event: Event, now: float) -> list[Instruction]:
-        """Wait for the engine's end, and kill the engine if that takes too long. Tell the secondary meanwhile, because
-        an engine that ends by an error of its own may take its time.
+    def _awaiting_exit(self, event: SupervisorEvent, now: float) -> list[SupervisorInstruction]:
+        """Wait for the engine to exit, and kill it if that takes too long. Notify the secondary meanwhile, because an
+        engine that exits on an internal error can be slow to detach.
         """
-        if isinstance(event, EngineOver):
-            return self._begin_release(now)
-        if not isinstance(event, Round):
+        if isinstance(event, EngineDied):
+            return self._start_recovery(now)
+        if not isinstance(event, RetryTick):
             return []
         if now < self._kill_at:
             return [self._stranded()]
-        self._kill_at = now + GONE
-        return [self._stranded(), Kill(), Log(logging.ERROR, f"engine {self._pid} was killed and is not gone yet")]
+        self._kill_at = now + EXIT_TIMEOUT
+        return [
+            self._stranded(),
+            KillEngine(),
+            LogLine(logging.ERROR, f"Engine {self._pid} has not exited. Killing it."),
+        ]
 
-    def _stranded(self) -> Say:
-        """Make the message that the engine is lost and that the guest may stand still."""
-        return Say(EngineLost(self._uuid, GuestCondition.STRANDED, self._why))
+    def _stranded(self) -> SendToPeer:
+        """Report that the engine is lost and that the guest may be suspended."""
+        return SendToPeer(EngineLost(self._uuid, GuestCondition.STRANDED, self._cause))
 
-    # ------------------------------------------------------------ after its death
+    # ------------------------------------------------------------ after the engine has died
 
-    def _begin_release(self, now: float) -> list[Instruction]:
-        self.state = SupervisorState.RELEASING
-        self._answered = now
-        return [Log(logging.ERROR, self._why), self._stranded()]
+    def _start_recovery(self, now: float) -> list[SupervisorInstruction]:
+        self.state = SupervisorState.RECOVERING
+        self._last_reply = now
+        text = f"Recovering the guest: {self._cause}. It is unprotected until `checkpointd primary` runs again."
+        return [LogLine(logging.ERROR, text), self._stranded()]
 
-    def _releasing(self, event: Event, now: float) -> list[Instruction]:
+    def _recovering(self, event: SupervisorEvent, now: float) -> list[SupervisorInstruction]:
         match event:
-            case Stopped():
-                self.state = SupervisorState.OVER
-            case Round(replaced):
+            case Terminated() | DomainPaused():
+                self.state = SupervisorState.DONE
+            case RetryTick(replaced):
                 self._replaced = replaced
-                return self._release(now)
-            case Released(done, late):
-                self._released, self._frozen = True, False
+                return self._next_steps(now)
+            case CleanupDone(done, late):
+                self._cleaned, self._frozen = True, False
                 self._done += done
                 self._late_until = now + late if late else None
-                return [SettleOutput()]
-            case OutputSettled():
-                self._settled = True
-            case NotReleased(frozen):
+                return [Unplug()]
+            case UnplugDone():
+                self._unplug_done = True
+            case CleanupFailed(frozen):
                 self._frozen = frozen
-            case LateOver(done):
+            case LateSuspendResolved(done):
                 self._done += done
                 self._late_until = None
-                return [Forget()]
-            case Looked(ended, stands):
-                return self._tell(ended, stands, now)
-            case Answer(message):
-                self._answered = now
-                return self._answer(message)
-            case Yielded():
-                self.state = SupervisorState.OVER
+                return [RemoveState()]
+            case DomainPolled(ended, suspended):
+                return self._notify(ended, suspended, now)
+            case PeerReply(message):
+                self._last_reply = now
+                return self._on_reply(message)
         return []
 
-    def _release(self, now: float) -> list[Instruction]:
-        """Choose what is still to be undone, and have a look at the guest. Ends the watcher's work once nothing is left
-        to do.
-        """
+    def _next_steps(self, now: float) -> list[SupervisorInstruction]:
+        """Return the remaining cleanup and a poll of the domain, or enter DONE."""
         if (
             (self._ended and now >= self._ended[1])
-            or (self._replaced and now - self._answered >= UNANSWERED)
-            or (self._released and self._settled and self._late_until is None and not self._met)
+            or (self._replaced and now - self._last_reply >= REPLY_TIMEOUT)
+            or (self._cleaned and self._unplug_done and self._late_until is None and not self._has_peer)
         ):
-            self.state = SupervisorState.OVER
+            self.state = SupervisorState.DONE
             return []
-        out: list[Instruction] = []
-        if not self._released and not self._replaced:
-            out.append(Release())
-        elif not self._settled and not self._replaced:
-            out.append(SettleOutput())
+        out: list[SupervisorInstruction] = []
+        if not self._cleaned and not self._replaced:
+            out.append(CleanUp())
+        elif not self._unplug_done and not self._replaced:
+            out.append(Unplug())
         if self._late_until is not None:
             if now >= self._late_until:
                 self._late_until = None
-                out.append(Forget())
+                out.append(RemoveState())
             elif not self._replaced:
-                out.append(LookForLate())
-        return [*out, Look()]
+                out.append(PollLateSuspend())
+        return [*out, PollDomain()]
 
-    def _tell(self, ended: EndReason | None, stands: bool, now: float) -> list[Instruction]:
-        """Tell the secondary how the guest is: it has ended, stands still or runs again."""
-        out: list[Instruction] = []
+    def _notify(self, ended: EndReason | None, suspended: bool, now: float) -> list[SupervisorInstruction]:
+        """Report to the secondary whether the guest has ended, is stranded, or runs again."""
+        out: list[SupervisorInstruction] = []
         if ended and not self._ended:
-            self._ended = (ended, now + END_FOR)
-            out += [Log(logging.INFO, f"the guest has ended: {ended}"), SettleOutput()]
+            self._ended = (ended, now + END_TIMEOUT)
+            out += [LogLine(logging.INFO, f"The guest has ended: {ended}."), Unplug()]
         if self._ended:
-            return [*out, Say(End(self._ended[0]))]
-        # STRANDED leads to a fence, and a guest can suspend itself at any time. So a suspend counts only while the dead
+            return [*out, SendToPeer(End(self._ended[0]))]
+        # STRANDED leads to fencing, and a guest can suspend itself at any time. So a suspend counts only while the dead
         # engine may be its cause.
-        by_engine = not self._released or self._late_until is not None
-        guest = GuestCondition.STRANDED if self._frozen or (stands and by_engine) else GuestCondition.RELEASED
-        remarks = [SELF_SUSPENDED] if stands and not by_engine else []
-        return [Say(EngineLost(self._uuid, guest, ", ".join([self._why, *self._done, *remarks])))]
+        by_engine = not self._cleaned or self._late_until is not None
+        guest = GuestCondition.STRANDED if self._frozen or (suspended and by_engine) else GuestCondition.RELEASED
+        remarks = [SELF_SUSPENDED] if suspended and not by_engine else []
+        return [SendToPeer(EngineLost(self._uuid, guest, ", ".join([self._cause, *self._done, *remarks])))]
 
-    def _answer(self, message: Message) -> list[Instruction]:
-        """End once the secondary knows that the guest has ended. Pause the guest if the secondary's host runs it."""
+    def _on_reply(self, message: Message) -> list[SupervisorInstruction]:
+        """Finish once the secondary has confirmed END. Pause the guest if the secondary has failed over."""
         if isinstance(message, Invalidated) and self._ended:
-            self.state = SupervisorState.OVER
+            self.state = SupervisorState.DONE
         if isinstance(message, Refused):
             if not self._replaced:
-                return [PauseGuest(message.text)]
-            self.state = SupervisorState.OVER  # the new engine hears it, too, and pauses the guest itself
+                return [PauseDomain(message.text)]
+            self.state = SupervisorState.DONE  # the new engine is refused too, and pauses the guest itself
         return []
 
-    # ------------------------------------------------------------ after its end in order
+    # ------------------------------------------------------------ after the engine has detached cleanly
 
-    def _saying(self, event: Event, now: float) -> list[Instruction]:
-        """Repeat the engine's last word until the secondary has answered it, or for LAST_WORD_FOR. A secondary that
-        does not know that protection has ended would activate the guest.
+    def _final_message(self, event: SupervisorEvent, now: float) -> list[SupervisorInstruction]:
+        """Repeat the engine's final message until it is answered, for at most FINAL_MESSAGE_TIMEOUT. A secondary that
+        misses the end of protection would fail over.
         """
-        assert self._word, "only a word that was not answered leads here"
+        assert self._final, "CleanExit without a message leads to DONE"
         match event:
-            case Round(replaced=False) if now < self._until:
-                return [Say(self._word)]
-            case Round() | Stopped():
-                self.state = SupervisorState.OVER
-                return [Log(logging.ERROR, "the secondary does not know that protection ended"), SettleOutput()]
-            case Answer(Invalidated()):
-                self.state = SupervisorState.OPENING
-                return [Log(logging.INFO, "the secondary has retired its replica"), SettleOutput(retired=True)]
-            case Answer(Refused() as refused):
-                if isinstance(self._word, Invalidate):
-                    return [PauseGuest(refused.text)]
-                self.state = SupervisorState.OVER
-                return [taken_over(refused.text)]  # what has ended here cannot be paused
-            case Yielded():
-                self.state = SupervisorState.OVER
+            case RetryTick(replaced=False) if now < self._final_until:
+                return [SendToPeer(self._final)]
+            case RetryTick() | Terminated():
+                self.state = SupervisorState.DONE
+                text = (
+                    "The secondary has not confirmed the end of protection. It may still have a replica of the guest. "
+                    "Run `checkpointd status` on its host."
+                )
+                return [LogLine(logging.ERROR, text), Unplug()]
+            case PeerReply(Invalidated()):
+                self.state = SupervisorState.UNPLUGGING
+                return [LogLine(logging.INFO, "The secondary has invalidated its replica."), Unplug(invalidated=True)]
+            case PeerReply(Refused() as refused):
+                if isinstance(self._final, Invalidate):
+                    return [PauseDomain(refused.text)]
+                self.state = SupervisorState.DONE
+                return [failed_over(refused.text)]  # a guest that has ended here cannot be paused
+            case DomainPaused():
+                self.state = SupervisorState.DONE
         return []
 
-    def _opening(self, event: Event) -> list[Instruction]:
-        """Open the guest's output, and try again until that is done or another engine has the guest."""
+    def _unplugging(self, event: SupervisorEvent) -> list[SupervisorInstruction]:
+        """Retry until the output is unplugged, or another engine protects the guest."""
         match event:
-            case Round(replaced=False):
-                return [SettleOutput(retired=True)]
-            case Round() | Stopped() | OutputSettled():
-                self.state = SupervisorState.OVER
+            case RetryTick(replaced=False):
+                return [Unplug(invalidated=True)]
+            case RetryTick() | Terminated() | UnplugDone():
+                self.state = SupervisorState.DONE
         return []
 
 
-def taken_over(why: str) -> Log:
-    """Make the log line for a guest that the secondary has taken over, and that is not here any more to be paused."""
-    return Log(logging.CRITICAL, f"the other side has taken this guest over ({why}), which must not run anywhere else")
+def failed_over(reason: str) -> LogLine:
+    """Return the log line for a failover of a guest that no longer exists on this host."""
+    return LogLine(logging.CRITICAL, f"The secondary has failed over ({reason}). Do not run the guest anywhere else.")

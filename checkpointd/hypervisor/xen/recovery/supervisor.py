@@ -1,16 +1,20 @@
-"""The watcher: a small process beside an engine that undoes the engine's work when the engine dies (invariant 5).
+"""The supervisor: the process that keeps a Xen guest running when its engine or its NBD server fails (invariant 5).
 
     python -m checkpointd.hypervisor.xen.recovery.supervisor --domid N --uuid UUID --engine PID --started TICKS
-        --run-dir DIR --limit SECONDS [--lock FD]
+        --run-dir DIR --timeout SECONDS [--lock FD] [--disks]
 
-The engine starts the watcher before it touches the guest, and writes to its standard input: lines of JSON, each an
-object with one name (supervisor_handle.py). "beat" says that the engine lives, "contact" whom to tell should the engine
-be lost,
-"bye" that it has left the guest in order, with its last word if the secondary has not answered that. If the pipe ends
-without "bye", the engine has died. The watcher writes one line to its standard output once it is ready.
+    engine ──starts, restarts──► supervisor ──starts, restarts──► NBD server
 
-By then it has loaded, connected and locked into memory all that it may need: an engine may die for want of memory.
-machine.py decides what is done and when.
+The main thread monitors the engine, as machine.py decides. With --disks, a second thread supervises the NBD server
+(block/nbd_monitor.py). The process then stays after the engine has gone, until the next engine's supervisor takes over
+or the write log is removed. The NBD server keeps running when its supervisor exits or is killed.
+
+The engine starts the supervisor before it touches the guest, and writes JSON lines to its standard input
+(supervisor_handle.py): "heartbeat"; "peer", the secondary to notify; and "exit" after a clean detach, with the final
+message if the secondary has not answered that. If the pipe closes without "exit", the engine has died.
+
+The supervisor writes READY to its standard output once it has loaded, connected and locked into memory all that it
+needs, because the engine may die from a lack of memory.
 """
 
 from __future__ import annotations
@@ -25,18 +29,18 @@ import signal
 import sys
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.block import mirror_detach
+from checkpointd.block.nbd_monitor import NbdMonitor
+from checkpointd.block.nbd_server import NbdServer
 from checkpointd.daemon import logs, paths
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.hypervisor.xen.recovery import cleanup as releases
-from checkpointd.hypervisor.xen.recovery import engine_state as states
+from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.recovery import machine as m
-from checkpointd.hypervisor.xen.recovery import unplug
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, all_threads_exited, boot_id, cpu_time, is_exiting, open_pidfd
 from checkpointd.util.spawn import lock_memory
@@ -48,28 +52,25 @@ from checkpointd.wire.supervisor_client import SupervisorLink
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from checkpointd.block.nbd_device import NbdDevices
     from checkpointd.hypervisor.xen.recovery.cleanup import DomainOps
 
 log = logging.getLogger("checkpointd.hypervisor.xen.recovery.supervisor")  # as a program this module is named __main__
 
 READY: Final = b"ready\n"
-# s; the engine beats twice as often. Silence is counted in these ticks, not by a clock: the engine is not to blame if
-# the whole machine was asleep, or this process stopped.
+# s; the engine sends two heartbeats per tick. The timeout counts ticks instead of reading a clock, so that the engine
+# is not killed after the whole host was suspended or this process was stopped.
 TICK: Final = 1.0
-# How often in a tick to look whether the engine was killed. Its pipe stays open until the kernel has unmapped the
-# guest, which takes seconds for a large one, while a secondary that hears nothing has the host switched off after one.
-LOOKS: Final = 5
-# s; the watcher waits so long for a device model, and then asks again. Meanwhile the secondary hears nothing of it.
-EMULATOR_TIMEOUT: Final = 0.3
-SESSIONS_KEPT: Final = 2  # the secondary may not have heard of the latest one yet
-
-STACK: Final = 256 << 10  # bytes for each thread; all of them are locked into memory, so the stack is small
+# Checks per tick whether the engine was killed. Its pipe stays open until the kernel has unmapped the guest, which
+# takes seconds for a large one, but a secondary that receives nothing fences the host after one second.
+POLLS_PER_TICK: Final = 5
+EMULATOR_TIMEOUT: Final = 0.3  # s to wait for a device model per attempt; nothing is sent to the secondary meanwhile
+SESSIONS_KEPT: Final = 2  # the secondary may not have received the latest HELLO yet
+STACK_BYTES: Final = 256 << 10  # per thread; small, because all stacks are locked into memory
 
 
-class Supervisor:
-    """Reads the engine's pipe, looks at the domain and talks to the secondary, as the state machine of machine.py
-    decides.
-    """
+class EngineMonitor:
+    """Drives the state machine of machine.py: reads the engine's pipe, polls the domain, and notifies the secondary."""
 
     def __init__(
         self,
@@ -80,13 +81,11 @@ class Supervisor:
         lock: int | None,
         ops: DomainOps,
         *,
-        limit: float,
-        dial: Callable[[dict[str, Any]], SupervisorLink],
-        source: int = 0,
-        tick: float = TICK,
+        timeout: float,
+        connect: Callable[[dict[str, Any]], SupervisorLink],
     ) -> None:
-        """`lock`: the engine's descriptor of the domain's lock, inherited; None: the engine has let that go. `limit`: s
-        of silence after which an idle engine is killed. `source`: descriptor of the engine's pipe.
+        """`lock`: the inherited descriptor of the domain's lock; None: the engine has released it. `timeout`: seconds
+        without a heartbeat after which an idle engine is killed. The engine's pipe is the standard input.
         """
         self._engine = engine
         self._domid = domid
@@ -94,334 +93,317 @@ class Supervisor:
         self._run_dir = run_dir
         self._lock = lock
         self._ops = ops
-        self._dial = dial
-        self._source = source
-        self._tick = tick
+        self._connect = connect
+        self._pipe = 0
         self._pidfd = open_pidfd(engine)  # None: the engine is gone
         self._poll = select.poll()
-        for descriptor in (source, self._pidfd):
+        for descriptor in (self._pipe, self._pidfd):
             if descriptor is not None:
                 self._poll.register(descriptor, select.POLLIN)
-        self._machine = m.SupervisorMachine(
-            engine.pid, uuid, ticks=max(1, round(limit / tick)), tick=tick, worked=self._worked()
-        )
-        self._contacts: list[SupervisorLink] = []
-        self._buffer = b""  # the beginning of a line whose end has not come yet
-        self._trouble = ""  # the last error that _complain() was given
-        self._asked: float | None = None  # what states.pending_suspend() said when the engine was found dead
-        self.stop = False  # set by SIGTERM: this host goes down
+        ticks = max(1, round(timeout / TICK))
+        self._machine = m.SupervisorMachine(engine.pid, uuid, ticks=ticks, tick=TICK, cpu_time=self._cpu_time())
+        self._peers: list[SupervisorLink] = []
+        self._buffer = b""  # an incomplete line
+        self._last_error = ""
+        self._pending_suspend: float | None = None  # engine_state.pending_suspend() when the engine was found dead
+        # Identifies the dead engine to cleanup.py, which then leaves a new engine's state alone.
+        self._state = engine_state.EngineState(uuid, domid, engine)
+        self.terminating = False  # set by SIGTERM
 
     def run(self) -> None:
-        """Watch the engine until it says "bye". If it dies instead, do all that its death calls for."""
+        """Monitor the engine until it detaches or dies, and nothing is left to do for it."""
         try:
-            while self._machine.state is not m.SupervisorState.OVER:
+            while self._machine.state is not m.SupervisorState.DONE:
                 match self._machine.state:
-                    case m.SupervisorState.WATCHING:
-                        self._watch()
-                        self.stop = False  # a signal that came while the engine lived was not for us
-                    case m.SupervisorState.ENDING:
-                        self._await_end()
-                        self.stop = False
+                    case m.SupervisorState.MONITORING:
+                        self._monitor()
+                        self.terminating = False  # SIGTERM is ignored while the engine runs
+                    case m.SupervisorState.AWAITING_EXIT:
+                        self._await_exit()
+                        self.terminating = False
                     case _:
-                        self._tell(m.Stopped() if self.stop else m.Round(self._is_replaced()))
-                        self._hear(self._machine.every)
+                        self._handle(m.Terminated() if self.terminating else m.RetryTick(self._is_replaced()))
+                        self._receive_replies(self._machine.interval)
         finally:
-            for contact in self._contacts:
-                contact.close()
-            if self._pidfd is not None:
-                os.close(self._pidfd)
+            for peer in self._peers:
+                peer.close()
+            for descriptor in (self._pidfd, self._lock):
+                if descriptor is not None:
+                    os.close(descriptor)
 
-    def _tell(self, event: m.Event) -> None:
-        """Tell the state machine of an event, and carry out its instructions. Their results are events, too."""
+    def _handle(self, event: m.SupervisorEvent) -> None:
+        """Pass an event to the state machine, and perform its instructions. Their results are events too."""
         for instruction in self._machine.handle(event, time.monotonic()):
             result = self._perform(instruction)
             if result is not None:
-                self._tell(result)
+                self._handle(result)
 
-    def _perform(self, instruction: m.Instruction) -> m.Event | None:
+    def _perform(self, instruction: m.SupervisorInstruction) -> m.SupervisorEvent | None:
         match instruction:
-            case m.Say(message):
-                for contact in self._contacts:
-                    contact.send(message)
-            case m.Log(level, text):
-                log.log(level, "domain %d: %s", self._domid, text)
-            case m.Look():
-                return self._look()
-            case m.Release():
-                return self._release()
-            case m.LookForLate():
-                return self._look_for_late()
-            case m.Forget():
-                releases.remove_stale_state(self._run_dir, self._state)
-            case m.SettleOutput(retired):
-                return self._settle_output(retired=retired)
-            case m.PauseGuest(why):
-                return self._pause(why)
-            case m.Kill() if self._pidfd is not None:
+            case m.SendToPeer(message):
+                for peer in self._peers:
+                    peer.send(message)
+            case m.LogLine(level, text):
+                log.log(level, "Domain %d: %s", self._domid, text)
+            case m.PollDomain():
+                return self._poll_domain()
+            case m.CleanUp():
+                return self._clean_up()
+            case m.PollLateSuspend():
+                return self._poll_late_suspend()
+            case m.RemoveState():
+                cleanup.remove_stale_state(self._run_dir, self._state)
+            case m.Unplug(invalidated):
+                return self._unplug(invalidated=invalidated)
+            case m.PauseDomain(reason):
+                return self._pause(reason)
+            case m.KillEngine() if self._pidfd is not None:
                 with contextlib.suppress(ProcessLookupError):
                     signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
         return None
 
     # ------------------------------------------------------------ the engine
 
-    def _watch(self) -> None:
-        """Wait a tick at most for a line of the engine or for its end, and tell the state machine what has come."""
+    def _monitor(self) -> None:
+        """Wait at most one tick for a line from the engine or for its exit, and report the outcome."""
         ready: dict[int, int] = {}
-        for _ in range(LOOKS):
-            ready = dict(self._poll.poll(self._tick * 1000 / LOOKS))
+        for _ in range(POLLS_PER_TICK):
+            ready = dict(self._poll.poll(TICK * 1000 / POLLS_PER_TICK))
             if ready or is_exiting(self._engine.pid):
                 break
-        if self._source in ready:
-            data = os.read(self._source, 1 << 16)
-            self._tell(m.Beat() if data else m.PipeClosed())
-            self._take(data)
+        if self._pipe in ready:
+            data = os.read(self._pipe, 1 << 16)
+            self._handle(m.EngineHeartbeat() if data else m.PipeClosed())
+            self._parse(data)
         elif ready:
-            self._find_dead()
+            self._engine_died()
         elif not is_exiting(self._engine.pid):
-            self._tell(m.Silent(self._worked()))
-        elif not self._poll.poll(0):  # else its last words, which may be "bye", have come since
-            self._tell(m.PipeClosed())
+            self._handle(m.HeartbeatMissed(self._cpu_time()))
+        elif not self._poll.poll(0):  # otherwise a last line has arrived, which may be "exit"
+            self._handle(m.PipeClosed())
 
-    def _take(self, data: bytes) -> None:
-        """Do what the engine's lines say: connect to a secondary, or end after "bye"."""
+    def _parse(self, data: bytes) -> None:
         *lines, self._buffer = (self._buffer + data).split(b"\n")
-        for line in lines:
-            word = json.loads(line)
-            if "contact" in word:
-                self._contacts.append(self._dial(word["contact"]))
-                while len(self._contacts) > SESSIONS_KEPT:
-                    self._contacts.pop(0).close()
-                self._tell(m.Met())
-            if "bye" in word:
+        for line in map(json.loads, lines):
+            if "peer" in line:
+                self._peers.append(self._connect(line["peer"]))
+                while len(self._peers) > SESSIONS_KEPT:
+                    self._peers.pop(0).close()
+                self._handle(m.SessionStarted())
+            if "exit" in line:
                 if self._lock is not None:
-                    os.close(self._lock)  # the next engine's, though the last one should die before it lets go
+                    os.close(self._lock)  # otherwise it stays locked if the engine dies before it unlocks
                     self._lock = None
-                self._tell(m.Bye(_last_word(word)))
+                self._handle(m.CleanExit(_final_message(line)))
                 return
 
-    def _await_end(self) -> None:
-        """Wait until the engine is dead: none of its threads does anything any more. The kernel may take longer to
-        unmap the guest, which is not waited for.
-        """
+    def _await_exit(self) -> None:
+        """Wait one interval for all threads of the engine to exit, but not for the kernel to unmap the guest."""
         if self._pidfd is not None:
             poll = select.poll()
             poll.register(self._pidfd, select.POLLIN)
-            if not (all_threads_exited(self._engine.pid) or poll.poll(self._machine.every * 1000)):
-                self._tell(m.Round())
+            if not (all_threads_exited(self._engine.pid) or poll.poll(self._machine.interval * 1000)):
+                self._handle(m.RetryTick())
                 return
-        self._find_dead()
+        self._engine_died()
 
-    def _find_dead(self) -> None:
-        """Tell the state machine that the engine is dead, and note what the engine had asked of the guest."""
-        self._asked = states.pending_suspend(self._run_dir, self._domid)
-        self._tell(m.EngineOver())
+    def _engine_died(self) -> None:
+        self._pending_suspend = engine_state.pending_suspend(self._run_dir, self._domid)
+        self._handle(m.EngineDied())
 
-    def _worked(self) -> float:
-        """Return the seconds of processor time that the engine has had. 0: the engine is gone."""
+    def _cpu_time(self) -> float:
+        """Return the engine's CPU time in seconds; 0 if it is gone."""
         try:
             return cpu_time(self._engine.pid)
         except ProcessLookupError:
             return 0.0
 
     def _is_replaced(self) -> bool:
-        """Whether another engine protects the guest. After "bye" that may be the same process, and the guest another
-        domain: the engine has followed a reboot.
+        """Return whether another engine protects the guest. After a clean detach, that can be the same process with
+        another domain: the engine has followed a reboot.
         """
         with contextlib.suppress(HypervisorError):
-            if self._machine.state is m.SupervisorState.LAST_WORD:
-                found = [states.load(self._run_dir, n) for n in states.find(self._run_dir, uuid=self._uuid)]
-                return any(state is not None and state.engine_running for state in found)
-            state = states.load(self._run_dir, self._domid)
+            if self._machine.state is m.SupervisorState.FINAL_MESSAGE:
+                domids = engine_state.find(self._run_dir, uuid=self._uuid)
+                states = [engine_state.load(self._run_dir, domid) for domid in domids]
+                return any(state is not None and state.engine_running for state in states)
+            state = engine_state.load(self._run_dir, self._domid)
             return state is not None and state.engine != self._engine and state.engine_running
         return False
 
     # ------------------------------------------------------------ the domain
 
-    @property
-    def _state(self) -> states.EngineState:
-        """Name the dead engine for cleanup.py, which then leaves alone what a new engine has noted of this domain."""
-        return states.EngineState(self._uuid, self._domid, self._engine)
+    def _lock_domain(self) -> engine_state.DomainLock:
+        return engine_state.DomainLock(self._run_dir, self._domid, timeout=0, shared=self._lock)
 
-    def _release(self) -> m.Released | m.NotReleased | None:
-        """Undo the dead engine's work. None: the domain's lock is taken, so try again."""
+    def _clean_up(self) -> m.CleanupDone | m.CleanupFailed | None:
         try:
-            with states.DomainLock(self._run_dir, self._domid, timeout=0, shared=self._lock):
-                state = states.load(self._run_dir, self._domid)
+            with self._lock_domain():
+                state = engine_state.load(self._run_dir, self._domid)
                 if state is None or state.engine != self._engine:
-                    # Whoever was here before us may have ended since.
-                    return m.Released([], releases.late_suspend_window(self._asked))
-                undone = releases.clean_up(self._run_dir, state, self._ops)
+                    # Another process has cleaned up, but may have exited before a late suspend.
+                    return m.CleanupDone([], cleanup.late_suspend_window(self._pending_suspend))
+                result = cleanup.clean_up(self._run_dir, state, self._ops)
         except DomainBusyError:
             return None
         except HypervisorError as error:
-            self._complain(f"domain {self._domid} is not released yet: {error}")
-            return m.NotReleased(frozen=isinstance(error, releases.IoreqServerError))
-        log.warning("domain %d: %s", self._domid, ", ".join(undone.done) or "nothing to undo")
-        return m.Released(undone.done, undone.late)
+            self._log_retry("Recovery", error)
+            return m.CleanupFailed(frozen=isinstance(error, cleanup.IoreqServerError))
+        log.warning("Domain %d: %s.", self._domid, ", ".join(result.done) or "nothing to clean up")
+        return m.CleanupDone(result.done, result.late)
 
-    def _look_for_late(self) -> m.LateOver | None:
-        """Resume the guest if it has suspended late for the dead engine. None: it may still do so."""
+    def _poll_late_suspend(self) -> m.LateSuspendResolved | None:
         try:
-            came = releases.poll_late_suspend(self._run_dir, self._state, self._ops)
+            done = cleanup.poll_late_suspend(self._run_dir, self._state, self._ops)
         except HypervisorError as error:
-            self._complain(f"domain {self._domid} may have suspended late: {error}")
-            return None
-        if came:
-            log.warning("domain %d: %s", self._domid, ", ".join(came))
-        return None if came is None else m.LateOver(came)
-
-    def _settle_output(self, *, retired: bool) -> m.OutputSettled | None:
-        """Open the guest's output if that is permitted. None: the domain's lock is taken, or this failed; try again."""
-        try:
-            with states.DomainLock(self._run_dir, self._domid, timeout=0, shared=self._lock):
-                done = unplug.unplug_if_allowed(
-                    self._run_dir, self._domid, self._ops, retired=self._engine if retired else None
-                )
-        except DomainBusyError:
-            return None
-        except HypervisorError as error:
-            self._complain(f"the output of domain {self._domid} is not open yet: {error}")
+            self._log_retry("The check for a late suspend", error)
             return None
         if done:
-            log.warning("domain %d: %s", self._domid, done)
-        return m.OutputSettled()
+            log.warning("Domain %d: %s.", self._domid, ", ".join(done))
+        return None if done is None else m.LateSuspendResolved(done)
 
-    def _look(self) -> m.Looked:
-        """Look whether the guest has ended, or stands still though nobody saves it."""
-        self._free_disks()
+    def _unplug(self, *, invalidated: bool) -> m.UnplugDone | None:
         try:
-            seen = self._ops.query(self._domid)
+            with self._lock_domain():
+                engine = self._engine if invalidated else None
+                result = unplug.unplug_if_allowed(self._run_dir, self._domid, self._ops, invalidated=engine)
+        except DomainBusyError:
+            return None
         except HypervisorError as error:
-            self._complain(f"domain {self._domid} cannot be looked at: {error}")
-            return m.Looked(None, stands=not self._is_saved())
-        if seen is None or seen.uuid != self._uuid:
-            return m.Looked(EndReason.DESTROYED, stands=False)
-        return m.Looked(seen.ended, stands=seen.suspended and not self._is_saved())
+            self._log_retry("Unblocking the network output", error)
+            return None
+        if message := unplug.describe(result, self._uuid):
+            log.warning("Domain %d: %s", self._domid, message)
+        return m.UnplugDone()
 
-    def _free_disks(self) -> None:
-        """Let the guest write on if all who record its writes have died with the engine. The kernel waits for them for
-        half a minute, and then holds what the guest writes.
-        """
-        legs = self._run_dir / "xen" / "legs" / self._uuid
-        with contextlib.suppress(CheckpointdError, OSError):  # the next look tries again
-            if legs.exists() and mirror_detach.is_held(legs):
-                log.warning("domain %d: %s", self._domid, ", ".join(mirror_detach.free(legs)))
+    def _poll_domain(self) -> m.DomainPolled:
+        try:
+            domain = self._ops.query(self._domid)
+        except HypervisorError as error:
+            self._log_retry("The state query", error)
+            return m.DomainPolled(None, suspended=not self._is_being_saved())
+        if domain is None or domain.uuid != self._uuid:
+            return m.DomainPolled(EndReason.DESTROYED, suspended=False)
+        return m.DomainPolled(domain.ended, suspended=domain.suspended and not self._is_being_saved())
 
-    def _is_saved(self) -> bool:
-        """Whether somebody else saves or migrates the guest, and so has suspended it."""
+    def _is_being_saved(self) -> bool:
         with contextlib.suppress(HypervisorError):
-            return bool(self._ops.foreign_saver(self._domid))
+            return self._ops.foreign_saver(self._domid) is not None
         return False
 
-    def _pause(self, why: str) -> m.Yielded | None:
-        """Pause the guest, unless it has ended: another domain may have its number by now. None: this failed, so try
-        again.
-        """
-        with contextlib.suppress(CheckpointdError):  # the guest has to stand still, noted or not
+    def _pause(self, reason: str) -> m.DomainPaused | None:
+        """Record the failover, and pause the domain unless it is gone: another guest may have its domid by now."""
+        with contextlib.suppress(CheckpointdError):  # the guest must be paused even if this fails
             OwnershipStore(paths.state_dir()).update(self._uuid, Ownership.superseded)
-        if self._look().ended is EndReason.DESTROYED:
-            self._perform(m.taken_over(why))
-            return m.Yielded()
+        if self._poll_domain().ended is EndReason.DESTROYED:
+            self._perform(m.failed_over(reason))
+            return m.DomainPaused()
         try:
             self._ops.pause(self._domid)
         except HypervisorError as error:
-            self._complain(f"domain {self._domid} was taken over, and is not paused yet: {error}")
+            self._log_retry("The secondary has failed over, but pausing the local guest", error)
             return None
-        log.critical(
-            "domain %d stays paused, since the other side has taken this guest over (%s): destroy it here once you "
-            "have seen it run there",
-            self._domid,
-            why,
+        text = (
+            f"The secondary has failed over ({reason}). The local guest is paused. Check that the guest runs on the "
+            f"other host, then run `xl destroy {self._domid}` here."
         )
-        return m.Yielded()
+        self._perform(m.LogLine(logging.CRITICAL, text))
+        return m.DomainPaused()
 
-    def _complain(self, text: str) -> None:
-        """Log an error, but only once while it lasts."""
-        if text != self._trouble:
-            log.error("%s", text)
-        self._trouble = text
+    def _log_retry(self, action: str, error: HypervisorError) -> None:
+        """Log a failed action, unless that repeats the previous line."""
+        text = f"{action} failed, and will be retried: {error}"
+        if text != self._last_error:
+            self._perform(m.LogLine(logging.ERROR, text))
+        self._last_error = text
 
     # ------------------------------------------------------------ the secondary
 
-    def _hear(self, seconds: float) -> None:
-        """Hand the secondary's answers to the state machine, for so many seconds or until nothing is left to do."""
+    def _receive_replies(self, seconds: float) -> None:
+        """Pass the secondary's replies to the state machine for `seconds`, or until it is DONE."""
         deadline = time.monotonic() + seconds
         poll = select.poll()
-        for contact in self._contacts:
-            poll.register(contact.fileno(), select.POLLIN)
-        while self._machine.state is not m.SupervisorState.OVER:
-            # Read before the poll, because zmq's descriptors tell only of changes.
-            for contact in self._contacts:
-                for message in contact.receive():
-                    self._tell(m.Answer(message))
+        for peer in self._peers:
+            poll.register(peer.fileno(), select.POLLIN)
+        while self._machine.state is not m.SupervisorState.DONE:
+            for peer in self._peers:  # before the poll, because ZeroMQ's descriptors are edge-triggered
+                for message in peer.receive():
+                    self._handle(m.PeerReply(message))
             left = deadline - time.monotonic()
             if left <= 0:
                 return
             poll.poll(left * 1000)
 
 
-def _last_word(word: dict[str, str]) -> messages.End | messages.Invalidate | None:
-    if "end" in word:
-        return messages.End(EndReason(word["end"]))
-    return messages.Invalidate(word["retire"]) if "retire" in word else None
+def _final_message(line: dict[str, str]) -> messages.End | messages.Invalidate | None:
+    if "end" in line:
+        return messages.End(EndReason(line["end"]))
+    return messages.Invalidate(line["invalidate"]) if "invalidate" in line else None
 
 
-def dial(context: Context) -> Callable[[dict[str, Any]], SupervisorLink]:
-    """Return a function that connects to the secondary that a "contact" line of the engine's describes."""
-
-    def connect(word: dict[str, Any]) -> SupervisorLink:
-        endpoint = Endpoint(word["host"], word["key"].encode(), word["port"])
-        keys = KeyPair(word["public"].encode(), word["secret"].encode())
-        return SupervisorLink(context, endpoint, keys, session=word["session"], term=word["term"])
-
-    return connect
+def _connect(context: Context, peer: dict[str, Any]) -> SupervisorLink:
+    """Connect to the secondary that a "peer" line describes."""
+    endpoint = Endpoint(peer["host"], peer["key"].encode(), peer["port"])
+    keys = KeyPair(peer["public"].encode(), peer["secret"].encode())
+    return SupervisorLink(context, endpoint, keys, session=peer["session"], term=peer["term"])
 
 
-def main(argv: Sequence[str] | None = None, ops: DomainOps | None = None) -> int:
-    """Run the watcher that the command line asks for. `ops` stands for Xen in tests."""
-    parser = argparse.ArgumentParser(prog="checkpointd watcher", allow_abbrev=False)
+def main(argv: Sequence[str] | None = None, ops: DomainOps | None = None, devices: NbdDevices | None = None) -> int:
+    """Run a supervisor, and return its exit code. In tests, `ops` replaces Xen and `devices` the kernel's NBD."""
+    parser = argparse.ArgumentParser(prog="checkpointd supervisor", allow_abbrev=False)
     parser.add_argument("--domid", type=int, required=True)
     parser.add_argument("--uuid", required=True)
     parser.add_argument("--engine", type=int, required=True, help="pid of the engine")
-    parser.add_argument("--started", type=int, required=True, help="its start, as in /proc/PID/stat")
+    parser.add_argument("--started", type=int, required=True, help="start time of the engine, as in /proc/PID/stat")
     parser.add_argument("--run-dir", type=Path, required=True)
-    parser.add_argument("--limit", type=float, required=True)
+    parser.add_argument("--timeout", type=float, required=True, help="heartbeat timeout in seconds")
     parser.add_argument("--lock", type=int, help="the engine's descriptor of the domain's lock")
+    parser.add_argument("--disks", action="store_true", help="also supervise the guest's NBD server")
     parser.add_argument("--untested", action="store_true")
     args = parser.parse_args(argv)
     for number in (signal.SIGHUP, signal.SIGINT):  # sent by the terminal that the engine was started from
         signal.signal(number, signal.SIG_IGN)
-    threading.stack_size(STACK)
-    with logs.started(
-        "info", "text"
-    ):  # on a thread: nobody may read the engine's stderr, and the guest must not wait for that
-        return _watch(args, ops)
+    threading.stack_size(STACK_BYTES)
+    with logs.started("info", "text"):  # on a thread, so that a blocked stderr cannot stall the guest
+        try:
+            return _supervise(args, ops, devices)
+        except CheckpointdError as error:
+            log.error("%s", error)
+            return 1
 
 
-def _watch(args: argparse.Namespace, ops: DomainOps | None) -> int:
-    context = new_context()
-    try:
-        ops = ops or releases.XenDomainOps(untested=args.untested, emulator_timeout=EMULATOR_TIMEOUT)
-        engine = HostIdentity(boot_id(), args.engine, args.started)
-        watcher = Supervisor(
-            engine, args.domid, args.uuid, args.run_dir, args.lock, ops, limit=args.limit, dial=dial(context)
+def _supervise(args: argparse.Namespace, ops: DomainOps | None, devices: NbdDevices | None) -> int:
+    engine = HostIdentity(boot_id(), args.engine, args.started)
+    nbd = NbdMonitor(NbdServer(args.run_dir, args.uuid, devices)) if args.disks else None
+    code = 0
+    with contextlib.ExitStack() as stack:  # closed before nbd.finish(): unread xenstore events would accumulate
+        context = new_context()
+        stack.callback(context.term)
+        if ops is None:
+            xen = cleanup.XenDomainOps(untested=args.untested, emulator_timeout=EMULATOR_TIMEOUT)
+            ops = stack.enter_context(contextlib.closing(xen))
+        connect = partial(_connect, context)
+        monitor = EngineMonitor(
+            engine, args.domid, args.uuid, args.run_dir, args.lock, ops, timeout=args.timeout, connect=connect
         )
-
-        def stop(number: int, frame: object) -> None:
-            watcher.stop = True
-
-        signal.signal(signal.SIGTERM, stop)
-        ops.query(args.domid)  # once, so that all of the way is in memory
+        signal.signal(signal.SIGTERM, lambda *_: setattr(monitor, "terminating", True))
+        ops.query(args.domid)  # faults in the code that recovery needs
         lock_memory()
-        with contextlib.suppress(BrokenPipeError):  # the engine has died meanwhile: seen below
+        if nbd is not None:
+            nbd.start()
+        with contextlib.suppress(BrokenPipeError):  # the engine has died, which run() detects
             os.write(sys.stdout.fileno(), READY)
-        watcher.run()
-    except CheckpointdError as error:
-        log.error("%s", error)
-        return 1
-    finally:
-        context.term()
-    return 0
+        try:
+            monitor.run()
+        except Exception:
+            log.exception(
+                "The supervisor of domain %d failed. Run `checkpointd recover` if the guest hangs.", args.domid
+            )
+            code = 1
+    # After a failure, a running engine starts a new supervisor. Otherwise the guest's disks depend on this one.
+    if nbd is not None and not (code and engine_state.is_running(engine)):
+        nbd.finish(lambda: monitor.terminating)
+    return code
 
 
 if __name__ == "__main__":

@@ -1,6 +1,4 @@
-"""The engine's side of its watcher (supervisor.py): starts the watcher, keeps it informed, and replaces it if it
-dies.
-"""
+"""The engine's side of its supervisor (supervisor.py): starts it, sends heartbeats, and restarts it if it dies."""
 
 from __future__ import annotations
 
@@ -29,20 +27,22 @@ log = logging.getLogger(__name__)
 
 PROGRAM: Final = module_command("checkpointd.hypervisor.xen.recovery.supervisor")
 
-# s; a Python with zmq and Xen's libraries starts in half a second, and in half a minute on a machine in trouble.
+# s; Python with ZeroMQ and Xen's libraries starts in half a second, and in half a minute on an overloaded host.
 START_TIMEOUT: Final = 120.0
-# s; an engine whose threads do nothing for so long is stopped or stuck, because a beat takes only a moment. The guest
-# may be suspended all the while, so the limit is not longer than people are patient.
-SILENCE: Final = 10.0
-REASON_MAX: Final = 500  # characters, of six bytes each at most: the whole line has to fit PIPE_BUF
-BYE_TIMEOUT: Final = 5.0  # s; the watcher only has to read one line and exit
+# s; an engine that is idle for this long without a heartbeat is stopped or hung. The guest may be suspended meanwhile,
+# so the timeout is no longer than its users would tolerate.
+HEARTBEAT_TIMEOUT: Final = 10.0
+REASON_MAX: Final = 500  # characters of at most six bytes each; the line must fit into PIPE_BUF
+EXIT_TIMEOUT: Final = 5.0  # s; a supervisor with no further work only has to read one line and exit
+
+_detached: list[subprocess.Popen[bytes]] = []  # supervisors that outlive their handle, until they are reaped
 
 
 class SupervisorHandle:
-    """Starts, informs and replaces the watcher of one attached domain, as the engine's Guard.
+    """Manages the supervisor of one attached domain. Implements EngineSupervisor (hypervisor/base.py).
 
-    A thread of its own sends the beats, so they say only that the process lives. Whether the epoch loop makes progress
-    is the watchdog's concern.
+    A separate thread sends the heartbeats, so they show only that the process runs. The watchdog checks that the epoch
+    loop makes progress.
     """
 
     def __init__(
@@ -52,191 +52,177 @@ class SupervisorHandle:
         run_dir: Path,
         lock: DomainLock,
         *,
+        disks: bool = False,
         untested: bool = False,
-        limit: float = SILENCE,
+        timeout: float = HEARTBEAT_TIMEOUT,
         command: Sequence[str] = PROGRAM,
         on_start: Callable[[int], object] = lambda pid: None,
     ) -> None:
-        """Prepare the watcher, which start() starts. It kills this process after `limit` s of silence. `on_start` gets
-        the pid of each watcher, also of one that replaces another, on the handle's thread.
+        """`disks`: the supervisor also runs the guest's NBD server. `timeout`: seconds without a heartbeat after which
+        it kills this process. `on_start` gets the pid of each supervisor; after a restart, on the heartbeat thread.
         """
-        us = identify()
+        engine = identify()
         self._command = [
             *command,
-            "--domid",
-            str(domid),
-            "--uuid",
-            uuid,
-            "--engine",
-            str(us.pid),
-            "--started",
-            str(us.start_time),
-            "--run-dir",
-            str(run_dir),
-            "--limit",
-            str(limit),
+            *("--domid", str(domid), "--uuid", uuid, "--engine", str(engine.pid), "--started", str(engine.start_time)),
+            *("--run-dir", str(run_dir), "--timeout", str(timeout)),
+            *["--disks"] * disks,
             *["--untested"] * untested,
         ]
+        self._disks = disks
         self._domain_lock = lock
         self._on_start = on_start
-        self._lock = threading.Lock()  # guards the pipe and the process that reads it
+        self._lock = threading.Lock()  # protects the process and its pipe
         self._process: subprocess.Popen[bytes] | None = None
-        self._contacts: list[PeerEndpoint] = []
-        self._last_word: Invalidate | End | None = None  # the engine's, which the secondary has not answered
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._beat, name=f"watcher-{domid}", daemon=True)
+        self._peers: list[PeerEndpoint] = []
+        self._final: Invalidate | End | None = None  # the engine's final message, if it is unanswered
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._send_heartbeats, name=f"supervisor-{domid}", daemon=True)
 
     def start(self) -> int:
-        """Start the watcher, and return its pid once it is ready. Raises HypervisorError."""
+        """Start the supervisor, and return its pid once it is ready. Raises HypervisorError."""
         process = self._launch()
         self._process = process
         self._on_start(process.pid)
         self._thread.start()
         return process.pid
 
-    def set_peer(self, contact: PeerEndpoint) -> None:
-        """Tell the watcher which secondary a new session has, so that the watcher can speak to it should the engine
-        die. The watcher then also speaks in the session before, because the secondary may not have heard of this one
-        yet.
+    def restart(self) -> None:
+        """Kill a supervisor that is suspected to hang. The heartbeat thread starts a new one. Thread-safe."""
+        with self._lock:
+            if self._process is not None and not self._stopped.is_set():
+                self._process.kill()
+
+    def set_peer(self, peer: PeerEndpoint) -> None:
+        """Pass on the secondary of a new session. If the engine dies, the supervisor also sends in the previous
+        session, because the secondary may not have received the new HELLO yet.
         """
         with self._lock:
-            self._contacts = [*self._contacts[-1:], contact]
-            self._write(_described(contact))
+            self._peers = [*self._peers[-1:], peer]
+            self._write(_peer_line(peer))
 
-    def rest(self) -> None:
-        """Stop the beats, and do not replace the watcher if it dies: `on_start` is not called any more. Idempotent."""
-        self._ended.set()
+    def stop_heartbeats(self) -> None:
+        """Stop the heartbeat thread. `on_start` is not called afterwards. Idempotent."""
+        self._stopped.set()
         if self._thread.ident is not None:
             self._thread.join()
 
-    def hand_over(self, word: Invalidate | End) -> None:
-        """Keep the engine's last word, which the secondary has not answered, for bye() to pass on."""
-        self._last_word = word
+    def hand_over(self, message: Invalidate | End) -> None:
+        """Keep the engine's unanswered final message for detach() to pass on."""
+        self._final = message
 
-    def bye(self) -> None:
-        """Tell the watcher that the engine has left the guest in order, so that it ends. If a last word was entrusted
-        to it, it ends once the secondary has answered that, or after LAST_WORD_FOR (machine.py). Idempotent.
+    def detach(self) -> None:
+        """Report a clean detach. The supervisor exits, unless it has a final message to deliver or an NBD server to
+        supervise. Idempotent.
         """
-        self.rest()
+        self.stop_heartbeats()
+        if self._disks and self._has_died():  # the NBD server must not be left unsupervised
+            self._replace()
         with self._lock:
-            process, self._process = self._process, None
-            if process is None:
-                return
-            assert process.stdin is not None, "it is a pipe"
-            with contextlib.suppress(OSError):
-                os.write(process.stdin.fileno(), _line({"bye": True, **_spoken(self._last_word)}))
-            process.stdin.close()
-            if self._last_word is not None:
-                _speaking.append(process)
-                return
+            self._write({"exit": True, **_final_fields(self._final)})
+            process = self._close_pipe()
+        if process is not None and self._final is None and not self._disks:
             try:
-                process.wait(BYE_TIMEOUT)
+                process.wait(EXIT_TIMEOUT)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
 
     def report_failure(self) -> None:
-        """Let the watcher tell the secondary that the engine is lost: close the pipe without "bye", which the watcher
-        takes for the engine's death. Idempotent.
-        """
-        self.rest()
+        """Close the pipe without "exit", so that the supervisor reports the engine as lost. Idempotent."""
+        self.stop_heartbeats()
         with self._lock:
-            process, self._process = self._process, None
-            if process is not None and process.stdin is not None:
-                process.stdin.close()
-                _speaking.append(process)
+            self._close_pipe()
 
     def _launch(self) -> subprocess.Popen[bytes]:
-        """Start a watcher and wait until it is ready. Raises HypervisorError."""
+        """Start a supervisor and wait until it is ready. Raises HypervisorError."""
         lock = self._domain_lock.fileno()
-        held = lock >= 0  # False: the engine has let the domain go, and something of its work is left
+        locked = lock >= 0  # False: the engine has detached, but its cleanup was incomplete
         process = subprocess.Popen(
-            [*self._command, *["--lock", str(lock)] * held],
-            pass_fds=[lock] * held,
+            [*self._command, *["--lock", str(lock)] * locked],
+            pass_fds=[lock] * locked,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
             cwd="/",
-            start_new_session=True,  # signals to our process group or terminal do not reach the watcher
+            start_new_session=True,  # signals to the engine's process group or terminal must not reach it
         )
         assert process.stdin is not None, "it is a pipe"
         if (code := wait_until_ready(process, READY, START_TIMEOUT)) is not None:
             process.stdin.close()
             raise HypervisorError(
-                f"the watcher of the guest did not start (exit code {code}): what it said is above; without it "
-                "a crash of this engine could leave the guest suspended"
+                f"The guest's supervisor did not start (exit code {code}). Without it, an engine crash could leave the "
+                "guest suspended. See the preceding log lines for the cause."
             )
-        # A watcher that is stuck must not make the engine wait.
-        os.set_blocking(process.stdin.fileno(), False)
+        os.set_blocking(process.stdin.fileno(), False)  # a hung supervisor must not block the engine
         return process
 
-    def _beat(self) -> None:
-        """Send a beat twice a tick until rest(), and replace a watcher that has died. Runs on a thread."""
-        while not self._ended.wait(TICK / 2):
+    def _send_heartbeats(self) -> None:
+        """Send two heartbeats per tick until stop_heartbeats(), and restart a supervisor that has died."""
+        while not self._stopped.wait(TICK / 2):
+            if self._has_died() and (pid := self._replace()):
+                try:
+                    self._on_start(pid)
+                except HypervisorError as error:  # the new supervisor runs, and needs heartbeats
+                    log.error("%s", error)
             with self._lock:
-                gone = self._process is not None and self._process.poll() is not None
-                if not gone:
-                    self._write({"beat": True})
-            if gone:
-                log.error("the watcher of the guest has died: starting another")
-                self._replace()
+                self._write({"heartbeat": True})
 
-    def _replace(self) -> None:
-        """Start another watcher in place of one that has died, and name the secondary to it."""
+    def _has_died(self) -> bool:
+        with self._lock:
+            return self._process is not None and self._process.poll() is not None
+
+    def _replace(self) -> int | None:
+        """Start a supervisor in place of a dead one, and return its pid. None: that failed, and the error is logged."""
+        log.error("The guest's supervisor has died. Starting a new one.")
         try:
             process = self._launch()
         except (HypervisorError, OSError) as error:
             log.error("%s", error)
-            return
+            return None
         with self._lock:
-            old, self._process = self._process, process
-            for contact in self._contacts:
-                self._write(_described(contact))
-        if old is not None and old.stdin is not None:
-            old.stdin.close()
-        try:
-            self._on_start(process.pid)
-        except HypervisorError as error:  # the new watcher still watches, and its beats must go on
-            log.error("%s", error)
+            self._close_pipe()
+            self._process = process
+            for peer in self._peers:
+                self._write(_peer_line(peer))
+        return process.pid
 
-    def _write(self, word: dict[str, Any]) -> None:
-        """Write a line to the watcher. The line is dropped if the pipe is full: then it is only a beat, or the watcher
-        is stuck. The caller holds the lock.
+    def _close_pipe(self) -> subprocess.Popen[bytes] | None:
+        """Close the pipe, and return the supervisor that read it. The caller holds the lock."""
+        process, self._process = self._process, None
+        if process is not None and process.stdin is not None:
+            process.stdin.close()
+            _detached[:] = [each for each in (*_detached, process) if each.poll() is None]
+        return process
+
+    def _write(self, line: dict[str, Any]) -> None:
+        """Write a line, which is atomic because it is shorter than PIPE_BUF (4096 bytes). It is dropped if the pipe is
+        full, which means that the supervisor hangs. The caller holds the lock.
         """
-        if self._process is None or self._process.stdin is None:
-            return
-        with contextlib.suppress(BlockingIOError, BrokenPipeError):
-            os.write(self._process.stdin.fileno(), _line(word))
+        if self._process is not None and self._process.stdin is not None:
+            with contextlib.suppress(BlockingIOError, BrokenPipeError):
+                os.write(self._process.stdin.fileno(), json.dumps(line, separators=(",", ":")).encode("ascii") + b"\n")
 
 
-_speaking: list[subprocess.Popen[bytes]] = []  # watchers that still speak to a secondary after their handle was closed
-
-
-def _spoken(word: Invalidate | End | None) -> dict[str, str]:
-    """Describe the engine's last word for the "bye" line."""
-    match word:
+def _final_fields(message: Invalidate | End | None) -> dict[str, str]:
+    """Encode the engine's final message for the "exit" line."""
+    match message:
         case Invalidate(reason):
-            return {"retire": reason[:REASON_MAX]}
+            return {"invalidate": reason[:REASON_MAX]}
         case End(reason):
             return {"end": str(reason)}
     return {}
 
 
-def _line(word: dict[str, Any]) -> bytes:
-    """Make a line for the watcher: shorter than PIPE_BUF (4096 bytes), so that it is written whole or not at all."""
-    return json.dumps(word, separators=(",", ":")).encode("ascii") + b"\n"
-
-
-def _described(contact: PeerEndpoint) -> dict[str, Any]:
-    """Describe a session's secondary for a "contact" line, which the watcher's dial() reads."""
+def _peer_line(peer: PeerEndpoint) -> dict[str, Any]:
     return {
-        "contact": {
-            "session": contact.session,
-            "term": contact.term,
-            "host": contact.endpoint.host,
-            "port": contact.endpoint.control_port,
-            "key": contact.endpoint.key.decode("ascii"),
-            "public": contact.keys.public.decode("ascii"),
-            "secret": contact.keys.secret.decode("ascii"),
+        "peer": {
+            "session": peer.session,
+            "term": peer.term,
+            "host": peer.endpoint.host,
+            "port": peer.endpoint.control_port,
+            "key": peer.endpoint.key.decode("ascii"),
+            "public": peer.keys.public.decode("ascii"),
+            "secret": peer.keys.secret.decode("ascii"),
         }
     }

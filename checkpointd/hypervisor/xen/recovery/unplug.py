@@ -1,17 +1,18 @@
-"""Opens the output that a dead engine has left held, once no standby can start the guest any more (invariant 1).
+"""Unplugs the network output that a dead engine has left blocked, once no failover is possible (invariant 1).
 
-Beside the engine's state lies a note about the guest's output (net/state.py). It says whose output that is, and
-whether it may open. An engine writes that it may only while no standby can have a replica: until the first epoch is
-whole, and once the secondary has retired its replica. In all other cases the output stays shut until somebody knows
-more: a new engine, which asks the secondary, or an operator.
+The output state file (net/state.py) records which engine buffered the output, and whether it may be unplugged. An
+engine permits that only while no secondary can have a replica: until the first epoch is complete, and after the
+secondary has invalidated its replica. Otherwise the output stays blocked until a new engine contacts the secondary, or
+an operator overrides it.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from enum import Enum, auto
+from typing import TYPE_CHECKING
 
-from checkpointd.hypervisor.xen.recovery import engine_state as states
-from checkpointd.net import state as notes
+from checkpointd.hypervisor.xen.recovery import engine_state
+from checkpointd.net import state as output_state
 from checkpointd.net import tc
 from checkpointd.net.buffer import unplug_orphaned
 from checkpointd.util.proc import is_this_boot
@@ -23,76 +24,83 @@ if TYPE_CHECKING:
     from checkpointd.net.state import OutputState
     from checkpointd.util.proc import HostIdentity
 
-OPENED: Final = "opened the guest's output"
-LEFT_SHUT: Final = (
-    "left the guest's output shut, because a standby may have a replica: start `checkpointd primary` for the guest "
-    "again, or, if the secondary's host is off for good, run `checkpointd standalone GUEST --force`"
-)
+
+class UnplugResult(Enum):
+    NOT_BUFFERED = auto()
+    UNPLUGGED = auto()
+    BLOCKED = auto()
 
 
-def unplug_if_allowed(run_dir: Path, domid: int, ops: DomainOps, *, retired: HostIdentity | None = None) -> str:
-    """Open what a dead engine has left held, if its note permits that. Returns what was done, for a person; "": no
-    output is held.
+def describe(result: UnplugResult, guest: str) -> str | None:
+    """Return the operator's message for a result, if it needs one. `guest`: its name or UUID."""
+    if result is UnplugResult.BLOCKED:
+        return (
+            "Network output stays blocked: the secondary may have a replica. Restart `checkpointd primary` for the "
+            f"guest. If the secondary's host is permanently down, run `checkpointd standalone {guest} --force`."
+        )
+    return "Unblocked the guest's network output." if result is UnplugResult.UNPLUGGED else None
 
-    The caller holds the domain's lock. `retired`: the engine for whose last word the secondary has just dropped its
-    replica. It permits the opening only of what that same engine has held. Raises HypervisorError: call again.
+
+def unplug_if_allowed(
+    run_dir: Path, domid: int, ops: DomainOps, *, invalidated: HostIdentity | None = None
+) -> UnplugResult:
+    """Unplug the output that a dead engine has left blocked, if its state file permits that.
+
+    The caller holds the domain's lock. `invalidated`: the engine whose final message the secondary has just confirmed.
+    That permits unplugging only what the same engine has buffered. Raises HypervisorError; the call can be retried.
     """
-    seen = ops.query(domid)
-    note = _note_of(run_dir, domid, seen.uuid if seen and not seen.ended else None)
-    if note is None:
-        return ""
-    if not (note.may_unplug or note.engine == retired or _was_opened_by_hand(note)):
-        return LEFT_SHUT if note.links else ""
-    unplug_orphaned(notes.path_of(run_dir, domid))
-    return OPENED if note.links else ""
-
-
-def find(run_dir: Path, *, uuid: str | None = None, domid: int | None = None) -> list[int]:
-    """Return the domids of the domains whose output an engine has held and not opened: `domid` itself, or all with this
-    UUID.
-    """
-    if domid is not None:
-        return [domid] if notes.path_of(run_dir, domid).exists() else []
-    return [note.domid for note in notes.read_all(run_dir) if note.uuid == uuid]
-
-
-def blocked_outputs(run_dir: Path) -> list[OutputState]:
-    """Return the notes about guests whose engine is dead and has left their output shut."""
-    return [
-        note
-        for note in notes.read_all(run_dir)
-        if not note.may_unplug
-        and not states.is_running(note.engine)
-        and any(tc.is_redirected(link.index) for link in note.links.values())  # none is, once the guest has ended
-    ]
-
-
-def _was_opened_by_hand(note: OutputState) -> bool:
-    """Return whether an operator has removed our filters from all of the guest's interfaces
-    (docs/design/network.md).
-    """
-    here = [link.index for link in note.links.values() if tc.name_of(link.index) is not None]
-    return bool(here) and not any(map(tc.is_redirected, here))
+    domain = ops.query(domid)
+    state = _load(run_dir, domid, domain.uuid if domain and not domain.ended else None)
+    if state is None:
+        return UnplugResult.NOT_BUFFERED
+    if not (state.may_unplug or state.engine == invalidated or _was_unplugged_manually(state)):
+        return UnplugResult.BLOCKED if state.links else UnplugResult.NOT_BUFFERED
+    unplug_orphaned(output_state.path_of(run_dir, domid))
+    return UnplugResult.UNPLUGGED if state.links else UnplugResult.NOT_BUFFERED
 
 
 def force_unplug(run_dir: Path, domid: int, uuid: str) -> None:
-    """Open what a dead engine has left held, because the caller knows that no standby will start the guest. Raises
-    DomainBusyError if an engine lives, and HypervisorError.
+    """Unplug a dead engine's output. The caller guarantees that no secondary will start the guest. Raises
+    DomainBusyError if an engine is running, and HypervisorError.
     """
-    with states.DomainLock(run_dir, domid):
-        if _note_of(run_dir, domid, uuid) is not None:
-            unplug_orphaned(notes.path_of(run_dir, domid))
+    with engine_state.DomainLock(run_dir, domid):
+        if _load(run_dir, domid, uuid) is not None:
+            unplug_orphaned(output_state.path_of(run_dir, domid))
 
 
-def _note_of(run_dir: Path, domid: int, uuid: str | None) -> OutputState | None:
-    """Read the note about the output of the guest `uuid`, which has this domid now; None: that domain has ended. A note
-    about an earlier domain with this number is removed.
+def find(run_dir: Path, *, uuid: str | None = None, domid: int | None = None) -> list[int]:
+    """Return the domids that have an output state file: `domid` itself, or all with this UUID."""
+    if domid is not None:
+        return [domid] if output_state.path_of(run_dir, domid).exists() else []
+    return [state.domid for state in output_state.read_all(run_dir) if state.uuid == uuid]
+
+
+def blocked_outputs(run_dir: Path) -> list[OutputState]:
+    """Return the output states of the guests whose engine is dead and whose output is blocked."""
+    return [
+        state
+        for state in output_state.read_all(run_dir)
+        if not state.may_unplug
+        and not engine_state.is_running(state.engine)
+        and any(tc.is_redirected(link.index) for link in state.links.values())  # none is, once the guest has ended
+    ]
+
+
+def _was_unplugged_manually(state: OutputState) -> bool:
+    """Return whether an operator has removed checkpointd's tc filters from all of the guest's interfaces."""
+    present = [link.index for link in state.links.values() if tc.name_of(link.index) is not None]
+    return bool(present) and not any(map(tc.is_redirected, present))
+
+
+def _load(run_dir: Path, domid: int, uuid: str | None) -> OutputState | None:
+    """Read the output state of the guest `uuid`, which has this domid now; `uuid` is None if the domain has ended. The
+    state file of an earlier domain with this domid is removed.
     """
-    path = notes.path_of(run_dir, domid)
-    note = notes.load(path)
-    if note is None:
+    path = output_state.path_of(run_dir, domid)
+    state = output_state.load(path)
+    if state is None:
         return None
-    if is_this_boot(note.engine.boot_id) and (note.domid, note.uuid) == (domid, uuid):
-        return note
+    if is_this_boot(state.engine.boot_id) and (state.domid, state.uuid) == (domid, uuid):
+        return state
     path.unlink(missing_ok=True)
     return None

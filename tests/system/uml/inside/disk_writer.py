@@ -1,4 +1,4 @@
-"""Writes to a disk as a guest would: blocks of its own content in random order, past the page cache.
+"""Writes to a disk as a guest would: numbered blocks in random order, with direct I/O.
 
     python disk_writer.py DEVICE REGIONS [sync]
 
@@ -28,7 +28,7 @@ def main() -> None:
     known: dict[int, bytes] = {}
     chance = random.Random(1)
     written = 0
-    sys.stdout.write("begun\n")
+    sys.stdout.write("started\n")
     sys.stdout.flush()
     while not select.select([sys.stdin], [], [], 0)[0]:
         at = chance.choice(regions) * REGION + chance.randrange(REGION // BLOCK) * BLOCK

@@ -34,8 +34,8 @@ def vlans_announced(packets: socket.socket) -> set[int]:
 
 @pytest.mark.parametrize("connected", [False, True])
 def test_announce_on_vlan_aware_bridge_reaches_only_the_vlans_of_the_vif(net: Network, *, connected: bool) -> None:
-    with closing(Host()) as stranger:
-        net.plug(stranger, "other", "eth0", "00:16:3e:00:00:03")  # stays in VLAN 1
+    with closing(Host()) as other_host:
+        net.plug(other_host, "other", "eth0", "00:16:3e:00:00:03")  # stays in VLAN 1
         net.dom0.ip("link set br0 type bridge vlan_filtering 1")
         for change in (
             f"del dev {VIF} vid 1",
@@ -47,7 +47,7 @@ def test_announce_on_vlan_aware_bridge_reaches_only_the_vlans_of_the_vif(net: Ne
         until(lambda: net.dom0.run("bridge", "link").count("forwarding") == 3, "forwarding ports")
         if not connected:
             net.guest.ip("link set eth0 down")
-        with net.client.wire() as client, stranger.wire() as outsider:
+        with net.client.wire() as client, other_host.wire() as outsider:
             for packets in (client, outsider):
                 packets.setsockopt(SOL_PACKET, PACKET_AUXDATA, 1)
                 packets.settimeout(TIMEOUT)

@@ -22,6 +22,7 @@ from checkpointd.hypervisor.xen.disks import hotplug
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.processes import until
+from tests.support.rigs.xen_primary import PrimaryHost
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -56,6 +57,7 @@ class Dom0:
         self.store, self.volume = FakeXenstore(folder / "xenstore"), volume
         self.state_dir, self.run_dir = folder / "state", folder / "run"
         self.log = ChangeLog(self.state_dir, UUID, "xvda")
+        self.host = PrimaryHost(folder, UUID)
         self.store.write("/local/domain/4/vm", f"/vm/{UUID}")
         self.store.write("/local/domain/4/name", "web")
 
@@ -84,11 +86,12 @@ class Dom0:
     @contextmanager
     def engine(self) -> Iterator[MirroredDisks]:
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": self.tracker().size})
-        disks = MirroredDisks(info, self.run_dir, print)
+        disks = MirroredDisks(info, self.run_dir, print, self.host.attach().restart)
         disks.recorder.start()
         disks.watch()
         yield disks
         disks.end()
+        self.host.close()
 
 
 @pytest.fixture(params=["file", "device"])

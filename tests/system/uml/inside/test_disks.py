@@ -1,4 +1,4 @@
-"""The disk of a Xen guest under protection, with a process in place of the guest."""
+"""A protected disk with the real device-mapper and NBD. A process acts as the guest, and the test as the engine."""
 
 from __future__ import annotations
 
@@ -10,34 +10,32 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import dm, mirror_detach
+from checkpointd.block import dm, nbd_server
 from checkpointd.block import mirror as module
-from checkpointd.block.mirror import LOOK, MirroredDisks
-from checkpointd.block.nbd_server import PATIENCE
-from checkpointd.hypervisor.xen.disks.nbd_client import Leg
-from checkpointd.hypervisor.xen.recovery.supervisor import Supervisor
+from checkpointd.block.mirror import POLL_INTERVAL, WRITE_LOG_DELETED, MirroredDisks
+from checkpointd.block.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_unserved
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.util.domain import DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError, NativeError
-from checkpointd.util.proc import identify
 from tests.support.fakes.disks import FakeComparison
-from tests.support.fakes.file_domain import DOMID, FileDomain
+from tests.support.fakes.file_domain import DEAD_TIMEOUT
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until, wait_stopped
-from tests.support.rigs.disk_load import leg_of
+from tests.support.rigs.xen_primary import PrimaryHost
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from checkpointd.util.problem import Problem
 
 KEY = DigestKey(bytes(32))
 REGIONS = 24
@@ -50,9 +48,12 @@ INFO = DomainInfo(UUID, 1, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks
 class Guest:
     """The disk of a guest, its volume, and an engine that is attached to it."""
 
-    def __init__(self, directory: Path) -> None:
-        self.run_dir = directory / "run"
+    def __init__(self, directory: Path, dead_timeout: int | None) -> None:
+        self.host = PrimaryHost(directory, UUID)
+        self.run_dir = self.host.run_dir
         self.volume = directory / "volume"
+        if dead_timeout:
+            self.host.domain.set(DEAD_TIMEOUT, str(dead_timeout))
         self.volume.write_bytes(os.urandom(REGION_BYTES) * REGIONS)
         made = subprocess.run(["losetup", "--find", "--show", self.volume], check=True, capture_output=True, text=True)
         self.loop = made.stdout.strip()
@@ -60,48 +61,54 @@ class Guest:
         self.below = f"/dev/dm-{dm.create_linear('volume', self.loop)[1]}"
         self.disk = f"/dev/dm-{dm.create_linear(DEVICE, self.below)[1]}"
         self.shadow = ShadowDisk(directory / "standby", SIZE)
-        self.has = 0  # the last epoch that the shadow has whole
-        self.troubles: list[str] = []
+        self.has = 0  # the last epoch that is complete in the shadow
+        self.problems: list[Problem] = []
         self.disks = self.attach()
 
-    def attach(self) -> MirroredDisks:
-        return MirroredDisks(INFO, self.run_dir, self.troubles.append)
+    def attach(self, info: DomainInfo = INFO) -> MirroredDisks:
+        return MirroredDisks(info, self.run_dir, self.problems.append, self.host.attach().restart)
 
-    def record_in(self, ring: int, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Begin anew, with a leg that has memory for so many bytes of records, and that the kernel gives up soon."""
+    def stop_engine(self) -> None:
+        """Leave the guest without an engine. The next attach() starts a new supervisor."""
+        self.disks.close()
+        self.host.detach()
+
+    def use_ring(self, nbytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Start again with a write log of this size."""
         self.disks.end()
         dm.create_linear(DEVICE, self.below)
-        program = (
-            "from checkpointd.hypervisor.xen.disks import nbd_server\nfrom checkpointd.block import nbd_device\n"
-            f"nbd_server.RING, nbd_device.DEAD_TIMEOUT = {ring}, 3\n"
-            "nbd_server.main()"
-        )
-        monkeypatch.setattr(module, "Leg", partial(Leg, command=[sys.executable, "-c", program]))
+        monkeypatch.setattr(nbd_server, "RING_BYTES", nbytes)
         self.disks, self.has = self.attach(), 0
+
+    def kill_supervisor_and_server(self) -> None:
+        self.host.kill(self.host.supervisors[-1], self.host.wait_nbd_pid())
+
+    @contextmanager
+    def server_cannot_start(self) -> Iterator[None]:
+        fifo = self.host.nbd.directory / "half-full"
+        hidden = fifo.rename(fifo.with_name("hidden"))
+        yield
+        hidden.rename(fifo)
+
+    def wait_for_new_supervisor(self) -> None:
+        """Wait until the engine has replaced its first supervisor, and a server is running."""
+        until(lambda: len(self.host.supervisors) > 1, "a new supervisor")
+        self.host.wait_nbd_pid()
 
     @contextmanager
     def writing(self, regions: str = "all", *options: str, fails: bool = False) -> Iterator[subprocess.Popen[str]]:
-        """Write to the disk during a `with` block, and see that each write had its effect. `fails`: the disk is to give
-        an error meanwhile.
-        """
+        """Write to the disk during a `with` block, and verify every write. `fails`: the disk must return an error."""
         command = [sys.executable, str(Path(__file__).with_name("disk_writer.py")), self.disk, regions, *options]
         pipe = subprocess.PIPE
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as writer:
             try:
                 assert writer.stdout is not None
-                assert writer.stdout.readline() == "begun\n"
+                assert writer.stdout.readline() == "started\n"
                 yield writer
                 written, error = writer.communicate(timeout=60)
                 assert os.strerror(errno.EIO) in error if fails else int(written) > 0, error
             finally:
                 writer.kill()
-
-    def is_listening(self) -> bool:
-        try:
-            self.disks.recorder.start()
-        except NativeError:
-            return False
-        return True
 
     def epoch(self) -> int:
         """Ship an epoch to the shadow, and return how many bytes it had."""
@@ -112,16 +119,14 @@ class Guest:
                 break
             except WriteLogOverflowError:
                 raise
-            except NativeError:  # the leg stands still in the midst of a write: this machine is busy
-                time.sleep(LOOK)
+            except NativeError:  # the server stalls in the middle of a write, because this machine is busy
+                time.sleep(POLL_INTERVAL)
         if not self.disks.recorder.copy_left:
             self.has = closed
         return shipped
 
     def copy(self, every: float = 0.0) -> int:
-        """Begin a session: ship all that the shadow lacks, and return how many bytes that was. `every`: s between two
-        parts.
-        """
+        """Start a session: resync the shadow, and return how many bytes were sent. `every`: seconds between parts."""
         self.disks.recorder.start()
         self.disks.watch()
         self.disks.copy(0, self.disks.recorder.written_after(0, self.has))
@@ -134,7 +139,7 @@ class Guest:
         return shipped + self.epoch()
 
     def copy_what_differs(self) -> int:
-        """Begin a session with a shadow of which nobody knows what it lacks. Returns how many bytes were shipped."""
+        """Start a session with a shadow of unknown content. Returns how many bytes were sent."""
         comparison = FakeComparison(self.disks, KEY)
         copy = DiskResync(self.disks, comparison, lambda _: None)
         self.disks.recorder.start()
@@ -150,13 +155,14 @@ class Guest:
         return shipped + self.epoch()
 
     def require_equal(self) -> None:
-        """Compare the shadow with the volume, which nobody writes to at this moment."""
+        """Compare the shadow with the volume, which must be idle."""
         self.epoch()
         os.sync()
-        assert self.shadow.path.read_bytes() == self.volume.read_bytes(), "the standby's disk differs"
+        assert self.shadow.path.read_bytes() == self.volume.read_bytes(), "the secondary's disk differs"
 
     def end(self) -> None:
         self.disks.end()
+        self.host.close()
         for name in (DEVICE, "volume"):
             if dm.kind(name):
                 dm.remove(name)
@@ -165,35 +171,39 @@ class Guest:
 
 
 @pytest.fixture
-def guest(tmp_path: Path) -> Iterator[Guest]:
-    guest = Guest(tmp_path)
+def guest(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Guest]:
+    guest = Guest(tmp_path, getattr(request, "param", None))
     yield guest
     guest.end()
 
 
-def test_a_disk_that_is_written_to_is_copied_and_then_followed(guest: Guest) -> None:
+# The kernel fails the mirror after 3 s without a server, instead of 30 s.
+short_dead_timeout = pytest.mark.parametrize("guest", [3], indirect=True)
+
+
+def test_disk_under_load_is_synced_and_then_replicated(guest: Guest) -> None:
     with guest.writing():
         assert guest.copy() >= SIZE
-        until(lambda: (dm.read(DEVICE) or dm.Table(0, "", "")).words.startswith("core"), "the kernel copies no more")
+        until(lambda: (dm.read(DEVICE) or dm.Table(0, "", "")).params.startswith("core"), "the kernel copies no more")
         for _ in range(5):
             time.sleep(0.1)
             assert guest.epoch() > 0
     guest.require_equal()
 
 
-def test_the_next_engine_ships_only_regions_that_were_written_to_meanwhile(guest: Guest) -> None:
+def test_next_engine_resyncs_only_regions_written_in_between(guest: Guest) -> None:
     guest.copy()
     guest.disks.recorder.stop()
-    guest.disks.close()
+    guest.stop_engine()
     with guest.writing("3,7"):
         time.sleep(0.5)
     guest.disks = guest.attach()
     with guest.writing("9"):
-        assert 2 * REGION_BYTES <= guest.copy() <= 4 * REGION_BYTES  # region 9 may be copied, and written to anew
+        assert 2 * REGION_BYTES <= guest.copy() <= 4 * REGION_BYTES  # region 9 may be copied, and written again
     guest.require_equal()
 
 
-def test_a_copy_rests_where_the_engine_says(guest: Guest) -> None:
+def test_copy_pauses_at_the_requested_position(guest: Guest) -> None:
     recorder = guest.disks.recorder
     recorder.start()
     recorder.pause_copy_at(SIZE // 2)
@@ -201,8 +211,8 @@ def test_a_copy_rests_where_the_engine_says(guest: Guest) -> None:
         guest.disks.watch()
         guest.disks.copy(0, range(REGIONS))
         until(lambda: guest.epoch() >= 0 and recorder.copy_left <= SIZE // 2, "half of the disk is copied")
-        time.sleep(10 * module.COPYING_LOOK)
-        assert recorder.copy_left >= SIZE // 2 - recorder.ring_bytes // module.SHARE, "one piece too many at most"
+        time.sleep(10 * module.COPY_POLL_INTERVAL)
+        assert recorder.copy_left >= SIZE // 2 - recorder.ring_bytes // module.RING_SHARE, "one piece too many at most"
         done = recorder.copy_from * REGION_BYTES
         assert 0 < done <= SIZE - recorder.copy_left, "the resume point is behind the copy"
         recorder.pause_copy_at(0)
@@ -211,7 +221,7 @@ def test_a_copy_rests_where_the_engine_says(guest: Guest) -> None:
     guest.require_equal()
 
 
-def test_only_what_differs_is_shipped_though_writes_have_passed_unseen(guest: Guest) -> None:
+def test_resync_after_unrecorded_writes_sends_only_differences(guest: Guest) -> None:
     guest.copy()
     guest.disks.end()
     dm.create_linear(DEVICE, guest.below)
@@ -223,201 +233,172 @@ def test_only_what_differs_is_shipped_though_writes_have_passed_unseen(guest: Gu
     guest.require_equal()
 
 
-def test_tables_are_exchanged_again_and_again_without_an_error(guest: Guest) -> None:
+def test_repeated_table_swaps_cause_no_io_error(guest: Guest) -> None:
     with guest.writing():
         for _ in range(6):
             guest.copy()
     guest.require_equal()
 
 
-def test_a_failed_volume_gives_the_guest_its_error_and_ends_protection(
-    guest: Guest, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_volume_error_reaches_guest_and_ends_protection(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     guest.copy()
     until(lambda: dm.mirror(DEVICE) and not guest.disks.recorder.copy_left, "the disk is followed")
-    monkeypatch.setattr(module, "LOOK", 3600.0)  # the kernel tells of the error
-    time.sleep(2 * LOOK)
+    monkeypatch.setattr(module, "POLL_INTERVAL", 3600.0)  # the kernel signals the error
+    time.sleep(2 * POLL_INTERVAL)
     with guest.writing(fails=True) as writer:
         dm.exchange("volume", dm.Table(SIZE // dm.SECTOR, "error", ""))
         assert writer.wait(60) != 0
-    until(lambda: guest.troubles, "the engine hears of it")
+    until(lambda: guest.problems, "a reported problem")
+    assert guest.problems[0].code == "volume-io-error"
     assert dm.kind(DEVICE) == "linear"
     with pytest.raises(WriteLogOverflowError):
         guest.epoch()
-    with pytest.raises(HypervisorError, match="has given an error"):
+    with pytest.raises(HypervisorError, match="returned an I/O error"):
         guest.copy()
 
 
-def test_a_standby_that_is_slower_than_the_disk_gets_all_of_it(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
-    guest.record_in(4 << 20, monkeypatch)
-    assert guest.copy(every=1.5 * PATIENCE) >= SIZE
+def test_secondary_slower_than_disk_receives_all_of_it(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
+    guest.use_ring(4 << 20, monkeypatch)
+    assert guest.copy(every=1.5 * RING_FULL_TIMEOUT) >= SIZE
     guest.require_equal()
 
 
-def test_no_write_is_lost_with_the_processes_that_record_them(guest: Guest) -> None:
+def test_supervisor_and_server_killed_lose_no_write(guest: Guest) -> None:
     guest.copy()
     for _ in range(3):
         with guest.writing():
             time.sleep(0.2)
-            kill_leg()
+            guest.kill_supervisor_and_server()
             time.sleep(0.2)
         assert guest.epoch() > 0
         guest.require_equal()
 
 
-def test_a_guest_whose_leg_is_dead_for_good_writes_on_and_is_copied_anew(
-    guest: Guest, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    guest.record_in(64 << 20, monkeypatch)
+def test_server_that_cannot_restart_is_detached_and_disk_is_resynced(guest: Guest) -> None:
     guest.copy()
-    monkeypatch.setattr(module, "Leg", partial(Leg, command=["false"]))
     with guest.writing():
-        kill_leg()
-        until(lambda: guest.disks.recorder.lost, "the engine hears of it")
-        assert dm.kind(DEVICE) == "linear"
-        time.sleep(0.3)  # writes that nobody sees
-        monkeypatch.undo()
-        until(guest.is_listening, "there is a leg again")
+        with guest.server_cannot_start():
+            guest.host.kill(guest.host.wait_nbd_pid())
+            until(lambda: guest.disks.recorder.lost, "a lost write log")
+            until(lambda: dm.kind(DEVICE) == "linear", "a detached mirror")
+            time.sleep(0.3)  # unrecorded writes
+        guest.wait_for_new_supervisor()
         assert guest.copy() >= SIZE
     guest.require_equal()
 
 
-def test_a_guest_goes_on_that_has_neither_leg_nor_engine(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
-    guest.record_in(64 << 20, monkeypatch)
+def test_server_that_cannot_restart_without_engine_is_detached_by_supervisor(guest: Guest) -> None:
     guest.copy()
-    guest.disks.close()
-    assert mirror_detach.free_all(guest.run_dir) == []
+    guest.stop_engine()
     with guest.writing():
-        kill_leg()
-        until(
-            lambda: mirror_detach.free_all(guest.run_dir) == [f"freed {DEVICE} from a dead leg"],
-            "the leg's lock is free",
-        )
-        time.sleep(0.3)  # writes that nobody sees
+        time.sleep(0.3)
+        assert dm.kind(DEVICE) == "mirror", "detached although the server runs"
+        (guest.host.nbd.directory / "half-full").unlink()
+        guest.host.kill(guest.host.wait_nbd_pid())
+        until(lambda: dm.kind(DEVICE) == "linear", "a detached mirror")
+        guest.host.wait_gone(guest.host.supervisors[0])
+        guest.disks, guest.has = guest.attach(), 0  # a new write log has its own epoch numbers
+        assert guest.copy() >= SIZE
+    guest.require_equal()
+
+
+@short_dead_timeout
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+def test_no_engine_supervisor_or_server_is_repaired_by_recover(guest: Guest, number: int) -> None:
+    guest.copy()
+    guest.stop_engine()
+    assert detach_unserved(guest.run_dir) == []
+    with guest.writing():
+        for pid in (guest.host.supervisors[0], server := guest.host.wait_nbd_pid()):
+            os.kill(pid, number)
+        until(lambda: detach_unserved(guest.run_dir) == [NbdServer.describe_detach(DEVICE)], "a detached mirror")
+        time.sleep(0.3)  # unrecorded writes
         guest.disks = guest.attach()
+        guest.host.wait_nbd_pid(other_than=server)
         assert guest.copy() >= SIZE
     guest.require_equal()
 
 
-def test_a_watcher_lets_a_guest_write_on_whose_leg_has_died_with_its_engine(
-    guest: Guest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    guest.record_in(64 << 20, monkeypatch)
-    guest.copy()
-    guest.disks.close()
-    with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE) as engine:
-        dead = identify(engine.pid)
-        engine.kill()
-    nobody: Any = None
-    watcher = Supervisor(dead, DOMID, UUID, guest.run_dir, None, FileDomain(tmp_path), limit=60, dial=nobody)
-    with guest.writing():
-        watcher._look()
-        assert dm.kind(DEVICE) == "mirror", "freed though its leg lives"
-        kill_leg()
-        until(lambda: watcher._look() and dm.kind(DEVICE) == "linear", "the guest goes on")
-        guest.disks = guest.attach()
-        assert guest.copy() >= SIZE
-    guest.require_equal()
-
-
-def test_a_guest_is_protected_with_the_disks_that_it_has_by_now(guest: Guest) -> None:
-    """A second disk comes and goes. Each time there is another engine, and another leg."""
+def test_next_engine_protects_the_current_set_of_disks(guest: Guest) -> None:
+    """A second disk is added and removed. Each change gets a new engine and a new NBD server."""
     second = dm.device_name(UUID, "xvdb")
     with guest.writing():
         guest.copy()
-        guest.disks.close()
+        guest.stop_engine()
         dm.create_linear(second, guest.below)
-        both = MirroredDisks(replace(INFO, disks={"xvda": SIZE, "xvdb": SIZE}), guest.run_dir, guest.troubles.append)
+        both = guest.attach(replace(INFO, disks={"xvda": SIZE, "xvdb": SIZE}))
         both.recorder.start()
         both.watch()
         assert dm.kind(second) == dm.kind(DEVICE) == "mirror"
         both.close()
         guest.disks = guest.attach()
         assert dm.kind(second) is None
-        guest.has = 0  # by the count of another leg
+        guest.has = 0  # a new write log has its own epoch numbers
         assert guest.copy() >= SIZE
     guest.require_equal()
 
 
-def test_an_engine_ends_if_writes_are_recorded_in_memory_that_it_does_not_have(guest: Guest) -> None:
+def test_deleted_write_log_is_reported_to_the_engine(guest: Guest) -> None:
     guest.copy()
-    for path in (guest.run_dir / "xen" / "legs" / UUID).iterdir():
+    server = guest.host.wait_nbd_pid()
+    for path in guest.host.nbd.directory.iterdir():
         path.unlink()
-    kill_leg()
-    until(lambda: guest.troubles, "the engine sees it")
+    guest.host.kill(server)
+    until(lambda: guest.problems == [WRITE_LOG_DELETED], "a reported problem")
     with pytest.raises(WriteLogOverflowError):
         guest.epoch()
 
 
-def test_a_guest_without_an_engine_waits_for_no_process_that_stands_still(
-    guest: Guest, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    guest.record_in(64 << 20, monkeypatch)
+@short_dead_timeout
+def test_failed_mirror_without_engine_is_detached_by_supervisor(guest: Guest) -> None:
+    """The server and the supervisor are stopped until the kernel has failed the mirror."""
     guest.copy()
-    guest.disks.close()
-    found = leg_of(UUID)
-    assert found is not None
+    guest.stop_engine()
+    supervisor, server = guest.host.supervisors[0], guest.host.wait_nbd_pid()
     with guest.writing():
-        for pid in found:
+        for pid in (supervisor, server):
             os.kill(pid, signal.SIGSTOP)
-        until(lambda: dm.kind(DEVICE) == "linear", "the guest goes on")
-        time.sleep(0.3)  # writes that nobody sees
-        until(lambda: leg_of(UUID) not in (found, None), "another leg")
+        until(guest.host.nbd.mirror_failed, "a failed mirror")
+        os.kill(supervisor, signal.SIGCONT)
+        until(lambda: dm.kind(DEVICE) == "linear", "a detached mirror")
+        time.sleep(0.3)  # unrecorded writes
+        guest.host.wait_nbd_pid(other_than=server)
         guest.disks = guest.attach()
         assert guest.copy() >= SIZE
     guest.require_equal()
 
 
-def test_an_engine_gets_another_leg_though_the_keeper_stands_still(
-    guest: Guest, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    guest.record_in(64 << 20, monkeypatch)
+@short_dead_timeout
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+def test_stopped_supervisor_with_failed_server_is_replaced_by_engine(guest: Guest, number: int) -> None:
     guest.copy()
-    found = leg_of(UUID)
-    assert found is not None
+    server = guest.host.wait_nbd_pid()
     with guest.writing():
-        for pid, number in zip(found, (signal.SIGSTOP, signal.SIGKILL), strict=True):
-            os.kill(pid, number)
-        until(lambda: guest.disks.recorder.lost, "the engine hears of it")
-        until(guest.is_listening, "there is a leg again")
+        os.kill(guest.host.supervisors[0], signal.SIGSTOP)
+        os.kill(server, number)
+        until(lambda: guest.disks.recorder.lost, "a lost write log")
+        guest.wait_for_new_supervisor()
         guest.copy()
     guest.require_equal()
 
 
-def test_a_guest_writes_on_and_can_be_stopped_though_nobody_takes_its_records(
-    guest: Guest, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A guest can be suspended only once its tasks are, and none is that waits for a write. So no write may wait for
-    the standby for long, because the standby waits for the next epoch.
+def test_unread_write_log_does_not_delay_stopping_the_guest(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A guest can suspend only once its tasks are frozen, and a task that waits for a write cannot be. So no write may
+    wait long for the secondary, which in turn waits for the next epoch.
     """
-    guest.record_in(2 << 20, monkeypatch)
+    guest.use_ring(2 << 20, monkeypatch)
     recorder = guest.disks.recorder
     guest.copy()
     with guest.writing("all", "sync") as writer:
-        until(lambda: select.select([guest.disks], [], [], 0)[0], "the record is half full")
+        until(lambda: select.select([guest.disks], [], [], 0)[0], "a half-full write log")
         longest = 0.0
         while not recorder.lost:
-            began = time.monotonic()
+            started = time.monotonic()
             os.kill(writer.pid, signal.SIGSTOP)
             assert wait_stopped(writer.pid)
-            longest = max(longest, time.monotonic() - began)
+            longest = max(longest, time.monotonic() - started)
             os.kill(writer.pid, signal.SIGCONT)
             time.sleep(0.05)
-        assert longest < 2 * PATIENCE
+        assert longest < 2 * RING_FULL_TIMEOUT
         guest.copy()
     guest.require_equal()
-
-
-def kill_leg() -> None:
-    """Kill the process that records writes, and those that would start it anew."""
-    while found := [path for path in Path("/proc").glob("[0-9]*/cmdline") if UUID.encode() in _read(path)]:
-        for path in found:
-            with suppress(ProcessLookupError):
-                os.kill(int(path.parent.name), signal.SIGKILL)
-
-
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError:  # the process has ended
-        return b""

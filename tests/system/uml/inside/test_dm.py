@@ -1,4 +1,4 @@
-"""Devices of device-mapper are made and exchanged as block/dm.py promises, by a real kernel."""
+"""block/dm.py with the real device-mapper."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def volumes(tmp_path: Path) -> Iterator[list[str]]:
         subprocess.run(["losetup", "--detach", loop], check=True)
 
 
-def test_a_device_is_its_volume_until_another_table_is_behind_it(volumes: list[str]) -> None:
+def test_linear_device_shows_its_volume_until_the_table_is_swapped(volumes: list[str]) -> None:
     device = f"/dev/dm-{dm.create_linear('one', volumes[0])[1]}"
     assert dm.kind("one") == "linear"
     with open(device, "rb") as file:
@@ -51,7 +51,7 @@ def test_a_device_is_its_volume_until_another_table_is_behind_it(volumes: list[s
     assert dm.kind("one") is None
 
 
-def test_a_table_that_the_kernel_refuses_leaves_the_one_before(volumes: list[str]) -> None:
+def test_rejected_table_leaves_the_previous_one(volumes: list[str]) -> None:
     dm.create_linear("one", volumes[0])
     before = dm.read("one")
     with pytest.raises(OSError, match="load the table 'linear 99:99 0'"):
@@ -62,7 +62,7 @@ def test_a_table_that_the_kernel_refuses_leaves_the_one_before(volumes: list[str
     dm.remove("one")
 
 
-def test_a_name_is_given_once(volumes: list[str]) -> None:
+def test_create_with_existing_name_fails(volumes: list[str]) -> None:
     dm.create_linear("one", volumes[0])
     with pytest.raises(OSError, match="busy") as raised:
         dm.create_linear("one", volumes[1])
@@ -70,7 +70,7 @@ def test_a_name_is_given_once(volumes: list[str]) -> None:
     dm.remove("one")
 
 
-def test_a_mirror_copies_the_regions_that_its_log_calls_different_and_no_others(volumes: list[str]) -> None:
+def test_mirror_copies_only_the_regions_that_its_log_lists(volumes: list[str]) -> None:
     first, second = (dm.number_of(volume) for volume in volumes)
     dm.create_linear("one", volumes[0])
     with dm_log.device(dm_log.render(SIZE // REGION_BYTES, [1, 5])) as log:
@@ -78,7 +78,7 @@ def test_a_mirror_copies_the_regions_that_its_log_calls_different_and_no_others(
     table = dm.read("one")
     assert table is not None
     assert dm.volume_of(table) == first
-    until(lambda: dm.mirror("one") == dm.MirrorStatus(8, 8, "AA"), "the regions are alike")
+    until(lambda: dm.mirror("one") == dm.MirrorStatus(8, 8, "AA"), "all regions in sync")
     dm.exchange("one", dm.mirrored(SIZE, first, second, REGION_BYTES, None))
     table = dm.read("one")
     assert table is not None

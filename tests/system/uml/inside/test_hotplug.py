@@ -1,4 +1,4 @@
-"""The hotplug script gives a guest a device of device-mapper, over a raw file or a block device."""
+"""The hotplug script gives a guest a device-mapper device over a raw file or a block device."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def dom0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dom0:
     return made
 
 
-def test_a_raw_file_is_the_guests_until_it_lets_go(dom0: Dom0) -> None:
+def test_raw_file_stays_attached_until_the_guest_closes_it(dom0: Dom0) -> None:
     device = dom0.add(dom0.image)
     with device.open("r+b", buffering=0) as disk:
         assert disk.read(3) == b"www"
@@ -69,32 +69,32 @@ def test_a_raw_file_is_the_guests_until_it_lets_go(dom0: Dom0) -> None:
             dom0.remove()
     assert sorted(loops()) == [*map(str, dom0.state_dir.glob("disks/*.eras")), str(dom0.image)]
     dom0.remove()
-    until(lambda: loops() == [], "the loop device has gone with the guest's")
+    until(lambda: loops() == [], "the loop device to be detached")
     assert dom0.image.read_bytes()[4096:4100] == b"new!"
 
 
-def test_a_guest_that_reboots_under_protection_keeps_its_device(dom0: Dom0, tmp_path: Path) -> None:
+def test_reboot_under_protection_keeps_the_device(dom0: Dom0, tmp_path: Path) -> None:
     device = dom0.add(dom0.image)
     table = dm.read(DEVICE)
     assert table is not None
-    other = tmp_path / "leg"
+    other = tmp_path / "second"
     other.write_bytes(bytes(SIZE))
-    leg = subprocess.run(
+    second = subprocess.run(
         ["losetup", "--find", "--show", other], check=True, capture_output=True, text=True
     ).stdout.strip()
     volume = dm.volume_of(table)
-    dm.exchange(DEVICE, dm.mirrored(SIZE, volume, dm.number_of(leg), REGION_BYTES, None))
-    with closing(DaemonLock(dom0.state_dir, WEB)):  # as an engine has it
+    dm.exchange(DEVICE, dm.mirrored(SIZE, volume, dm.number_of(second), REGION_BYTES, None))
+    with closing(DaemonLock(dom0.state_dir, WEB)):  # as an engine holds it
         dom0.remove()
         assert dom0.add(dom0.image) == device
     assert dm.kind(DEVICE) == "mirror"
     dom0.remove()  # no engine is left, and the guest is off
     assert dm.kind(DEVICE) is None
-    subprocess.run(["losetup", "--detach", leg], check=True)
+    subprocess.run(["losetup", "--detach", second], check=True)
 
 
-def test_a_volume_that_a_standby_or_somebody_else_uses_is_refused(dom0: Dom0) -> None:
-    """The script refuses such a volume also without a note, as with another state directory."""
+def test_volume_in_use_is_refused(dom0: Dom0) -> None:
+    """The script refuses it even without an ownership record, as with another state directory."""
     found = subprocess.run(["losetup", "--find", "--show", dom0.image], check=True, capture_output=True, text=True)
     volume = Path(found.stdout.strip())
     with closing(DirectFile(volume)), pytest.raises(VolumeError, match="is in use"):

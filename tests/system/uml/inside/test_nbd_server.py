@@ -1,4 +1,4 @@
-"""The leg of a mirrored disk as the server of the kernel's own NBD devices."""
+"""The NBD server and its supervisor with the kernel's real NBD devices."""
 
 from __future__ import annotations
 
@@ -11,43 +11,52 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.nbd_device import MARGIN, Nbd
-from checkpointd.hypervisor.xen.disks.nbd_client import Leg
-from tests.support.processes import until
-from tests.support.rigs.disk_load import Load, Replica, leg_of
+from checkpointd.block.nbd_device import MARGIN, KernelNbd
+from checkpointd.block.nbd_server import WriteLogClient
+from tests.support.processes import TIMEOUT, until
+from tests.support.rigs.disk_load import Load, Replica
+from tests.support.rigs.xen_primary import PrimaryHost
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 DISKS = {"xvda": 8 << 20, "xvdb": 3 << 20}  # bytes
-PAUSE = 0.05  # s between two writes of a thread: on a busy machine this test takes records only now and then
+PAUSE = 0.05  # s between two writes of a thread; on a busy machine this test reads the write log only occasionally
 UUID = "6d1b8a4e-0000-4000-8000-000000000001"
 
 
 @pytest.fixture
-def leg(tmp_path: Path) -> Iterator[Leg]:
-    with Leg(tmp_path, UUID, DISKS) as made:
-        yield made
-        made.end()
+def host(tmp_path: Path) -> Iterator[PrimaryHost]:
+    host = PrimaryHost(tmp_path, UUID)
+    host.attach()
+    yield host
+    host.nbd.remove()
+    host.close()
 
 
-def test_a_device_is_its_disk_until_it_is_freed(leg: Leg) -> None:
-    with Nbd() as nbd:
-        index = nbd.find(f"checkpointd {UUID} xvdb")
-        assert index is not None
-        assert nbd.is_connected(index)
-        assert nbd.number(index) == leg.devices["xvdb"]
-        assert int(Path(f"/sys/block/nbd{index}/size").read_text()) * 512 == DISKS["xvdb"] + 2 * MARGIN
-        with open(f"/dev/nbd{index}", "rb") as device, pytest.raises(OSError, match="Input/output"):
-            os.pread(device.fileno(), 512, MARGIN)
-        leg.end()
-        until(lambda: not nbd.is_connected(index), "a free device")
+@pytest.fixture
+def client(host: PrimaryHost) -> Iterator[WriteLogClient]:
+    with WriteLogClient(host.nbd, DISKS) as client:
+        assert client.wait_for_server(TIMEOUT)
+        yield client
 
 
-def test_a_leg_that_dies_or_stands_still_is_replaced_without_an_error(leg: Leg) -> None:
-    sizes = list(DISKS.values())
-    with Nbd() as nbd:
-        paths = [f"/dev/nbd{nbd.find(f'checkpointd {UUID} {disk}')}" for disk in DISKS]
+def test_device_is_connected_until_removal(host: PrimaryHost, client: WriteLogClient) -> None:
+    nbd, record = KernelNbd(), client.wait_for_server(TIMEOUT)
+    index = nbd.find(f"checkpointd {UUID} ")["xvdb"]
+    assert record
+    assert nbd.is_connected(index)
+    assert nbd.number(index) == record.devices["xvdb"]
+    assert int(Path(f"/sys/block/nbd{index}/size").read_text()) * 512 == DISKS["xvdb"] + 2 * MARGIN
+    with open(f"/dev/nbd{index}", "rb") as device, pytest.raises(OSError, match="Input/output"):
+        os.pread(device.fileno(), 512, MARGIN)
+    host.nbd.remove()
+    until(lambda: not nbd.is_connected(index), "a free device")
+
+
+def test_server_killed_or_stopped_is_replaced_without_io_error(host: PrimaryHost, client: WriteLogClient) -> None:
+    sizes, indices = list(DISKS.values()), KernelNbd().find(f"checkpointd {UUID} ")
+    paths = [f"/dev/nbd{indices[disk]}" for disk in DISKS]
     devices = [os.open(path, os.O_RDWR | os.O_DIRECT) for path in paths]
 
     def write(disk: int, offset: int, data: bytes) -> None:
@@ -56,18 +65,16 @@ def test_a_leg_that_dies_or_stands_still_is_replaced_without_an_error(leg: Leg) 
             assert os.pwrite(devices[disk], aligned, MARGIN + offset) == len(data)
         time.sleep(PAUSE)
 
-    replica, load = Replica(sizes, leg.recorder), Load(sizes, write)
+    replica, load = Replica(sizes, client.write_log), Load(sizes, write)
     try:
         for number in (signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL):
             before = load.writes
             until(lambda: replica.take() and load.writes > before + 50, "writes")  # noqa: B023
-            until(lambda: replica.take() and leg_of(UUID), "a leg")
-            found = leg_of(UUID)
-            assert found is not None
-            os.kill(found[1], number)
-            until(lambda: replica.take() and leg_of(UUID) not in (found, None), "another leg")  # noqa: B023
+            until(lambda: replica.take() and host.nbd_pid(), "a server")
+            os.kill(server := host.wait_nbd_pid(), number)
+            until(lambda: replica.take() and host.nbd_pid() not in (server, None), "a new server")
             before = load.writes
-            until(lambda: replica.take() and load.writes > before + 8, "writes to another leg")  # noqa: B023
+            until(lambda: replica.take() and load.writes > before + 8, "writes to the new server")  # noqa: B023
     finally:
         load.end()
         for device in devices:

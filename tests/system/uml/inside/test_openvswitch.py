@@ -1,4 +1,4 @@
-"""Packets that a guest sends by a port of Open vSwitch are held. The switch is that of a real kernel."""
+"""Output buffering for a guest on an Open vSwitch port, with the kernel's real datapath."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def need_openvswitch() -> None:
 
 
 class Switch:
-    """Open vSwitch with its daemons in the guest's host, with the ports that the bridge has had."""
+    """Open vSwitch and its daemons on the guest's host. It takes over the bridge's ports."""
 
     def __init__(self, net: Network, directory: Path) -> None:
         self._directory = directory
         self._settings = {**os.environ, **{f"OVS_{key}DIR": str(directory) for key in ("RUN", "LOG", "DB", "SYSCONF")}}
         self.run("ovsdb-tool", "create", f"{directory}/conf.db", SCHEMA)
-        # The server needs room in /tmp, which is read-only here.
+        # The server needs a writable /tmp.
         server = f"mount -t tmpfs tmp /tmp && exec ovsdb-server --remote=punix:{directory}/db.sock {directory}/conf.db"
         self.run("unshare", "--mount", "sh", "-c", f"{server} --detach --pidfile --log-file -vconsole:off")
         self.set("--no-wait", "init")
@@ -55,8 +55,8 @@ class Switch:
     def run(self, *command: str) -> None:
         subprocess.run(command, env=self._settings, check=True, timeout=TIMEOUT)
 
-    def does(self, command: str) -> bool:
-        """Run a command of a shell, and return whether it succeeds."""
+    def succeeds(self, command: str) -> bool:
+        """Run a shell command, and return whether it succeeds."""
         return subprocess.run(command, shell=True, env=self._settings, check=False, timeout=TIMEOUT).returncode == 0
 
     def set(self, *arguments: str) -> None:
@@ -73,7 +73,7 @@ class Switch:
         self.set("set", "bridge", "ovs0", "external_ids:restarted=yes")
 
     def stop(self, name: str = "ovs-vswitchd") -> None:
-        """End a daemon. The kernel goes on to switch what it knows."""
+        """Stop a daemon. The kernel continues to forward the flows that it has."""
         number = int((self._directory / f"{name}.pid").read_text())
         os.kill(number, signal.SIGTERM)
         until(lambda: not Path(f"/proc/{number}").exists(), f"the end of {name}")
@@ -92,8 +92,7 @@ def switch(net: Network, tmp_path: Path) -> Iterator[Switch]:
 def output(net: Network, tmp_path: Path) -> Iterator[NetworkOutput]:
     """The output buffer of an engine, for a guest and a client at two ports of the kernel's switch.
 
-    The kernel is told what to do with their frames, because the switch's daemon finds no processor in user-mode Linux,
-    and then answers none of the kernel's questions.
+    The flows are installed directly, because ovs-vswitchd finds no CPU in user-mode Linux and so handles no upcalls.
     """
     need_openvswitch()
     net.guest.silence()
@@ -131,7 +130,7 @@ def holds(output: NetworkOutput, count: int) -> bool:
     return output.stats().buffered_packets == count
 
 
-def test_frames_leave_the_port_in_order_with_their_epoch(
+def test_frames_are_released_in_order_with_their_epoch(
     net: Network, output: NetworkOutput, ends: tuple[socket.socket, socket.socket]
 ) -> None:
     guest, client = ends
@@ -154,14 +153,14 @@ def test_frames_leave_the_port_in_order_with_their_epoch(
     output.unplug()
 
 
-def test_the_network_learns_where_the_guest_is(ends: tuple[socket.socket, socket.socket]) -> None:
+def test_announce_reaches_the_client(ends: tuple[socket.socket, socket.socket]) -> None:
     _, client = ends
     announce({VIF: GUEST_MAC})
     while client.recv(2000) != request(GUEST_MAC):
         pass
 
 
-def test_a_port_that_the_switch_filters_itself_is_refused_until_that_is_changed(net: Network, switch: Switch) -> None:
+def test_port_with_switch_ingress_filter_is_refused_until_it_is_removed(net: Network, switch: Switch) -> None:
     index = tc.index_of(VIF)
     assert index is not None
     switch.set("set", "Open_vSwitch", ".", "other_config:hw-offload=true")
@@ -170,7 +169,7 @@ def test_a_port_that_the_switch_filters_itself_is_refused_until_that_is_changed(
     obstacle = check_interfaces([VIF])[VIF]
     assert "Open vSwitch" in obstacle.message
     for command in re.findall("`(.+?)`", obstacle.hint):
-        until(partial(switch.does, command), command)  # the kernel refuses it while the switch works on its filters
+        until(partial(switch.succeeds, command), command)  # the kernel refuses it while the switch works on its filters
     assert check_interfaces([VIF]) == {}
     tc.set_redirect(index, None)
     switch.restart()

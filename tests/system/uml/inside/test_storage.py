@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import dm, geometry, mirror_detach, stall
+from checkpointd.block import dm, geometry, stall
 from checkpointd.block.mirror import MirroredDisks
 from checkpointd.block.volume import loop_of
 from checkpointd.cli.main import main
 from checkpointd.ha.store import DaemonLock
-from checkpointd.hypervisor.xen.disks import config as specs
-from checkpointd.hypervisor.xen.disks import hotplug, nbd_client
+from checkpointd.hypervisor.xen.disks import config as disk_config
+from checkpointd.hypervisor.xen.disks import hotplug
 from checkpointd.native import DigestKey
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.secondary.disk import DirectFile
@@ -29,6 +29,7 @@ from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.lvm import LVM_CONF, sh
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until
+from tests.support.rigs.xen_primary import PrimaryHost
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -66,6 +67,7 @@ class Host:
     def __init__(self, folder: Path) -> None:
         self.folder, self.store = folder, FakeXenstore(folder / "xenstore")
         self.state_dir, self.run_dir = folder / "state", folder / "run"
+        self.primary = PrimaryHost(folder, UUID)
         self.store.write("/local/domain/4/vm", f"/vm/{UUID}")
         self.store.write("/local/domain/4/name", "web")
 
@@ -74,7 +76,7 @@ class Host:
         for key, value in {"params": str(volume), "mode": "w", "dev": "xvda"}.items():
             self.store.write(f"{backend}/{key}", value)
         hotplug.add(backend, self.state_dir, self.run_dir)
-        (path,) = hotplug._ask("xenstore-read", f"{backend}/physical-device-path")
+        (path,) = hotplug._run("xenstore-read", f"{backend}/physical-device-path")
         return Path(dm.path_of(dm.number(os.path.basename(path))))
 
     def remove(self, backend: str = BACKEND) -> None:
@@ -83,9 +85,9 @@ class Host:
     @contextmanager
     def protected(self, volume: Path) -> Iterator[MirroredDisks]:
         """Attach as an engine does, and check that a first copy reproduces the guest's disk."""
-        size = specs.measure_all(config(volume))["xvda"].size
+        size = disk_config.measure_all(config(volume))["xvda"].size
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": size})
-        with closing(MirroredDisks(info, self.run_dir, print)) as disks:
+        with closing(MirroredDisks(info, self.run_dir, print, self.primary.attach().restart)) as disks:
             shadow, comparison = ShadowDisk(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
             copy = DiskResync(disks, comparison, lambda _: None)
             disks.recorder.start()
@@ -108,8 +110,8 @@ class Host:
         return DaemonLock(self.state_dir, UUID)
 
     def close(self) -> None:
-        mirror_detach.free(self.run_dir / "xen/legs" / UUID)
-        nbd_client.end_unused(self.run_dir, UUID)
+        self.primary.nbd.remove()
+        self.primary.close()
         self.remove()
 
 
@@ -190,8 +192,10 @@ def test_sectors_4096_are_replicated_and_match_only_4096(host: Host) -> None:
             assert geometry.measure(device).sector == 4096
         for ours, theirs in ((large, small), (small, large)):
             with pytest.raises(HypervisorError, match="has sectors of"):
-                specs.find_replica_volumes(config(ours), specs.measure_all(config(theirs)))
-        assert specs.find_replica_volumes(config(large), specs.measure_all(config(large))) == {"xvda": large}
+                disk_config.find_replica_volumes(config(ours), disk_config.measure_all(config(theirs)))
+        assert disk_config.find_replica_volumes(config(large), disk_config.measure_all(config(large))) == {
+            "xvda": large
+        }
 
 
 def test_raw_file_on_4096_byte_sectors_takes_512_byte_writes(host: Host) -> None:

@@ -110,6 +110,6 @@ def test_helper_of_finds_save_helper_of_domain(tmp_path: Path) -> None:
 
 
 def test_migrated_away_domain_belongs_to_xl(dom0: Dom0, ops: XenDomainOps) -> None:
-    assert ops.foreign_saver(DOMID) == ""
+    assert ops.foreign_saver(DOMID) is None
     dom0.put(f"/local/domain/{DOMID}/name", "shop--migratedaway")
-    assert "xl migrate" in ops.foreign_saver(DOMID)
+    assert "xl migrate" in (ops.foreign_saver(DOMID) or "")

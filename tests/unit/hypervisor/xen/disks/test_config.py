@@ -1,4 +1,4 @@
-"""The disks of a guest that are part of its epochs are found, and volumes that do not fit are refused."""
+"""A guest's replicated disks are found in its configuration, and incompatible volumes are refused."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from checkpointd.block import kernel_modules, shared_storage
-from checkpointd.hypervisor.xen.disks import config as specs
+from checkpointd.hypervisor.xen.disks import config as disk_config
 from checkpointd.util.errors import HypervisorError
 
 MIB = 1 << 20
 
 
 def config(*disks: dict[str, Any]) -> str:
-    """Return what `xl list -l` has of a guest with these disks."""
+    """Return the `xl list -l` output of a guest with these disks."""
     return json.dumps({"c_info": {"type": "pvh"}, "disks": disks})
 
 
@@ -35,65 +35,63 @@ def image(tmp_path: Path) -> Path:
     return made
 
 
-def test_only_disks_with_our_script_are_part_of_the_epochs() -> None:
+def test_paths_of_lists_only_disks_with_the_checkpointd_script() -> None:
     text = config(
         disk("xvdb", "/dev/vg/b"),
         disk("xvda", "/dev/vg/a", "/etc/xen/scripts/block-checkpointd"),
         disk("xvdc", "/dev/vg/c", None),
         disk("xvdd", "/dev/vg/d", "block-iscsi"),
     )
-    assert specs.paths_of(text) == {"xvdb": Path("/dev/vg/b"), "xvda": Path("/dev/vg/a")}
-    assert specs.paths_of('{"c_info": {}}') == {}
+    assert disk_config.paths_of(text) == {"xvdb": Path("/dev/vg/b"), "xvda": Path("/dev/vg/a")}
+    assert disk_config.paths_of('{"c_info": {}}') == {}
 
 
-def test_a_raw_file_has_whole_sectors_only(image: Path) -> None:
-    assert specs.measure(image) == specs.VolumeInfo(8 * MIB, 512, "")
+def test_measure_raw_file_rounds_down_to_sectors(image: Path) -> None:
+    assert disk_config.measure(image) == disk_config.VolumeInfo(8 * MIB, 512, "")
 
 
-def test_both_hosts_find_the_same_disks_in_the_same_order(image: Path) -> None:
+def test_render_and_parse_keep_the_order_of_disks(image: Path) -> None:
     text = config(disk("xvdb", image), disk("xvda", image))
-    there = specs.parse(specs.render(specs.measure_all(text)))
+    there = disk_config.parse(disk_config.render(disk_config.measure_all(text)))
     assert [*there] == ["xvdb", "xvda"]
-    assert specs.find_replica_volumes(text, there) == {"xvdb": image, "xvda": image}
+    assert disk_config.find_replica_volumes(text, there) == {"xvdb": image, "xvda": image}
 
 
 @pytest.mark.parametrize(
     ("theirs", "fault"),
     [
-        (specs.VolumeInfo(8 * MIB, 512, ""), ""),
-        (specs.VolumeInfo(8 * MIB, 4096, ""), "sectors of 512 bytes"),
-        (specs.VolumeInfo(7 * MIB, 512, ""), ""),
-        (specs.VolumeInfo(9 * MIB, 512, ""), "needs 9437184. Grow it"),
-        (specs.VolumeInfo(8 * MIB, 256, ""), "sectors of 512 bytes"),
+        (disk_config.VolumeInfo(8 * MIB, 512, ""), ""),
+        (disk_config.VolumeInfo(8 * MIB, 4096, ""), "sectors of 512 bytes"),
+        (disk_config.VolumeInfo(7 * MIB, 512, ""), ""),
+        (disk_config.VolumeInfo(9 * MIB, 512, ""), "needs 9437184. Grow it"),
+        (disk_config.VolumeInfo(8 * MIB, 256, ""), "sectors of 512 bytes"),
     ],
 )
-def test_a_volume_that_does_not_fit_is_named_with_the_way_out(
-    image: Path, theirs: specs.VolumeInfo, fault: str
-) -> None:
+def test_incompatible_volume_is_refused_with_a_hint(image: Path, theirs: disk_config.VolumeInfo, fault: str) -> None:
     text = config(disk("xvda", image))
     if not fault:
-        assert specs.find_replica_volumes(text, {"xvda": theirs}) == {"xvda": image}
+        assert disk_config.find_replica_volumes(text, {"xvda": theirs}) == {"xvda": image}
         return
     with pytest.raises(HypervisorError, match=fault):
-        specs.find_replica_volumes(text, {"xvda": theirs})
+        disk_config.find_replica_volumes(text, {"xvda": theirs})
 
 
-def test_every_fault_is_told_at_once(image: Path) -> None:
+def test_all_volume_problems_are_reported_together(image: Path) -> None:
     text = config(disk("xvda", "/nonexistent/a"), disk("xvdb", image))
-    wanted = {name: specs.VolumeInfo(9 * MIB, 512, "") for name in ("xvda", "xvdb", "xvdc")}
+    wanted = {name: disk_config.VolumeInfo(9 * MIB, 512, "") for name in ("xvda", "xvdb", "xvdc")}
     with pytest.raises(HypervisorError) as refusal:
-        specs.find_replica_volumes(text, wanted)
+        disk_config.find_replica_volumes(text, wanted)
     assert all(part in str(refusal.value) for part in ("9437184 bytes", "Grow it", "no disk xvdc"))
-    with pytest.raises(HypervisorError, match="xvda, cannot be looked at"):
-        specs.measure_all(text)
+    with pytest.raises(HypervisorError, match="Cannot access /nonexistent/a, the guest's disk xvda"):
+        disk_config.measure_all(text)
 
 
-def test_words_of_another_release_are_refused() -> None:
-    with pytest.raises(HypervisorError, match="unknown way"):
-        specs.parse('{"xvda": 5}')
+def test_parse_unknown_format_is_refused() -> None:
+    with pytest.raises(HypervisorError, match="Cannot parse the primary's description"):
+        disk_config.parse('{"xvda": 5}')
 
 
-# -------------------------------------------------------------------- storage on the network
+# -------------------------------------------------------------------- networked storage
 
 
 def mounted(root: Path, *lines: str) -> None:
@@ -101,7 +99,7 @@ def mounted(root: Path, *lines: str) -> None:
     (root / "proc/self/mountinfo").write_text("".join(f"{line}\n" for line in lines))
 
 
-def test_an_image_on_a_shared_file_system_is_found_on_both_hosts(image: Path, tmp_path: Path) -> None:
+def test_image_on_shared_file_system_is_refused(image: Path, tmp_path: Path) -> None:
     device = os.stat(image).st_dev
     number = f"{os.major(device)}:{os.minor(device)}"
     mounted(tmp_path, f"25 1 {number} / {tmp_path} rw,relatime shared:1 - nfs4 nas:/srv/xen rw")
@@ -109,15 +107,15 @@ def test_an_image_on_a_shared_file_system_is_found_on_both_hosts(image: Path, tm
     assert found == "nfs4 nas:/srv/xen/web.img"
     text = config(disk("xvda", image))
     with pytest.raises(HypervisorError, match="same storage on both hosts"):
-        specs.find_replica_volumes(text, {"xvda": specs.VolumeInfo(8 * MIB, 512, found)}, tmp_path)
-    other = specs.VolumeInfo(8 * MIB, 512, "nfs4 nas:/srv/another/web.img")
-    assert specs.find_replica_volumes(text, {"xvda": other}, tmp_path) == {"xvda": image}
+        disk_config.find_replica_volumes(text, {"xvda": disk_config.VolumeInfo(8 * MIB, 512, found)}, tmp_path)
+    other = disk_config.VolumeInfo(8 * MIB, 512, "nfs4 nas:/srv/another/web.img")
+    assert disk_config.find_replica_volumes(text, {"xvda": other}, tmp_path) == {"xvda": image}
     mounted(tmp_path, f"25 1 {number} / / rw - ext4 /dev/sda1 rw")
     assert shared_storage.network_name(image, tmp_path) == ""
 
 
 class Sysfs:
-    """The part of /sys that says what a block device is on."""
+    """A fake of the block devices in /sys."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -136,7 +134,7 @@ class Sysfs:
         return shared_storage._of_device(number, self.root)
 
 
-def test_what_is_below_a_block_device_says_whether_others_may_have_it(tmp_path: Path) -> None:
+def test_network_name_of_block_device_follows_the_devices_below_it(tmp_path: Path) -> None:
     sysfs = Sysfs(tmp_path)
     local = sysfs.device("8:0", "pci0/ata1/host0/target0/0/block/sda", device__wwid="naa.1")
     remote = sysfs.device("8:16", "platform/host3/session1/target3/0/block/sdb", device__wwid="naa.2")
@@ -150,14 +148,14 @@ def test_what_is_below_a_block_device_says_whether_others_may_have_it(tmp_path: 
         volume = sysfs.device(number, f"virtual/block/dm-{number[-1]}", dm__uuid=f"LVM-{number[-1]}")
         (volume / "slaves").mkdir()
         (volume / "slaves" / below.name).symlink_to(below)
-    assert sysfs.name("8:0") == sysfs.name("253:0") == "", "hosts that were copied have the same numbers there"
+    assert sysfs.name("8:0") == sysfs.name("253:0") == "", "cloned hosts have the same serial numbers"
     assert sysfs.name("8:16") == "SCSI disk naa.2"
     assert sysfs.name("8:17") == "SCSI disk naa.2 partition 1"
     assert sysfs.name("253:1") == "SCSI disk naa.2 LVM-1"
     assert sysfs.name("251:0") == "RBD f5/xen/web"
 
 
-def test_a_module_may_be_loaded_or_built_in_or_installed(tmp_path: Path) -> None:
+def test_missing_modules_accepts_loaded_and_installed_modules(tmp_path: Path) -> None:
     assert kernel_modules.missing_modules(tmp_path) == ("dm-mirror", "nbd")
     (tmp_path / "sys/module/dm_mirror").mkdir(parents=True)
     assert kernel_modules.missing_modules(tmp_path) == ("nbd",)

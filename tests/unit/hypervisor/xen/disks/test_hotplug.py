@@ -1,4 +1,4 @@
-"""The hotplug script of a guest's disk, with a xenstore that is a folder and a device-mapper that is a dictionary."""
+"""The hotplug script of a guest's disk, with a fake xenstore and a fake device-mapper."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from typing import IO
 
 import pytest
 
-from checkpointd.block import dm, mirror_detach, volume
+from checkpointd.block import dm, volume
+from checkpointd.block.nbd_server import NbdServer
 from checkpointd.block.superblock import DiskState, EpochId, Superblock, journal_of
 from checkpointd.block.tracking import dm_era
 from checkpointd.block.volume import identity, user_of
@@ -33,7 +34,7 @@ INSTALLED = ROOT / "deploy/xen/block-checkpointd"
 
 
 class Mapper:
-    """Stands in for module tables: devices by name, each with its kind and what is below it."""
+    """Fakes block/dm.py: devices by name, each with its kind and its volume."""
 
     def __init__(self) -> None:
         self.devices: dict[str, tuple[str, str]] = {}
@@ -87,7 +88,7 @@ class Dom0:
         self.store.write("/local/domain/4/name", name)
 
     def stand_by(self) -> None:
-        """Make this host the guest's standby, with its replica in the image."""
+        """Make this host the guest's secondary, with its replica in the image."""
         replica = VolumeRecord(str(self.image), identity(self.image), VolumeContent.REPLICA, "xvda")
         record = Ownership(WEB, 1, name="web").standing_by("192.0.2.1", Lineage(("first",)), [replica])
         self.records.update(WEB, lambda _: record)
@@ -111,7 +112,7 @@ def dom0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dom0:
     return made
 
 
-def test_a_guest_gets_its_raw_file_by_a_device_that_goes_with_it(dom0: Dom0) -> None:
+def test_add_raw_file_creates_device_and_remove_deletes_it(dom0: Dom0) -> None:
     dom0.add()
     assert dom0.mapper.devices == {DEVICE: ("linear", "/dev/loop7")}
     assert dom0.loops.read_text().splitlines() == [
@@ -134,11 +135,11 @@ def test_a_guest_gets_its_raw_file_by_a_device_that_goes_with_it(dom0: Dom0) -> 
 
 
 @pytest.mark.parametrize("waited", [False, True])
-def test_xens_own_script_chooses_no_loop_device_while_ours_takes_one(
+def test_add_holds_xen_block_lock_while_choosing_loop_device(
     dom0: Dom0, monkeypatch: pytest.MonkeyPatch, *, waited: bool
 ) -> None:
-    """Libxl runs the scripts of all disks at once. In the lab ours took the device that Xen's had just found free for a
-    read-only image, and the guest did not start after a failover, six times of six.
+    """libxl runs the scripts of all disks concurrently. Without the lock, this script took the device that Xen's had
+    just found free for a read-only image, and six of six failovers in the lab failed.
     """
     lock = dom0.root / "var/run/xen-hotplug/block"
     xens = f"flock --nonblock {lock} echo free >>{dom0.loops} || echo locked >>{dom0.loops}"
@@ -146,7 +147,7 @@ def test_xens_own_script_chooses_no_loop_device_while_ours_takes_one(
     left = [lock] * waited
 
     def flock(file: IO[bytes], how: int) -> None:
-        """Xen's script had the lock, and removes the file as it lets go."""
+        """Xen's script held the lock, and removes the file before it unlocks."""
         if left:
             left.pop().unlink()
         fcntl.flock(file, how)
@@ -156,10 +157,10 @@ def test_xens_own_script_chooses_no_loop_device_while_ours_takes_one(
     assert dom0.loops.read_text() == "locked\n"
 
 
-def test_a_disk_under_protection_stays_through_a_reboot(dom0: Dom0) -> None:
+def test_protected_disk_survives_reboot(dom0: Dom0) -> None:
     dom0.add()
     dom0.mapper.devices[DEVICE] = "mirror", "the same"
-    with closing(DaemonLock(dom0.state_dir, WEB)):  # as an engine has it
+    with closing(DaemonLock(dom0.state_dir, WEB)):  # as an engine holds it
         dom0.remove()
         dom0.add()
         assert dom0.mapper.devices == {DEVICE: ("mirror", "the same")}
@@ -170,24 +171,24 @@ def test_a_disk_under_protection_stays_through_a_reboot(dom0: Dom0) -> None:
             dom0.add()
 
 
-def test_what_an_engine_has_left_goes_with_the_guest(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the volume would be in use until the host is booted."""
-    freed: list[Path] = []
-    monkeypatch.setattr(mirror_detach, "free", freed.append)
+def test_remove_without_engine_also_removes_nbd_server(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the volume would stay in use until the host reboots."""
+    removed: list[Path] = []
+    monkeypatch.setattr(NbdServer, "remove", lambda server: removed.append(server.directory))
     dom0.add()
     dom0.mapper.devices[DEVICE] = "mirror", "the same"
     dom0.remove()
-    assert freed == [dom0.run_dir / "xen/legs" / WEB]
+    assert removed == [dom0.run_dir / "write-log" / WEB]
     assert not dom0.mapper.devices
 
 
-def test_a_device_that_an_earlier_domain_has_left_is_made_anew(dom0: Dom0) -> None:
+def test_add_replaces_device_of_earlier_domain(dom0: Dom0) -> None:
     dom0.mapper.devices[DEVICE] = "linear", "/dev/vg/old"
     dom0.add()
     assert dom0.mapper.devices == {DEVICE: ("linear", "/dev/loop7")}
 
 
-def test_a_replica_is_given_to_nobody(dom0: Dom0) -> None:
+def test_add_replica_is_refused(dom0: Dom0) -> None:
     dom0.stand_by()
     with pytest.raises(OwnershipError, match="is the secondary of web"):
         dom0.add()
@@ -195,8 +196,8 @@ def test_a_replica_is_given_to_nobody(dom0: Dom0) -> None:
     assert dom0.store.read("hotplug-status") is None
 
 
-def test_a_guest_that_comes_from_another_host_comes_by_a_failover(dom0: Dom0) -> None:
-    """Xl migrates a guest without its disks, and would start it here on whatever the volume has."""
+def test_add_for_incoming_domain_requires_failover(dom0: Dom0) -> None:
+    """xl migrates a guest without its disks, and would start it here on whatever the volume contains."""
     dom0.guest("web--incoming")
     with pytest.raises(OwnershipError, match="protect it to this host"):
         dom0.add()
@@ -206,15 +207,15 @@ def test_a_guest_that_comes_from_another_host_comes_by_a_failover(dom0: Dom0) ->
     with pytest.raises(OwnershipError):
         dom0.add()  # the term is not stored yet
     dom0.records.update(WEB, lambda old: old.failed_over(2))
-    mark = Superblock(1, DiskState.IN_USE, EpochId(1, 1), {"xvda": 4096}, "0" * 32)
+    superblock = Superblock(1, DiskState.IN_USE, EpochId(1, 1), {"xvda": 4096}, "0" * 32)
     journal_of(dom0.state_dir, WEB).parent.mkdir()
-    journal_of(dom0.state_dir, WEB).write_bytes(mark.render())
+    journal_of(dom0.state_dir, WEB).write_bytes(superblock.render())
     dom0.add()
     assert [record.name for record in dom0.records.records()] == ["web"]
     assert dom0.mapper.size == 4096, "the size that the guest had, not that of this host's volume"
 
 
-def test_a_boot_loader_reads_the_disk_in_dom0(dom0: Dom0) -> None:
+def test_add_for_boot_loader_creates_temporary_device(dom0: Dom0) -> None:
     node = "backend/vbd/0/51712"
     for key, value in {"params": str(dom0.image), "mode": "w", "dev": "xvda"}.items():
         dom0.store.write(f"{node}/{key}", value)
@@ -227,7 +228,7 @@ def test_a_boot_loader_reads_the_disk_in_dom0(dom0: Dom0) -> None:
         hotplug.add(node, dom0.state_dir, dom0.run_dir, dom0.root)
 
 
-def test_a_file_that_somebody_else_uses_is_refused(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_add_file_in_use_is_refused(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> None:
     used = dom0.root / "sys/block/loop3/loop/backing_file"
     used.parent.mkdir(parents=True)
     used.write_text(f"{dom0.image}\n")
@@ -239,7 +240,7 @@ def test_a_file_that_somebody_else_uses_is_refused(dom0: Dom0, monkeypatch: pyte
     assert dom0.records.load(other).volumes, "the guest that has it keeps it"
 
 
-def test_a_volume_that_does_not_fit_is_refused(dom0: Dom0) -> None:
+def test_add_unsuitable_volume_is_refused(dom0: Dom0) -> None:
     dom0.guest("web", mode="r")
     with pytest.raises(VolumeError, match="is read-only"):
         dom0.add()
@@ -252,7 +253,7 @@ def test_a_volume_that_does_not_fit_is_refused(dom0: Dom0) -> None:
         dom0.add()
 
 
-def test_a_program_that_fails_is_named(dom0: Dom0) -> None:
+def test_add_with_failing_program_reports_its_name(dom0: Dom0) -> None:
     program(dom0.store.programs / "losetup", "echo 'no free loop device' >&2; exit 1")
     with pytest.raises(HypervisorError, match=r"losetup.*no free loop device"):
         dom0.add()
@@ -261,7 +262,7 @@ def test_a_program_that_fails_is_named(dom0: Dom0) -> None:
 # -------------------------------------------------------------------- the script itself
 
 
-def test_xl_is_told_why_a_guest_does_not_get_its_disk(dom0: Dom0) -> None:
+def test_script_reports_refusal_in_xenstore(dom0: Dom0) -> None:
     dom0.stand_by()
     program(dom0.store.programs / "checkpointd", f'exec {sys.executable} -P -m checkpointd.cli.main "$@"')
     state = str(dom0.state_dir)
@@ -277,7 +278,7 @@ def test_xl_is_told_why_a_guest_does_not_get_its_disk(dom0: Dom0) -> None:
     assert "This host is the secondary of web" in (dom0.store.read("hotplug-error") or ended.stderr)
 
 
-def test_xl_is_told_if_checkpointd_is_missing(dom0: Dom0) -> None:
+def test_script_reports_missing_checkpointd_in_xenstore(dom0: Dom0) -> None:
     ended = subprocess.run(
         [INSTALLED, "add"],
         env={"PATH": f"{dom0.store.programs}:/usr/bin:/bin", "XENBUS_PATH": BACKEND},

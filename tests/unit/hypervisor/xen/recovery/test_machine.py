@@ -1,4 +1,4 @@
-"""When a watcher kills an engine, undoes its work and whom it tells, with a clock of the test's own."""
+"""The supervisor's decisions about its engine, with a simulated clock."""
 
 from __future__ import annotations
 
@@ -16,282 +16,291 @@ from checkpointd.wire.messages import End, EngineLost, EngineLostAck, GuestCondi
 PID, UUID = 4711, "12345678-1234-4234-8234-123456789abc"
 TICK = 1.0
 LIMIT = 10  # ticks
-TAKEN = Refused(1, 2, "active", "it runs here")
+FAILED_OVER = Refused(1, 2, "active", "it runs here")
 DIED = f"engine {PID} died"
 
 
-def watching(*, met: bool = True) -> m.SupervisorMachine:
-    machine = m.SupervisorMachine(PID, UUID, ticks=LIMIT, tick=TICK, worked=0.0)
-    if met:
-        assert machine.handle(m.Met(), 0) == []
+def monitoring(*, has_peer: bool = True) -> m.SupervisorMachine:
+    machine = m.SupervisorMachine(PID, UUID, ticks=LIMIT, tick=TICK, cpu_time=0.0)
+    if has_peer:
+        assert machine.handle(m.SessionStarted(), 0) == []
     return machine
 
 
-def releasing(*, met: bool = True) -> m.SupervisorMachine:
+def recovering(*, has_peer: bool = True) -> m.SupervisorMachine:
     """The engine has just died."""
-    machine = watching(met=met)
-    steps = machine.handle(m.EngineOver(), 0)
-    assert m.Say(EngineLost(UUID, GuestCondition.STRANDED, DIED)) in steps, "told before anything is undone"
-    assert machine.state is SupervisorState.RELEASING
+    machine = monitoring(has_peer=has_peer)
+    steps = machine.handle(m.EngineDied(), 0)
+    assert m.SendToPeer(EngineLost(UUID, GuestCondition.STRANDED, DIED)) in steps, "sent before any cleanup"
+    assert machine.state is SupervisorState.RECOVERING
     return machine
 
 
-def kinds(steps: Iterable[m.Instruction]) -> list[type]:
-    return [type(step) for step in steps if not isinstance(step, m.Log)]
+def kinds(steps: Iterable[m.SupervisorInstruction]) -> list[type]:
+    return [type(step) for step in steps if not isinstance(step, m.LogLine)]
 
 
-def said(steps: Iterable[m.Instruction]) -> list[Any]:
-    return [step.message for step in steps if isinstance(step, m.Say)]
+def sent(steps: Iterable[m.SupervisorInstruction]) -> list[Any]:
+    return [step.message for step in steps if isinstance(step, m.SendToPeer)]
 
 
-def released(machine: m.SupervisorMachine, now: float, *, late: float = 0.0, stands: bool = False) -> list[Any]:
-    """A round in which all is undone; what the secondary hears."""
-    assert kinds(machine.handle(m.Round(), now)) == [m.Release, m.Look]
-    assert machine.handle(m.Released(["resumed the guest"], late), now) == [m.SettleOutput()]
-    assert machine.handle(m.OutputSettled(), now) == []
-    return said(machine.handle(m.Looked(None, stands=stands), now))
+def complete_cleanup(
+    machine: m.SupervisorMachine, now: float, *, late: float = 0.0, suspended: bool = False
+) -> list[Any]:
+    """Complete the cleanup in one tick, and return the messages for the secondary."""
+    assert kinds(machine.handle(m.RetryTick(), now)) == [m.CleanUp, m.PollDomain]
+    assert machine.handle(m.CleanupDone(["resumed the guest"], late), now) == [m.Unplug()]
+    assert machine.handle(m.UnplugDone(), now) == []
+    return sent(machine.handle(m.DomainPolled(None, suspended=suspended), now))
 
 
-# -------------------------------------------------------------------- while the engine lives
+# -------------------------------------------------------------------- while the engine runs
 
 
-def test_an_engine_that_is_idle_for_its_limit_is_killed() -> None:
-    machine = watching()
+def test_idle_engine_is_killed_after_timeout() -> None:
+    machine = monitoring()
     for now in range(LIMIT - 1):
-        assert machine.handle(m.Silent(0.0), now) == []
-    assert kinds(machine.handle(m.Silent(0.0), LIMIT)) == [m.Say, m.Kill]
-    assert machine.state is SupervisorState.ENDING
+        assert machine.handle(m.HeartbeatMissed(0.0), now) == []
+    assert kinds(machine.handle(m.HeartbeatMissed(0.0), LIMIT)) == [m.SendToPeer, m.KillEngine]
+    assert machine.state is SupervisorState.AWAITING_EXIT
 
 
-def test_an_engine_that_beats_is_left_alone() -> None:
-    machine = watching()
+def test_engine_with_heartbeats_is_not_killed() -> None:
+    machine = monitoring()
     for now in range(0, 10 * LIMIT, 2):
-        assert machine.handle(m.Silent(0.0), now) == machine.handle(m.Beat(), now + 1) == []
-    assert machine.state is SupervisorState.WATCHING
+        assert machine.handle(m.HeartbeatMissed(0.0), now) == machine.handle(m.EngineHeartbeat(), now + 1) == []
+    assert machine.state is SupervisorState.MONITORING
 
 
-def test_an_engine_that_works_without_a_beat_is_left_alone_for_longer() -> None:
-    """On a slow host one of the engine's threads keeps all others waiting. If it were killed, the next would, too."""
-    machine = watching()
-    for now in range(1, LIMIT * m.PATIENCE):
-        assert machine.handle(m.Silent(now * 0.5 * TICK), now) == []
-    assert m.Kill in kinds(machine.handle(m.Silent(1e9), LIMIT * m.PATIENCE))
+def test_busy_engine_without_heartbeats_gets_longer_timeout() -> None:
+    """On a slow host, one thread of the engine can starve the others. A restarted engine would behave the same."""
+    machine = monitoring()
+    for now in range(1, LIMIT * m.BUSY_FACTOR):
+        assert machine.handle(m.HeartbeatMissed(now * 0.5 * TICK), now) == []
+    assert m.KillEngine in kinds(machine.handle(m.HeartbeatMissed(1e9), LIMIT * m.BUSY_FACTOR))
 
 
-def test_an_engine_that_is_dying_is_told_of_and_killed_if_that_takes_long() -> None:
-    machine = watching()
+def test_exiting_engine_is_reported_and_killed_after_timeout() -> None:
+    machine = monitoring()
     machine.handle(m.PipeClosed(), 0)
-    assert said(machine.handle(m.Round(), 1)) == [EngineLost(UUID, GuestCondition.STRANDED, DIED)]
+    assert sent(machine.handle(m.RetryTick(), 1)) == [EngineLost(UUID, GuestCondition.STRANDED, DIED)]
     for last in (1, 2):
-        assert kinds(machine.handle(m.Round(), last * m.GONE - 0.1)) == [m.Say]
-        assert kinds(machine.handle(m.Round(), last * m.GONE)) == [m.Say, m.Kill]
-    machine.handle(m.EngineOver(), 3 * m.GONE)
-    assert machine.state is SupervisorState.RELEASING
+        assert kinds(machine.handle(m.RetryTick(), last * m.EXIT_TIMEOUT - 0.1)) == [m.SendToPeer]
+        assert kinds(machine.handle(m.RetryTick(), last * m.EXIT_TIMEOUT)) == [m.SendToPeer, m.KillEngine]
+    machine.handle(m.EngineDied(), 3 * m.EXIT_TIMEOUT)
+    assert machine.state is SupervisorState.RECOVERING
 
 
-# -------------------------------------------------------------------- its last word
+# -------------------------------------------------------------------- the final message
 
 
-@pytest.mark.parametrize("word", [End(EndReason.MOVED), Invalidate("stopped")])
-def test_a_last_word_is_said_until_it_is_answered(word: End | Invalidate) -> None:
-    machine = watching()
-    assert machine.handle(m.Bye(word), 0) == []
+@pytest.mark.parametrize("final", [End(EndReason.MOVED), Invalidate("stopped")])
+def test_final_message_is_repeated_until_answered(final: End | Invalidate) -> None:
+    machine = monitoring()
+    assert machine.handle(m.CleanExit(final), 0) == []
     for now in (0, 1, 2):
-        assert said(machine.handle(m.Round(), now)) == [word]
-    machine.handle(m.Answer(Invalidated(1)), 2)
-    machine.handle(m.OutputSettled(), 2)
-    assert machine.state is SupervisorState.OVER
+        assert sent(machine.handle(m.RetryTick(), now)) == [final]
+    machine.handle(m.PeerReply(Invalidated(1)), 2)
+    machine.handle(m.UnplugDone(), 2)
+    assert machine.state is SupervisorState.DONE
 
 
-@pytest.mark.parametrize(("end", "now"), [(m.Round(), m.LAST_WORD_FOR), (m.Round(replaced=True), 1), (m.Stopped(), 1)])
-def test_a_last_word_that_nobody_answers_ends_all_the_same(end: m.Event, now: float) -> None:
-    machine = watching()
-    machine.handle(m.Bye(Invalidate("stopped")), 0)
-    assert machine.handle(end, now)[1:] == [m.SettleOutput()], "what lets the output go on is said, and it stays shut"
-    assert machine.state is SupervisorState.OVER
+@pytest.mark.parametrize(
+    ("end", "now"), [(m.RetryTick(), m.FINAL_MESSAGE_TIMEOUT), (m.RetryTick(replaced=True), 1), (m.Terminated(), 1)]
+)
+def test_unanswered_final_message_ends_on_timeout_successor_or_sigterm(end: m.SupervisorEvent, now: float) -> None:
+    machine = monitoring()
+    machine.handle(m.CleanExit(Invalidate("stopped")), 0)
+    assert machine.handle(end, now)[1:] == [m.Unplug()], "the output stays blocked, and the remedy is logged"
+    assert machine.state is SupervisorState.DONE
 
 
-def test_an_engine_whose_last_word_is_answered_leaves_nothing_to_do() -> None:
-    machine = watching()
-    assert machine.handle(m.Bye(), 0) == []
-    assert machine.state is SupervisorState.OVER
+def test_clean_exit_without_final_message_is_done() -> None:
+    machine = monitoring()
+    assert machine.handle(m.CleanExit(), 0) == []
+    assert machine.state is SupervisorState.DONE
 
 
-def test_a_guest_that_was_given_up_here_and_runs_there_is_paused() -> None:
-    machine = watching()
-    machine.handle(m.Bye(Invalidate("stopped")), 0)
+def test_invalidate_refused_pauses_guest() -> None:
+    machine = monitoring()
+    machine.handle(m.CleanExit(Invalidate("stopped")), 0)
     for now in (1, 2):  # the first try fails
-        assert machine.handle(m.Answer(TAKEN), now) == [m.PauseGuest(TAKEN.text)]
-    machine.handle(m.Yielded(), 2)
-    assert machine.state is SupervisorState.OVER
+        assert machine.handle(m.PeerReply(FAILED_OVER), now) == [m.PauseDomain(FAILED_OVER.text)]
+    machine.handle(m.DomainPaused(), 2)
+    assert machine.state is SupervisorState.DONE
 
 
-def test_a_guest_that_has_ended_here_and_runs_there_is_not_looked_for() -> None:
-    machine = watching()
-    machine.handle(m.Bye(End(EndReason.MOVED)), 0)
-    assert kinds(machine.handle(m.Answer(TAKEN), 1)) == []
-    assert machine.state is SupervisorState.OVER
+def test_end_refused_does_not_pause_guest() -> None:
+    machine = monitoring()
+    machine.handle(m.CleanExit(End(EndReason.MOVED)), 0)
+    assert kinds(machine.handle(m.PeerReply(FAILED_OVER), 1)) == []
+    assert machine.state is SupervisorState.DONE
 
 
 # -------------------------------------------------------------------- the guest's output
 
 
-@pytest.mark.parametrize("word", [End(EndReason.MOVED), Invalidate("stopped")])
-def test_output_opens_once_the_secondary_has_retired_its_replica_and_not_before(word: End | Invalidate) -> None:
-    machine = watching()
-    machine.handle(m.Bye(word), 0)
-    assert m.SettleOutput not in kinds(machine.handle(m.Round(), 1))
-    assert kinds(machine.handle(m.Answer(EngineLostAck(1)), 1)) == []
-    assert kinds(machine.handle(m.Answer(Invalidated(1)), 1)) == [m.SettleOutput]
-    for now in (2, 3):  # it fails, or somebody has the lock
-        assert machine.handle(m.Round(), now) == [m.SettleOutput(retired=True)]
-    machine.handle(m.OutputSettled(), 3)
-    assert machine.state is SupervisorState.OVER
+@pytest.mark.parametrize("final", [End(EndReason.MOVED), Invalidate("stopped")])
+def test_output_is_unplugged_only_after_replica_is_invalidated(final: End | Invalidate) -> None:
+    machine = monitoring()
+    machine.handle(m.CleanExit(final), 0)
+    assert m.Unplug not in kinds(machine.handle(m.RetryTick(), 1))
+    assert kinds(machine.handle(m.PeerReply(EngineLostAck(1)), 1)) == []
+    assert kinds(machine.handle(m.PeerReply(Invalidated(1)), 1)) == [m.Unplug]
+    for now in (2, 3):  # it fails, or the domain is locked
+        assert machine.handle(m.RetryTick(), now) == [m.Unplug(invalidated=True)]
+    machine.handle(m.UnplugDone(), 3)
+    assert machine.state is SupervisorState.DONE
 
 
-@pytest.mark.parametrize("word", [None, Invalidate("stopped")])
-def test_output_is_left_to_the_next_engine(word: Invalidate | None) -> None:
-    machine = watching()
-    if word:
-        machine.handle(m.Bye(word), 0)
-        machine.handle(m.Answer(Invalidated(1)), 0)
+@pytest.mark.parametrize("final", [None, Invalidate("stopped")])
+def test_output_is_left_to_the_next_engine(final: Invalidate | None) -> None:
+    machine = monitoring()
+    if final:
+        machine.handle(m.CleanExit(final), 0)
+        machine.handle(m.PeerReply(Invalidated(1)), 0)
     else:
-        machine.handle(m.EngineOver(), 0)
-        machine.handle(m.Round(), 0)
-        machine.handle(m.Released([]), 0)
-    assert m.SettleOutput in kinds(machine.handle(m.Round(), 1))
-    assert m.SettleOutput not in kinds(machine.handle(m.Round(replaced=True), 2))
+        machine.handle(m.EngineDied(), 0)
+        machine.handle(m.RetryTick(), 0)
+        machine.handle(m.CleanupDone([]), 0)
+    assert m.Unplug in kinds(machine.handle(m.RetryTick(), 1))
+    assert m.Unplug not in kinds(machine.handle(m.RetryTick(replaced=True), 2))
 
 
-# -------------------------------------------------------------------- after its death
+# -------------------------------------------------------------------- after the engine has died
 
 
-def test_what_was_undone_is_told_until_nobody_answers_and_a_new_engine_has_begun() -> None:
-    machine = releasing()
-    assert released(machine, 0) == [EngineLost(UUID, GuestCondition.RELEASED, f"{DIED}, resumed the guest")]
+def test_recovery_is_reported_until_new_engine_runs_and_replies_stop() -> None:
+    machine = recovering()
+    assert complete_cleanup(machine, 0) == [EngineLost(UUID, GuestCondition.RELEASED, f"{DIED}, resumed the guest")]
     for now in range(1, 1000, 10):
-        assert kinds(machine.handle(m.Round(), now)) == [m.Look]
-        machine.handle(m.Answer(EngineLostAck(1)), now)
-    assert kinds(machine.handle(m.Round(replaced=True), now + 1)) == [m.Look]
-    machine.handle(m.Round(replaced=True), now + m.UNANSWERED)
-    assert machine.state is SupervisorState.OVER
+        assert kinds(machine.handle(m.RetryTick(), now)) == [m.PollDomain]
+        machine.handle(m.PeerReply(EngineLostAck(1)), now)
+    assert kinds(machine.handle(m.RetryTick(replaced=True), now + 1)) == [m.PollDomain]
+    machine.handle(m.RetryTick(replaced=True), now + m.REPLY_TIMEOUT)
+    assert machine.state is SupervisorState.DONE
 
 
-def test_with_nobody_to_tell_it_ends_once_all_is_undone() -> None:
-    machine = releasing(met=False)
-    assert kinds(machine.handle(m.Round(), 0)) == [m.Release, m.Look]
-    assert kinds(machine.handle(m.Round(), 1)) == [m.Release, m.Look], "somebody had the lock"
-    machine.handle(m.Released([]), 1)
-    assert kinds(machine.handle(m.Round(), 2)) == [m.SettleOutput, m.Look], "it could not be opened"
-    machine.handle(m.OutputSettled(), 2)
-    assert machine.handle(m.Round(), 3) == []
-    assert machine.state is SupervisorState.OVER
+def test_recovery_without_secondary_ends_after_cleanup() -> None:
+    machine = recovering(has_peer=False)
+    assert kinds(machine.handle(m.RetryTick(), 0)) == [m.CleanUp, m.PollDomain]
+    assert kinds(machine.handle(m.RetryTick(), 1)) == [m.CleanUp, m.PollDomain], "the domain was locked"
+    machine.handle(m.CleanupDone([]), 1)
+    assert kinds(machine.handle(m.RetryTick(), 2)) == [m.Unplug, m.PollDomain], "it could not be unplugged"
+    machine.handle(m.UnplugDone(), 2)
+    assert machine.handle(m.RetryTick(), 3) == []
+    assert machine.state is SupervisorState.DONE
 
 
 @pytest.mark.parametrize(
-    ("frozen", "stands", "guest"),
+    ("frozen", "suspended", "guest"),
     [
         (True, False, GuestCondition.STRANDED),
         (False, True, GuestCondition.STRANDED),
         (False, False, GuestCondition.RELEASED),
     ],
 )
-def test_what_cannot_be_undone_is_tried_again_and_told(frozen: bool, stands: bool, guest: GuestCondition) -> None:
-    machine = releasing()
+def test_failed_cleanup_is_retried_and_reported(frozen: bool, suspended: bool, guest: GuestCondition) -> None:
+    machine = recovering()
     for now in (0, 1):
-        assert kinds(machine.handle(m.Round(), now)) == [m.Release, m.Look]
-        machine.handle(m.NotReleased(frozen), now)
-        assert said(machine.handle(m.Looked(None, stands=stands), now)) == [EngineLost(UUID, guest, DIED)]
-    assert released(machine, 2)[0].guest is GuestCondition.RELEASED
+        assert kinds(machine.handle(m.RetryTick(), now)) == [m.CleanUp, m.PollDomain]
+        machine.handle(m.CleanupFailed(frozen), now)
+        assert sent(machine.handle(m.DomainPolled(None, suspended=suspended), now)) == [EngineLost(UUID, guest, DIED)]
+    assert complete_cleanup(machine, 2)[0].guest is GuestCondition.RELEASED
 
 
 @pytest.mark.parametrize("late", [0.0, 5.0])
-def test_watcher_with_self_suspended_guest_does_not_report_it_stranded(late: float) -> None:
+def test_self_suspended_guest_is_not_reported_stranded(late: float) -> None:
     """STRANDED would get the host fenced, with every unprotected guest on it."""
-    machine = releasing()
-    machine.handle(m.Round(), 0)
-    machine.handle(m.Released([], late), 0)
+    machine = recovering()
+    machine.handle(m.RetryTick(), 0)
+    machine.handle(m.CleanupDone([], late), 0)
     for now in range(1, 60):
-        machine.handle(m.Round(), now)
-        (message,) = said(machine.handle(m.Looked(None, stands=True), now))
+        machine.handle(m.RetryTick(), now)
+        (message,) = sent(machine.handle(m.DomainPolled(None, suspended=True), now))
         assert message.guest is (GuestCondition.STRANDED if now < late else GuestCondition.RELEASED)
     assert m.SELF_SUSPENDED in message.detail
 
 
-def test_a_guest_that_may_suspend_late_is_looked_for_as_long_as_it_may() -> None:
-    machine = releasing()
-    released(machine, 0, late=5)
-    assert kinds(machine.handle(m.Round(), 4)) == [m.LookForLate, m.Look]
-    assert kinds(machine.handle(m.Round(), 5)) == [m.Forget, m.Look]
-    assert kinds(machine.handle(m.Round(), 6)) == [m.Look]
+def test_late_suspend_is_polled_until_its_window_ends() -> None:
+    machine = recovering()
+    complete_cleanup(machine, 0, late=5)
+    assert kinds(machine.handle(m.RetryTick(), 4)) == [m.PollLateSuspend, m.PollDomain]
+    assert kinds(machine.handle(m.RetryTick(), 5)) == [m.RemoveState, m.PollDomain]
+    assert kinds(machine.handle(m.RetryTick(), 6)) == [m.PollDomain]
 
 
-def test_a_guest_that_has_suspended_late_is_not_looked_for_any_more() -> None:
-    machine = releasing()
-    released(machine, 0, late=5)
-    machine.handle(m.Round(), 1)
-    assert machine.handle(m.LateOver(["resumed it late"]), 1) == [m.Forget()]
-    (word,) = said(machine.handle(m.Looked(None, stands=False), 1))
-    assert word.detail.endswith("resumed it late")
-    assert kinds(machine.handle(m.Round(), 2)) == [m.Look]
+def test_resolved_late_suspend_is_no_longer_polled() -> None:
+    machine = recovering()
+    complete_cleanup(machine, 0, late=5)
+    machine.handle(m.RetryTick(), 1)
+    assert machine.handle(m.LateSuspendResolved(["resumed it late"]), 1) == [m.RemoveState()]
+    (final,) = sent(machine.handle(m.DomainPolled(None, suspended=False), 1))
+    assert final.detail.endswith("resumed it late")
+    assert kinds(machine.handle(m.RetryTick(), 2)) == [m.PollDomain]
 
 
 @pytest.mark.parametrize("answered", [True, False])
-def test_a_guest_that_has_ended_is_told_as_its_end(answered: bool) -> None:
-    machine = releasing()
-    released(machine, 0)
-    steps = machine.handle(m.Looked(EndReason.POWEROFF, stands=False), 1)
-    assert said(steps) == [End(EndReason.POWEROFF)]
-    assert m.SettleOutput() in steps, "the note about its output goes"
-    assert said(machine.handle(m.Looked(EndReason.DESTROYED, stands=False), 2)) == [End(EndReason.POWEROFF)], (
+def test_ended_guest_is_reported_with_first_end_reason(answered: bool) -> None:
+    machine = recovering()
+    complete_cleanup(machine, 0)
+    steps = machine.handle(m.DomainPolled(EndReason.POWEROFF, suspended=False), 1)
+    assert sent(steps) == [End(EndReason.POWEROFF)]
+    assert m.Unplug() in steps, "its output state file is removed"
+    assert sent(machine.handle(m.DomainPolled(EndReason.DESTROYED, suspended=False), 2)) == [End(EndReason.POWEROFF)], (
         "the first"
     )
-    machine.handle(m.Answer(Invalidated(1)) if answered else m.Round(), 2 if answered else 1 + m.END_FOR)
-    assert machine.state is SupervisorState.OVER
+    machine.handle(m.PeerReply(Invalidated(1)) if answered else m.RetryTick(), 2 if answered else 1 + m.END_TIMEOUT)
+    assert machine.state is SupervisorState.DONE
 
 
-def test_a_guest_that_was_taken_over_is_paused_unless_a_new_engine_does_that() -> None:
-    machine = releasing()
+def test_failover_pauses_guest_unless_new_engine_does() -> None:
+    machine = recovering()
     for now in (0, 1):  # the first try fails
-        assert machine.handle(m.Answer(TAKEN), now) == [m.PauseGuest(TAKEN.text)]
-    machine.handle(m.Round(replaced=True), 1)
-    assert machine.handle(m.Answer(TAKEN), 1) == []
-    assert machine.state is SupervisorState.OVER
+        assert machine.handle(m.PeerReply(FAILED_OVER), now) == [m.PauseDomain(FAILED_OVER.text)]
+    machine.handle(m.RetryTick(replaced=True), 1)
+    assert machine.handle(m.PeerReply(FAILED_OVER), 1) == []
+    assert machine.state is SupervisorState.DONE
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_whatever_happens_a_guest_is_touched_only_for_a_dead_engine_that_has_no_successor(seed: int) -> None:
+def test_random_events_touch_guest_only_for_dead_engine_without_successor(seed: int) -> None:
     dice = random.Random(seed)
-    machine, now, dead, worked = watching(met=dice.random() < 0.8), 0.0, False, 0.0
+    machine, now, dead, cpu_time = monitoring(has_peer=dice.random() < 0.8), 0.0, False, 0.0
     for _ in range(400):
         now += dice.random()
-        worked += dice.choice([0.0, 1.0])
+        cpu_time += dice.choice([0.0, 1.0])
         before, replaced = machine.state, dice.random() < 0.1
-        events: list[m.Event] = [m.Beat(), m.Silent(worked), m.PipeClosed(), m.Stopped()]
-        events += [m.Answer(TAKEN), m.Answer(Invalidated(1)), *[m.Round(replaced)] * 6]
-        events += [m.EngineOver()] * (before is not SupervisorState.RELEASING)
+        events: list[m.SupervisorEvent] = [
+            m.EngineHeartbeat(),
+            m.HeartbeatMissed(cpu_time),
+            m.PipeClosed(),
+            m.Terminated(),
+        ]
+        events += [m.PeerReply(FAILED_OVER), m.PeerReply(Invalidated(1)), *[m.RetryTick(replaced)] * 6]
+        events += [m.EngineDied()] * (before is not SupervisorState.RECOVERING)
         event = dice.choice(events)
         if dice.random() < 0.01:
-            event = m.Bye(Invalidate("stopped"))
-        dead |= isinstance(event, m.EngineOver)
-        ordered = machine.handle(event, now)
-        steps = kinds(ordered)
-        if m.SettleOutput in steps:
-            assert before not in (SupervisorState.WATCHING, SupervisorState.ENDING), (
+            event = m.CleanExit(Invalidate("stopped"))
+        dead |= isinstance(event, m.EngineDied)
+        instructions = machine.handle(event, now)
+        steps = kinds(instructions)
+        if m.Unplug in steps:
+            assert before not in (SupervisorState.MONITORING, SupervisorState.AWAITING_EXIT), (
                 "an engine that may live has the output"
             )
-        if m.SettleOutput(retired=True) in ordered:
-            assert before is SupervisorState.OPENING or (before, event) == (
-                SupervisorState.LAST_WORD,
-                m.Answer(Invalidated(1)),
+        if m.Unplug(invalidated=True) in instructions:
+            assert before is SupervisorState.UNPLUGGING or (before, event) == (
+                SupervisorState.FINAL_MESSAGE,
+                m.PeerReply(Invalidated(1)),
             )
-        if {m.Release, m.LookForLate, m.Forget} & set(steps):
+        if {m.CleanUp, m.PollLateSuspend, m.RemoveState} & set(steps):
             assert dead
-            assert before is SupervisorState.RELEASING
-            assert isinstance(event, m.Round)
-            assert not event.replaced or m.Forget in steps
-        if m.Kill in steps:
+            assert before is SupervisorState.RECOVERING
+            assert isinstance(event, m.RetryTick)
+            assert not event.replaced or m.RemoveState in steps
+        if m.KillEngine in steps:
             assert not dead
-        if before is SupervisorState.OVER:
+        if before is SupervisorState.DONE:
             assert not steps
-            assert machine.state is SupervisorState.OVER
+            assert machine.state is SupervisorState.DONE

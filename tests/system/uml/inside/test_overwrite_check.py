@@ -28,14 +28,14 @@ OTHER = "0b0e5f0c-7a55-4a0e-8d3c-2d1f3a9b7c22"
 LV = Path("/dev/vg/web")
 
 
-class Standby:
+class SecondaryHost:
     """The secondary's host, without Xen."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
-    def run(self, *words: str) -> int:
-        return main([*words, f"--state-dir={self.folder}/state", f"--run-dir={self.folder}/run"])
+    def run(self, *arguments: str) -> int:
+        return main([*arguments, f"--state-dir={self.folder}/state", f"--run-dir={self.folder}/run"])
 
     def check(self, path: Path) -> None:
         """Decide as the secondary does when a primary names `path`."""
@@ -48,66 +48,66 @@ class Standby:
 
 
 @pytest.fixture
-def standby(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Standby]:
+def secondary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SecondaryHost]:
     """Has the blank volume LV."""
     (tmp_path / "lvm.conf").write_text(LVM_CONF)
     monkeypatch.setenv("LVM_SYSTEM_DIR", str(tmp_path))
     monkeypatch.setenv("DM_DISABLE_UDEV", "1")
     pv = sh(f"truncate -s 32M {tmp_path}/pv; losetup --find --show {tmp_path}/pv")
     sh(f"vgcreate vg {pv} && lvcreate --size 4m --name web vg")
-    yield Standby(tmp_path)
+    yield SecondaryHost(tmp_path)
     sh(f"vgremove --force vg; losetup --detach {pv}")
 
 
-def test_unassigned_volume_is_refused(standby: Standby) -> None:
-    shadow = standby.folder / "shadow"
+def test_unassigned_volume_is_refused(secondary: SecondaryHost) -> None:
+    shadow = secondary.folder / "shadow"
     shadow.write_text("root:*:19000:0:99999:7:::\n" * 40)
     for path in (LV, shadow):
         with pytest.raises(VolumeError, match=f"checkpointd disk assign {UUID} {path}") as refusal:
-            standby.check(path)
+            secondary.check(path)
         assert "1040" not in str(refusal.value), "the primary must not learn the size"
-    assert standby.run("disk", "assign", UUID, str(LV)) == 0
-    standby.check(LV)
+    assert secondary.run("disk", "assign", UUID, str(LV)) == 0
+    secondary.check(LV)
 
 
-def test_volume_of_another_guest_is_refused(standby: Standby) -> None:
-    assert standby.run("disk", "assign", OTHER, str(LV)) == 0
+def test_volume_of_another_guest_is_refused(secondary: SecondaryHost) -> None:
+    assert secondary.run("disk", "assign", OTHER, str(LV)) == 0
     for name in (LV, Path("/dev/mapper/vg-web")):
-        assert standby.run("disk", "assign", UUID, str(name)) == VolumeError.exit_code
+        assert secondary.run("disk", "assign", UUID, str(name)) == VolumeError.exit_code
         with pytest.raises(VolumeError, match="not assigned"):
-            standby.check(name)
+            secondary.check(name)
 
 
-def test_assigned_volume_with_a_file_system_is_a_split_brain(standby: Standby) -> None:
+def test_assigned_volume_with_a_file_system_is_a_split_brain(secondary: SecondaryHost) -> None:
     sh(f"mkfs.ext2 -q {LV}")
-    assert standby.run("disk", "assign", UUID, str(LV)) == 0
+    assert secondary.run("disk", "assign", UUID, str(LV)) == 0
     with pytest.raises(SplitBrainError, match="checkpointd discard"):
-        standby.check(LV)
+        secondary.check(LV)
 
 
-def test_assigned_volume_in_use_is_refused(standby: Standby) -> None:
-    assert standby.run("disk", "assign", UUID, str(LV)) == 0
+def test_assigned_volume_in_use_is_refused(secondary: SecondaryHost) -> None:
+    assert secondary.run("disk", "assign", UUID, str(LV)) == 0
     with closing(os.fdopen(os.open(LV, os.O_RDWR), "rb")), pytest.raises(VolumeError, match="in use by process"):
-        standby.check(LV)  # opened without a claim, as QEMU does
+        secondary.check(LV)  # opened without a claim, as QEMU does
     sh(f"dmsetup create above --table '0 8 linear {LV} 0'")
     with pytest.raises(VolumeError, match="in use"):
-        standby.check(LV)
+        secondary.check(LV)
     sh("dmsetup remove above")
-    standby.check(LV)
+    secondary.check(LV)
 
 
-def test_mounted_volume_is_not_assigned(standby: Standby) -> None:
+def test_mounted_volume_is_not_assigned(secondary: SecondaryHost) -> None:
     sh(f"mkfs.ext2 -q {LV} && mount {LV} /mnt")
-    code = standby.run("disk", "assign", UUID, str(LV))
+    code = secondary.run("disk", "assign", UUID, str(LV))
     sh("umount /mnt")
     assert code == VolumeError.exit_code
 
 
-def test_identity_survives_resize_and_rename_but_not_recreation(standby: Standby) -> None:
-    assert standby.run("disk", "assign", UUID, str(LV)) == 0
+def test_identity_survives_resize_and_rename_but_not_recreation(secondary: SecondaryHost) -> None:
+    assert secondary.run("disk", "assign", UUID, str(LV)) == 0
     identity = volume.identity(LV)
     sh(f"lvextend --size 8m {LV} && lvrename vg web renamed")
     assert volume.identity(Path("/dev/vg/renamed")) == identity
     sh("lvremove --force vg/renamed && lvcreate --size 4m --name web vg")
     with pytest.raises(VolumeError, match="was replaced"):
-        standby.check(LV)
+        secondary.check(LV)

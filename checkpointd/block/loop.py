@@ -1,0 +1,51 @@
+"""Attaches and inspects loop devices. The constants and layouts are those of <linux/loop.h>."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import struct
+from pathlib import Path
+from typing import Final
+
+_LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_SET_CAPACITY = 0x4C82, 0x4C0A, 0x4C07
+# struct loop_config: fd, block_size, then struct loop_info64, whose flags are its 52nd byte, and 8 reserved words
+_CONFIG: Final = struct.Struct("=I I 52x I 176x 64x")
+_AUTOCLEAR: Final = 4  # LO_FLAGS_AUTOCLEAR: the last close detaches the device
+
+
+def attach(file: int) -> int:
+    """Attach a file to a free loop device, and return a descriptor of the device. The last close detaches it."""
+    control = os.open("/dev/loop-control", os.O_RDWR | os.O_CLOEXEC)
+    try:
+        while True:
+            loop = os.open(f"/dev/loop{fcntl.ioctl(control, _LOOP_CTL_GET_FREE)}", os.O_RDWR | os.O_CLOEXEC)
+            try:
+                fcntl.ioctl(loop, _LOOP_CONFIGURE, _CONFIG.pack(file, 0, _AUTOCLEAR))
+            except OSError as error:
+                os.close(loop)
+                if error.errno != errno.EBUSY:  # EBUSY: another process has taken the device
+                    raise
+            else:
+                return loop
+    finally:
+        os.close(control)
+
+
+def backing_file(device: tuple[int, int]) -> Path | None:
+    """Return the file of the loop device with this number; None: it is no loop device, or its file was deleted."""
+    try:
+        name = Path("/sys/dev/block/{}:{}/loop/backing_file".format(*device)).read_text(encoding="utf-8")
+    except FileNotFoundError:
+        return None
+    return file if (file := Path(name.rstrip("\n"))).exists() else None
+
+
+def refresh_size(path: str) -> None:
+    """Make the loop device at `path` adopt the current size of its file. Raises OSError."""
+    fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    try:
+        fcntl.ioctl(fd, _LOOP_SET_CAPACITY, 0)
+    finally:
+        os.close(fd)

@@ -1,0 +1,16 @@
+"""Fixtures for the tests of the supervisor and of `checkpointd recover`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.rigs.xen_primary import PrimaryHost, primary_host
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[PrimaryHost]:
+    with primary_host(tmp_path) as made:
+        yield made
